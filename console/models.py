@@ -231,6 +231,23 @@ class Job(models.Model):
         ]
 
 
+class BackgroundLease(models.Model):
+    """The console process that runs the background tasks (monitoring/background.py). One row."""
+
+    process = models.CharField(max_length=150)
+    renewed_at = models.DateTimeField()
+    key_digest = models.CharField(max_length=16)
+    """Reveals whether another process has the same secret key."""
+
+
+class Heartbeat(models.Model):
+    """When a background task last succeeded, and when it is due again."""
+
+    task = models.CharField(max_length=50, primary_key=True)
+    succeeded_at = models.DateTimeField(null=True)
+    due_at = models.DateTimeField()
+
+
 class JobBatch(models.Model):
     """The result of one transaction of an import or a rewind."""
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from django.db import connections
+from django.utils.timezone import now
 
 from console.jobs.backups.open_backup import OpenBackup
 from console.jobs.backups.snapshot_job import SnapshotJob
@@ -14,8 +15,9 @@ from console.jobs.maintenance.defragmentation import Defragmentation
 from console.jobs.maintenance.free_space import FreeSpace
 from console.jobs.maintenance.size_scan import SizeScan
 from console.jobs.transfer.write_job import CompareJob, ImportJob, RewindJob
-from console.jobs.worker import Worker
+from console.jobs.worker import HEARTBEAT_SECONDS, Worker, mark_interrupted
 from console.models import Job, PersonalCredentials
+from console.monitoring.ticker import Ticker
 
 WORKERS: dict[str, Callable[[Job, Any], Worker]] = {
     Job.Kind.DEFRAGMENT: Defragmentation,
@@ -30,6 +32,9 @@ WORKERS: dict[str, Callable[[Job, Any], Worker]] = {
 }
 
 WAIT_SECONDS = 1.0
+
+_running: set[int] = set()
+"""The jobs that have a thread in this process."""
 
 
 def launch(job: Job) -> threading.Thread:
@@ -46,11 +51,28 @@ def launch_and_wait(job: Job) -> None:
         thread.join(WAIT_SECONDS)
 
 
+def heartbeats() -> Ticker:
+    """Record heartbeats for this process's jobs, however long their steps take."""
+
+    def record() -> None:
+        if _running:
+            Job.objects.filter(pk__in=_running.copy()).update(heartbeat_at=now())
+
+    return Ticker("job heartbeats", lambda: HEARTBEAT_SECONDS, record)
+
+
+def interrupt_all() -> None:
+    """Mark this process's jobs as interrupted, because it is about to exit."""
+    mark_interrupted(among=_running.copy())
+
+
 def _thread(job: Job) -> None:
+    _running.add(job.pk)
     try:
         # Personal credentials are never stored: they are passed to the thread and end with it.
         execute(job.pk, credentials=job.cluster.credentials)
     finally:
+        _running.discard(job.pk)
         connections.close_all()
 
 

@@ -1,8 +1,8 @@
-"""Periodic tasks of the console: scheduled snapshots and the deletion of expired uploads.
+"""Periodic tasks: scheduled snapshots, cleanup after interrupted jobs, and expiry of uploads.
 
-They run in one thread of the serving process. The schedule is a row in the database. `next_at` is
-updated with one UPDATE that only one of several consoles can win. A missed snapshot is taken at
-once.
+They run in the process that holds the background lease. A schedule's `next_at` is advanced with a
+conditional UPDATE, so a snapshot starts once even while the lease changes hands. A missed snapshot
+is taken immediately.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from console.jobs.backups import snapshot_job
 from console.jobs.backups.snapshot_job import archive
 from console.jobs.worker import create_for
 from console.models import Account, Cluster, Job, SnapshotSchedule
+from console.monitoring.background import exclusive, lease
 from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 5.0
@@ -30,10 +31,14 @@ def scheduler() -> Ticker:
     """Saves scheduled snapshots and deletes expired files."""
 
     def run_tasks() -> None:
+        # After a database outage, running jobs need time to record a heartbeat again.
+        if lease.held_seconds > 3 * worker.HEARTBEAT_SECONDS:
+            worker.mark_interrupted(older_than_seconds=worker.SILENT_SECONDS_MAX)
+        snapshot_job.discard_unfinished()
         start_due_snapshots()
         remove_expired_uploads()
 
-    return Ticker("scheduler", lambda: TICK_SECONDS, run_tasks)
+    return exclusive("scheduler", lambda: TICK_SECONDS, run_tasks)
 
 
 def remove_expired_uploads(at: datetime | None = None) -> int:

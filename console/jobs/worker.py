@@ -1,23 +1,21 @@
-"""Jobs: rows in the database, each processed by a thread.
+"""Jobs: database rows, each run by a thread of the process that created it.
 
-The row is the state. The thread writes it before and after each step; between steps it checks
-whether the job was aborted and whether the account still has permission. If the console stops, the
-row stays `running` without a heartbeat; the next start marks it as `interrupted`, and the outcome
-of its current step as unknown.
+The thread saves the row before and after each step. Between steps it checks whether the job was
+aborted and whether the account still has permission. The process records heartbeats (runner.py); a
+job without them is marked as interrupted, and the outcome of its current step as unknown. A thread
+that finds its job marked that way stops.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from concurrent.futures import TimeoutError as StillBusy
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, ClassVar
 
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, OperationalError, transaction
 from django.utils.timezone import now
 
 from console.audit_log import client_address
@@ -86,7 +84,6 @@ def create_for(
     cluster: Cluster, account: Account | None, kind: str, steps: list[Step], **fields: Any
 ) -> Job:
     """Create the row of a new job. `fields` are passed to `Job`. Raises `Busy`."""
-    mark_interrupted(older_than_seconds=SILENT_SECONDS_MAX)
     try:
         with transaction.atomic():
             return Job.objects.create(
@@ -118,16 +115,19 @@ def stage(name: str, identity: str) -> Step:
     }
 
 
-def mark_interrupted(older_than_seconds: float = 0) -> int:
-    """Mark running jobs with a heartbeat older than `older_than_seconds` as interrupted, and return
-    their number."""
+def mark_interrupted(older_than_seconds: float = 0, among: Iterable[int] | None = None) -> int:
+    """Mark running jobs without a recent heartbeat as interrupted, and return their number."""
     limit = now() - timedelta(seconds=older_than_seconds)
-    jobs = list(Job.objects.filter(state=Job.State.RUNNING, heartbeat_at__lte=limit))
-    for job in jobs:
-        for step in job.steps:
-            if step["state"] == "running":
-                step["state"], step["detail"] = _unfinished(job)
-        close(job, Job.State.INTERRUPTED, "The console stopped while the job ran.")
+    silent = Job.objects.filter(state=Job.State.RUNNING, heartbeat_at__lte=limit)
+    if among is not None:
+        silent = silent.filter(pk__in=among)
+    with transaction.atomic():
+        jobs = list(silent.select_for_update())
+        for job in jobs:
+            for step in job.steps:
+                if step["state"] == "running":
+                    step["state"], step["detail"] = _unfinished(job)
+            close(job, Job.State.INTERRUPTED, "The console stopped or lost its database.")
     return len(jobs)
 
 
@@ -139,17 +139,18 @@ def _unfinished(job: Job) -> tuple[str, str]:
     return "unknown", "the console stopped meanwhile: the member may have finished"
 
 
-def has_lost_heartbeat(job: Job) -> bool:
-    age = (now() - job.heartbeat_at).total_seconds()
-    return job.state == Job.State.RUNNING and age > SILENT_SECONDS_MAX
-
-
 def close(job: Job, state: str, detail: str) -> None:
     for step in job.steps:
         if step["state"] in {"waiting", "blocked"}:
             step["state"] = "not run"
     job.state, job.detail, job.ended_at = state, detail, now()
-    job.save(update_fields=["state", "detail", "ended_at", "steps", "result", "heartbeat_at"])
+    _update(job, "state", "detail", "ended_at", "steps", "result")
+
+
+def _update(job: Job, *fields: str) -> bool:
+    """Save the fields unless the job has ended meanwhile. Return whether they were saved."""
+    running = Job.objects.filter(pk=job.pk, state=Job.State.RUNNING)
+    return bool(running.update(**{name: getattr(job, name) for name in fields}))
 
 
 class Worker:
@@ -167,6 +168,8 @@ class Worker:
             state, detail = str(Job.State.DONE), self.work()
         except Stopped as stopped:
             state, detail = stopped.state, stopped.detail
+        except OperationalError:
+            raise  # the heartbeats end, and the job is marked as interrupted
         except Exception as error:
             log.exception("job %d", self.job.pk)
             state, detail = Job.State.STOPPED, f"An error of the console: {type(error).__name__}."
@@ -205,17 +208,8 @@ class Worker:
         step["state"], step["detail"] = "done", detail
         self.save()
 
-    def with_heartbeat(self, call: Callable[..., Any], *args: Any) -> Any:
-        """Run `call` in another thread and return its result, saving heartbeats meanwhile."""
-        with ThreadPoolExecutor(1) as pool:
-            future = pool.submit(call, *args)
-            while True:
-                try:
-                    return future.result(HEARTBEAT_SECONDS)
-                except StillBusy:
-                    self.save()
-
     def save(self) -> None:
         self._saved_at = time.monotonic()
         self.job.heartbeat_at = now()
-        self.job.save(update_fields=["steps", "heartbeat_at"])
+        if not _update(self.job, "steps", "heartbeat_at"):
+            raise Stopped("The job was marked as interrupted.", Job.State.INTERRUPTED)

@@ -16,6 +16,7 @@ from django.urls import reverse
 from console.domain.cluster.verdict import Verdict
 from console.encryption import SecretLost, decrypt
 from console.models import Cluster, NotificationTarget
+from console.monitoring.background import exclusive
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
 from console.monitoring.ticker import Ticker
@@ -92,7 +93,7 @@ class Notifier:
 
 
 def notifications() -> Ticker:
-    return Ticker("notifications", lambda: CHECK_SECONDS, Notifier())
+    return exclusive("notifications", lambda: CHECK_SECONDS, Notifier())
 
 
 def message(cluster: Cluster, verdict: Verdict, base_url: str) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from django.db import connections
 
 from console.cluster_api import Reader
 from console.models import Cluster, LeaderChange, Sample
+from console.monitoring.background import exclusive
 from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
@@ -43,7 +44,7 @@ class SamplingTask:
 def recorder() -> Ticker:
     """Return the ticker that samples all clusters. It runs at multiples of the interval, so that
     samples stay aligned after a restart."""
-    return Ticker("recorder", lambda: SAMPLE_SECONDS - time() % SAMPLE_SECONDS, SamplingTask())
+    return exclusive("recorder", lambda: SAMPLE_SECONDS - time() % SAMPLE_SECONDS, SamplingTask())
 
 
 def record_all(pool: ThreadPoolExecutor) -> None:

@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable
 
-from django.db import connections
+from django.db import OperationalError, connections
 
 STOP_SECONDS_MAX = 5.0
 
@@ -33,11 +33,12 @@ class Ticker:
             self._thread.join(STOP_SECONDS_MAX)
 
     def _run(self) -> None:
-        try:
-            while not self._stopping.wait(self._seconds()):
-                try:
-                    self._task()
-                except Exception:
-                    log.exception("%s", self._name)
-        finally:
-            connections.close_all()
+        while not self._stopping.wait(self._seconds()):
+            try:
+                self._task()
+            except OperationalError as error:
+                log.error("%s: database error: %s", self._name, error)
+            except Exception:
+                log.exception("%s", self._name)
+            finally:
+                connections.close_all()  # a connection doesn't survive a restart of the database

@@ -9,6 +9,7 @@ from django.conf import settings
 
 from console.encryption import decrypt, encrypt
 from console.models import LOCAL, Cluster
+from console.monitoring.background import exclusive
 from console.monitoring.ticker import Ticker
 
 RELOAD_SECONDS = 60.0
@@ -30,4 +31,4 @@ def read_certificates() -> None:
 
 
 def certificate_files() -> Ticker:
-    return Ticker("certificates", lambda: RELOAD_SECONDS, read_certificates)
+    return exclusive("certificates", lambda: RELOAD_SECONDS, read_certificates)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from django.db import OperationalError
 
 from console.cluster_api.client_pool import clients
-from console.jobs.backups.snapshot_job import discard_unfinished
+from console.jobs import runner
 from console.jobs.scheduler import scheduler
-from console.jobs.worker import mark_interrupted
+from console.monitoring.background import lease, lease_renewal
 from console.monitoring.notifier import notifications
 from console.monitoring.recorder import recorder
 from console.serving.certificate_files import certificate_files, read_certificates
@@ -26,8 +29,6 @@ def serve(
     """Run the console until SIGINT or SIGTERM. `name` and `endpoints` describe the first cluster.
     `first_password` is called with the admin's password if the database is new."""
     migrate()
-    mark_interrupted()
-    discard_unfinished()
     try:
         password = bootstrap_admin()
         register_connection(name, endpoints)
@@ -49,7 +50,15 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
     from console.pages.watch.consumer import MESSAGE_BYTES_MAX
     from console.serving.asgi import application
 
-    tickers = (scheduler(), recorder(), notifications(), certificate_files())
+    tickers = (
+        lease_renewal(),
+        runner.heartbeats(),
+        scheduler(),
+        recorder(),
+        notifications(),
+        certificate_files(),
+    )
+    lease.renew()
     for ticker in tickers:
         ticker.begin()
     server = ConsoleServer(
@@ -68,3 +77,6 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
     finally:
         for ticker in tickers:
             ticker.stop()
+        with suppress(OperationalError):  # then the heartbeats and the lease expire instead
+            runner.interrupt_all()
+            lease.release()

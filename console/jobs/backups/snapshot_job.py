@@ -152,7 +152,7 @@ class SnapshotJob(Worker):
                 stream.cancel()
             self.finish(save, save["detail"])
             self.begin(verify)
-            status: BackupStatus = self.with_heartbeat(self.dependencies.inspect, str(part))
+            status: BackupStatus = self.dependencies.inspect(str(part))
             self.archive.rename_part(part, snapshot.file)
             snapshot.state = Snapshot.State.VERIFIED
             snapshot.size_bytes = stream.total_bytes
@@ -183,10 +183,11 @@ def _error_text(error: Exception) -> str:
 
 
 def discard_unfinished(cluster: Cluster | None = None) -> None:
-    """Delete the files of interrupted snapshots and mark their rows as failed. No snapshot may be
-    in progress: the caller holds the lane, or the console is starting."""
+    """Discard the snapshots of interrupted jobs: those of `cluster`, whose lane the caller holds,
+    or those of all clusters that have no running snapshot job."""
     rows = Snapshot.objects.filter(state=Snapshot.State.WRITING)
-    for row in rows.filter(cluster=cluster) if cluster else rows:
+    saving = Job.objects.filter(lane=Job.Lane.SNAPSHOT, state=Job.State.RUNNING).values("cluster")
+    for row in rows.filter(cluster=cluster) if cluster else rows.exclude(cluster__in=saving):
         archive().discard(row.file)
         row.state, row.detail = Snapshot.State.FAILED, "the console stopped while it was written"
         row.save()

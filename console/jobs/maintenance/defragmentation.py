@@ -133,7 +133,7 @@ class Defragmentation(Worker):
         line = command.line("move-leader", target.id)
         try:
             with recorded(Actor.of(self.job), "move leader", description, command=line) as row:
-                self.with_heartbeat(self.dependencies.move, leader, target)
+                self.dependencies.move(leader, target)
                 row.detail = f"job {self.job.pk}"
         except ClusterError as error:
             step["state"] = failed_as(error)
@@ -175,7 +175,7 @@ class Defragmentation(Worker):
         job = self.job
         command = defragment_command(job.cluster, member)
         with recorded(Actor.of(job), "defragment member", member.label, command=command) as row:
-            after: Sizes = self.with_heartbeat(self.dependencies.defragment, member)
+            after: Sizes = self.dependencies.defragment(member)
             row.detail = f"{before.size_bytes} to {after.size_bytes} bytes, job {job.pk}"
             return after
 

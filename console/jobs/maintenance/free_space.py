@@ -122,7 +122,7 @@ class FreeSpace(Defragmentation):
         command = etcdctl_for(self.job.cluster).line("compaction", str(revision), physical=True)
         actor = Actor.of(self.job)
         with recorded(actor, "compact", f"revision {revision}", command=command) as row:
-            self.with_heartbeat(self.dependencies.compact, revision)
+            self.dependencies.compact(revision)
             row.revision_after = revision
             row.detail = f"job {self.job.pk}"
         return f"Removed the history up to revision {revision}."

@@ -55,7 +55,7 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
             (row, LEVELS.get(row.state, ""), _file_exists(row), row.file.rpartition("/")[2])
             for row in rows
         ],
-        "running": running if running and not worker.has_lost_heartbeat(running) else None,
+        "running": running,
         "schedule": _schedule(request),
         "fields": fields,
         "errors": errors,

@@ -10,7 +10,6 @@ from django.urls import reverse
 
 from console.domain.maintenance.plan import Sizes
 from console.jobs.maintenance.free_space import TITLES
-from console.jobs.worker import has_lost_heartbeat
 from console.models import Job
 from console.web.key_urls import query_url
 
@@ -128,7 +127,7 @@ def phases_of(job: Job, steps: list[Step]) -> list[Phase]:
 def job_context(job: Job) -> dict[str, Any]:
     steps = steps_of(job)
     link_text, name = RESULTS.get(job.kind, ("", ""))
-    state = str(job.State.INTERRUPTED) if has_lost_heartbeat(job) else job.state
+    state = job.state
     settled = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
     return {
         "job": job,

@@ -53,7 +53,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
     running = scans.filter(state=Job.State.RUNNING).first()
     last_scan = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
     context = page_context("maintenance", "Why is my database big") | {
-        "running": running if running and not worker.has_lost_heartbeat(running) else None,
+        "running": running,
         "scan": last_scan,
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),
     }

@@ -8,7 +8,6 @@ from django.db.models import Count, Sum
 from django.template.loader import render_to_string
 
 from console.domain.transfer.rewind import Rewind
-from console.jobs import worker
 from console.models import Job
 from console.pages.maintenance.job_context import LEVELS, steps_of
 from console.web.key_urls import list_url, page_url
@@ -25,7 +24,7 @@ def fragment(job: Job) -> str:
 
 
 def job_context(job: Job) -> dict[str, Any]:
-    state = str(Job.State.INTERRUPTED) if worker.has_lost_heartbeat(job) else job.state
+    state = job.state
     [step] = steps_of(job)
     sums = job.batches.values("state").annotate(batches=Count("pk"), keys=Sum("changes"))
     states = {row["state"]: row["batches"] for row in sums.order_by("state")}

@@ -257,10 +257,15 @@ def test_snapshot_schedule_survives_a_console_restart(tab: Visit, served: ServeP
         # And jobs of every kind were running when the console was killed.
         newest = "SELECT max(id) FROM console_job GROUP BY lane"
         [killed] = database.execute(f"SELECT count(*) FROM ({newest})").fetchone()
-        database.execute(f"UPDATE console_job SET state = 'running' WHERE id IN ({newest})")
+        silent = "state = 'running', heartbeat_at = '2026-01-01 00:00:00'"
+        database.execute(f"UPDATE console_job SET {silent} WHERE id IN ({newest})")
     served.start()
-    tab.open(MAINTENANCE_URL)
-    expect(page.locator("#jobs .chip", has_text="interrupted")).to_have_count(killed)
+
+    def are_interrupted() -> bool:
+        tab.open(MAINTENANCE_URL)
+        return page.locator("#jobs .chip", has_text="interrupted").count() == killed
+
+    served.wait_until(are_interrupted)
     tab.open(f"{MAINTENANCE_URL}/snapshots")
     expect(page.get_by_label("Take snapshots automatically")).to_be_checked()
 

@@ -254,7 +254,7 @@ def test_cluster_has_one_job_at_a_time(cluster, operator, fake) -> None:
     start(cluster, operator, fake)
 
 
-def test_restarted_console_marks_jobs_as_interrupted(cluster, operator, fake) -> None:
+def test_interrupted_job_has_an_unknown_step_and_frees_its_lane(cluster, operator, fake) -> None:
     job = start(cluster, operator, fake)
     job.steps[0]["state"] = "done"
     job.steps[1]["state"] = "running"
@@ -267,15 +267,14 @@ def test_restarted_console_marks_jobs_as_interrupted(cluster, operator, fake) ->
     start(cluster, operator, fake)
 
 
-def test_job_without_a_heartbeat_is_shown_as_interrupted(cluster, operator, fake) -> None:
+def test_only_a_job_without_heartbeats_is_marked_as_interrupted(cluster, operator, fake) -> None:
     job = start(cluster, operator, fake)
-    assert job_context(job)["state"] == "running"
+    assert jobs.mark_interrupted(jobs.SILENT_SECONDS_MAX) == 0
     job.heartbeat_at = now() - timedelta(seconds=jobs.SILENT_SECONDS_MAX + 1)
     job.save()
-    assert job_context(job)["state"] == "interrupted"
-    start(cluster, operator, fake)  # it doesn't block a new job
+    assert jobs.mark_interrupted(jobs.SILENT_SECONDS_MAX) == 1
     job.refresh_from_db()
-    assert job.state == "interrupted"
+    assert job_context(job)["state"] == "interrupted"
 
 
 def test_job_of_another_cluster_is_not_found(cluster, operator, fake) -> None:

@@ -208,7 +208,6 @@ def test_interrupted_import_is_reported_on_its_page(as_editor, store: Store, pre
     step = job.steps[0] | {"state": "running"}
     silent = now() - timedelta(hours=1)
     Job.objects.filter(pk=job.pk).update(state="running", steps=[step], heartbeat_at=silent)
-    assert "interruption" in states(page(as_editor, job))  # not yet marked
     jobs.mark_interrupted()
     text = page(as_editor, job)
     assert states(text)[:2] == ["interrupted", "interruption"]

@@ -1,0 +1,116 @@
+"""Background work that only one of several console processes may do.
+
+The process that holds a lease in the database runs the tasks that `exclusive` creates. Each task
+records a heartbeat after every successful run, so every process can tell when one has stalled.
+The processes' clocks must agree to within a few seconds.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+from collections.abc import Callable
+from datetime import timedelta
+from time import monotonic
+
+from django.db.models import Q
+from django.utils.crypto import salted_hmac
+from django.utils.timezone import now
+
+from console.models import BackgroundLease, Heartbeat
+from console.monitoring.ticker import Ticker
+
+RENEW_SECONDS = 3.0
+VALID_SECONDS = 12.0
+"""The holder starts no task if its last renewal is older."""
+TAKEOVER_SECONDS = 20.0
+"""Another process takes the lease if the last renewal is older."""
+STALL_SECONDS = 120.0
+"""A task has stalled if its next successful run is overdue by this long."""
+
+_tasks: set[str] = set()
+
+
+class Lease:
+    """One process's claim to the background work. Renewed by one thread, read by all."""
+
+    def __init__(self) -> None:
+        self.process = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
+        self._held_since = self._valid_until = float("-inf")
+
+    @property
+    def is_held(self) -> bool:
+        return monotonic() < self._valid_until
+
+    @property
+    def held_seconds(self) -> float:
+        """How long the lease has been held without a failed or late renewal."""
+        return monotonic() - self._held_since if self.is_held else 0.0
+
+    def renew(self) -> None:
+        """Extend the lease, or take it if it is free or has expired."""
+        started, is_ours = monotonic(), False
+        try:
+            is_ours = self._claim()
+            if is_ours and not self.is_held:
+                # No task could run while the lease had no holder, which is not a stall.
+                Heartbeat.objects.exclude(task__in=_tasks).delete()
+                Heartbeat.objects.filter(due_at__lt=now()).update(due_at=now())
+                self._held_since = monotonic()
+        finally:
+            self._valid_until = started + VALID_SECONDS if is_ours else float("-inf")
+
+    def release(self) -> None:
+        """Let another process take over at once."""
+        self._valid_until = float("-inf")
+        BackgroundLease.objects.filter(process=self.process).delete()
+
+    def _claim(self) -> bool:
+        ours = {"process": self.process, "renewed_at": now(), "key_digest": _key_digest()}
+        available = Q(process=self.process) | ~_is_current()
+        if BackgroundLease.objects.filter(available).update(**ours):
+            return True
+        return BackgroundLease.objects.get_or_create(pk=1, defaults=ours)[1]
+
+
+lease = Lease()
+
+
+def lease_renewal() -> Ticker:
+    return Ticker("lease", lambda: RENEW_SECONDS, lease.renew)
+
+
+def exclusive(name: str, seconds: Callable[[], float], task: Callable[[], None]) -> Ticker:
+    """Create a `Ticker` whose task runs only in the process that holds the lease."""
+    _tasks.add(name)
+
+    def run() -> None:
+        if not lease.is_held:
+            return
+        Heartbeat.objects.get_or_create(task=name, defaults={"due_at": now()})
+        task()
+        due_at = now() + timedelta(seconds=seconds())
+        Heartbeat.objects.filter(task=name).update(succeeded_at=now(), due_at=due_at)
+
+    return Ticker(name, seconds, run)
+
+
+def stalled_tasks() -> list[str]:
+    """Return the names of the tasks that hang, keep failing, or are run by no process."""
+    overdue = Heartbeat.objects.filter(due_at__lt=now() - timedelta(seconds=STALL_SECONDS))
+    return sorted(overdue.values_list("task", flat=True))
+
+
+def holder_with_other_key() -> str | None:
+    """Return the lease's holder if it signs sessions with another key than this process."""
+    holders = BackgroundLease.objects.filter(_is_current()).exclude(key_digest=_key_digest())
+    return holders.values_list("process", flat=True).first()
+
+
+def _is_current() -> Q:
+    return Q(renewed_at__gte=now() - timedelta(seconds=TAKEOVER_SECONDS))
+
+
+def _key_digest() -> str:
+    return salted_hmac("lease", "", algorithm="sha256").hexdigest()[:16]

@@ -1,0 +1,87 @@
+"""Only the holder of the lease runs background tasks, and stalled tasks are detected."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.db import OperationalError
+from django.utils.timezone import now
+
+from console.models import BackgroundLease, Heartbeat
+from console.monitoring import background
+from console.monitoring.background import Lease, exclusive, stalled_tasks
+
+pytestmark = pytest.mark.django_db
+
+LONG_AGO = now() - timedelta(hours=1)
+
+
+@pytest.fixture
+def lease(monkeypatch) -> Lease:
+    monkeypatch.setattr(background, "VALID_SECONDS", 600)
+    monkeypatch.setattr(background, "TAKEOVER_SECONDS", 900)
+    monkeypatch.setattr(background, "lease", Lease())
+    return background.lease
+
+
+def holders(*leases: Lease) -> list[bool]:
+    for lease in leases:
+        lease.renew()
+    return [lease.is_held for lease in leases]
+
+
+def test_lease_changes_hands_only_after_expiry_or_release(lease: Lease) -> None:
+    other = Lease()
+    assert holders(lease, other) == [True, False]
+    assert holders(other, lease) == [False, True]
+    BackgroundLease.objects.update(renewed_at=LONG_AGO)
+    assert holders(other, lease) == [True, False]
+    other.release()
+    assert holders(lease, other) == [True, False]
+
+
+def test_failed_renewal_gives_up_the_lease(lease: Lease, monkeypatch) -> None:
+    def fail() -> bool:
+        raise OperationalError
+
+    lease.renew()
+    monkeypatch.setattr(lease, "_claim", fail)
+    with pytest.raises(OperationalError):
+        lease.renew()
+    assert (lease.is_held, lease.held_seconds) == (False, 0)
+
+
+def test_task_runs_only_with_the_lease(lease: Lease) -> None:
+    runs = []
+    run = exclusive("tests", lambda: 1, lambda: runs.append(None))._task
+    run()
+    assert not runs
+    lease.renew()
+    run()
+    assert len(runs) == 1
+
+
+def test_failing_task_is_stalled_until_it_succeeds(lease: Lease) -> None:
+    results = [None]
+    run = exclusive("tests", lambda: 1, results.pop)._task
+    lease.renew()
+    run()
+    assert stalled_tasks() == []
+    Heartbeat.objects.update(due_at=LONG_AGO)
+    lease.renew()
+    with pytest.raises(IndexError):
+        run()
+    assert stalled_tasks() == ["tests"]
+    results.append(None)
+    run()
+    assert stalled_tasks() == []
+
+
+def test_downtime_of_the_console_is_not_a_stall(lease: Lease) -> None:
+    exclusive("tests", lambda: 1, lambda: None)
+    for task in ("tests", "task of an older version"):
+        Heartbeat.objects.create(task=task, due_at=LONG_AGO)
+    lease.renew()
+    assert stalled_tasks() == []
+    assert [beat.task for beat in Heartbeat.objects.all()] == ["tests"]
