@@ -16,6 +16,7 @@ from console import config
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown
 from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
+from console.domain.values import masking
 from console.models import Account, AuditRow, Cluster
 
 Outcome = AuditRow.Outcome
@@ -96,6 +97,19 @@ def note(
     if account_name is not None:
         row.account_name = account_name
     row.save()
+
+
+def note_read(request: HttpRequest, action: str, target: str, detail: str = "") -> None:
+    """Record a read of `request.cluster` that bypasses masking, such as a download."""
+    note(request, action, target, detail=detail, cluster=getattr(request, "cluster", None))
+
+
+def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") -> None:
+    """Record that the account sees secrets, and stop masking them for the rest of the request."""
+    state = masking.current()
+    if not state.is_revealed:
+        note_read(request, action, target, detail=request.path)
+        state.is_revealed = True
 
 
 def etcdctl_for(cluster: Cluster) -> Etcdctl:

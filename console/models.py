@@ -47,6 +47,10 @@ class Account(AbstractBaseUser):
         self.save()
         return password
 
+    def check_password(self, raw_password: str) -> bool:
+        """Reject every password of an account that uses single sign-on."""
+        return super().check_password(raw_password) and not self.identity
+
     def role_on(self, cluster: Cluster) -> Role | None:
         """The account's current role on the cluster, or None if it has none."""
         if not self.is_active:

@@ -23,6 +23,14 @@
     });
   }
 
+  // --- the bar that reveals secrets follows a part of the page that htmx has replaced -------------
+  document.addEventListener("htmx:afterSwap", ({ detail }) => {
+    const html = detail.xhr?.responseText ?? "";
+    const start = html.lastIndexOf('<div id="reveal"');
+    const bar = document.getElementById("reveal");
+    if (start >= 0 && bar) bar.outerHTML = html.slice(start, html.indexOf("</div>", start) + 6);
+  });
+
   // --- menus, dialog, toasts, copy -------------------------------------------------------------
   document.addEventListener("click", (event) => {
     const target = event.target instanceof Element ? event.target : null;

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from console.domain.records import Event, Key
+from console.domain.values.masking import labelled
 from kvserver.proto import kv_pb2
 
 
 def key(kv: kv_pb2.KeyValue, *, has_value: bool) -> Key:
     return Key(
         key=kv.key,
-        value=kv.value if has_value else None,
+        value=labelled(kv.key, kv.value) if has_value else None,
         create_revision=kv.create_revision,
         mod_revision=kv.mod_revision,
         version=kv.version,

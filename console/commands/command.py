@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from console.domain.values.masking import is_masked
 from kvserver.client.key_ranges import KeyRange
 from kvserver.client.txn import COMPARE_FIELDS, Delete, Guard, Operation, Put, Txn
 
@@ -147,7 +148,8 @@ SIGNS = {"=": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
 
 def _compare(guard: Guard) -> Body:
     field = COMPARE_FIELDS.get(guard.target, guard.target)
-    given = guard.given if isinstance(guard.given, bytes) else str(guard.given)
+    operand = guard.given
+    given = shown_value(guard.key, operand) if isinstance(operand, bytes) else str(operand)
     body: Body = {"key": guard.key, "target": guard.target.upper(), "result": SIGNS[guard.sign]}
     body[field] = given
     return body | _set_fields(range_end=guard.end)
@@ -155,7 +157,7 @@ def _compare(guard: Guard) -> Body:
 
 def _operation(operation: Operation) -> Body:
     if isinstance(operation, Put):
-        body: Body = {"key": operation.key, "value": shown_value(operation.value)}
+        body: Body = {"key": operation.key, "value": shown_value(operation.key, operation.value)}
         return {
             "request_put": body
             | _set_fields(lease=operation.lease, ignore_lease=operation.keeps_lease)
@@ -168,7 +170,10 @@ def _operation(operation: Operation) -> Body:
     }
 
 
-def shown_value(value: bytes) -> bytes | str:
-    if len(value) <= VALUE_BYTES_MAX:
-        return value
-    return f"... {len(value)} bytes in base64 ..."
+def shown_value(key: bytes, value: bytes) -> bytes | str:
+    return value if is_shown(key, value) else f"... {len(value)} bytes in base64 ..."
+
+
+def is_shown(key: bytes, value: bytes) -> bool:
+    """Whether a command contains the value. Long values and secrets are replaced by their size."""
+    return len(value) <= VALUE_BYTES_MAX and not is_masked(key, value)

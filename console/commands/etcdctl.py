@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from console.commands.command import (
-    VALUE_BYTES_MAX,
     Body,
     Call,
     Command,
+    is_shown,
     range_call,
     txn_call,
     watch_call,
@@ -173,7 +173,7 @@ class Etcdctl:
         text, without_values = texts
         return self._command(text, [txn_call(txn)], without_values)
 
-    def _txn(self, txn: Txn, value: Callable[[bytes], str]) -> str:
+    def _txn(self, txn: Txn, value: Callable[[bytes, bytes], str]) -> str:
         supported = [guard for guard in txn.guards if _is_supported(guard)]
         text = "\n".join(
             [
@@ -204,28 +204,29 @@ def _read_flags(revision: int, consistency: str) -> list[str]:
     return [*flags, f"--rev={revision}"] if revision else flags
 
 
-def _value(data: bytes) -> str:
-    return go_string(data) if len(data) <= VALUE_BYTES_MAX else _size(data)
+def _value(key: bytes, data: bytes) -> str:
+    return go_string(data) if is_shown(key, data) else _size(key, data)
 
 
-def _size(data: bytes) -> str:
+def _size(key: bytes, data: bytes) -> str:
     return f'"... {len(data)} bytes ..."'
 
 
-def _compare(guard: Guard, value: Callable[[bytes], str]) -> str:
+def _compare(guard: Guard, value: Callable[[bytes, bytes], str]) -> str:
     if isinstance(guard.given, bytes):
-        given = value(guard.given)
+        given = value(guard.key, guard.given)
     else:
         given = go_string(str(guard.given).encode())
     return f"{guard.target}({go_string(guard.key)}) {guard.sign} {given}"
 
 
-def _operation(operation: Operation, value: Callable[[bytes], str]) -> str:
+def _operation(operation: Operation, value: Callable[[bytes, bytes], str]) -> str:
     if isinstance(operation, Put):
         flags = ["--ignore-lease"] if operation.keeps_lease else []
         flags += [f"--lease={operation.lease:x}"] if operation.lease else []
         flags += _dashes(operation.key, operation.value)
-        return " ".join(["put", *flags, go_string(operation.key), value(operation.value)])
+        operands = go_string(operation.key), value(operation.key, operation.value)
+        return " ".join(["put", *flags, *operands])
     flags = []
     if isinstance(operation, Get):
         flags += [f"--limit={operation.limit}"] if operation.limit else []

@@ -4,6 +4,7 @@
 without one, and tests/console/web/test_access.py lists all of them. A view of a cluster gets
 `request.cluster`, `request.role` and `request.reader`. It gets `request.writer` only if the rule
 says that the view writes, the method isn't GET and the connection isn't read-only.
+With `?reveal=1`, any page of a cluster shows secret values, and an audit row says so.
 """
 
 from __future__ import annotations
@@ -23,9 +24,11 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from django_htmx.middleware import HtmxDetails
 
+from console.audit_log import reveal
 from console.cluster_api import Reader, Writer
 from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
+from console.domain.values import masking
 from console.models import Account, Cluster
 
 
@@ -91,8 +94,13 @@ def allow(
                 response = HttpResponse(status=405)
                 response["Allow"] = ", ".join(rule.methods)
                 return response
-            refusal = admit(request, rule, kwargs)
-            return refusal or view(request, *args, **kwargs)
+            if refusal := admit(request, rule, kwargs):
+                return refusal
+            with masking.request_scope():
+                if isinstance(rule.who, Role) and request.GET.get("reveal"):
+                    query = request.GET
+                    reveal(request, query.get("key") or query.get("prefix") or request.path)
+                return view(request, *args, **kwargs)
 
         guarded.access_rule = rule  # type: ignore[attr-defined]
         return guarded

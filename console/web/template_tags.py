@@ -18,6 +18,7 @@ from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
 from console.domain.keys.search import Excerpt
 from console.domain.records import Event
+from console.domain.values import masking
 from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.authors import Change
@@ -74,6 +75,26 @@ def preview(value: bytes) -> str:
 @register.filter
 def summary(value: bytes) -> Summary:
     return summary_of(value)
+
+
+@register.filter
+def value_of(value: bytes, key: bytes) -> bytes:
+    """A value that wasn't read from a cluster, prepared for masking by the name of its key."""
+    return masking.labelled(key, value)
+
+
+@register.inclusion_tag("_reveal.html", takes_context=True)
+def reveal_bar(context: Context) -> dict[str, Any]:
+    """The bar that reveals or hides secrets. It must come after the values of a page."""
+    request, state = context.get("request"), masking.current()
+    if request is None or request.method != "GET":
+        return {}
+    query = request.GET.copy()
+    is_revealed = bool(query.pop("reveal", None)) and state.is_revealed
+    if not is_revealed:
+        query["reveal"] = "1"
+    url = f"{request.path}?{query.urlencode(safe='/')}"
+    return {"url": url, "is_revealed": is_revealed, "has_masked": state.has_masked}
 
 
 @register.filter
@@ -275,7 +296,7 @@ def under(keys: KeyRange) -> SafeString | str:
 def given(guard: Guard) -> str:
     """The operand of a compare."""
     if isinstance(guard.given, bytes):
-        return show(guard.given)
+        return show(masking.masked(masking.labelled(guard.key, guard.given)))
     return f"{guard.given:x}" if guard.target == "lease" else str(guard.given)
 
 

@@ -8,6 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
+from console.domain.values.masking import labelled
 from kvserver.client.batches import Change
 
 SAMPLE = 20
@@ -91,7 +92,9 @@ def _sampled_from_json(data: dict[str, Any]) -> SampledKey:
     change = None
     if "change" in data:
         fields = data["change"]
-        value = None if fields["value"] is None else base64.b64decode(fields["value"])
+        value = (
+            None if fields["value"] is None else labelled(key, base64.b64decode(fields["value"]))
+        )
         change = Change(
             key, int(fields["base"]), value, int(fields["lease"]), keeps_lease=fields["keeps_lease"]
         )

@@ -11,7 +11,7 @@ import json
 import re
 import unicodedata
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from html import escape
 from typing import Any
 
@@ -20,18 +20,16 @@ from pygments import highlight
 from pygments.formatters import HtmlFormatter
 from pygments.lexers import JsonLexer
 
+from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
 from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.objects import MAGIC, type_of
+from kvserver.kubernetes.objects import MAGIC
 from kvserver.kubernetes.objects import decode as decode_object
 from kvserver.kubernetes.yaml_text import to_yaml
 
 HIGHLIGHT_BYTES_MAX = 256 * 1024
 SHOWN_BYTES_MAX = 512 * 1024
 HEX_BYTES_MAX = 64 * 1024
-SECRET_VALUES = "secret"
-"""The decoder that shows the values of a Secret: using it is noted in the audit log."""
-HIDDEN_VALUE = "••••••••"
 YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
 
@@ -279,27 +277,16 @@ def is_kubernetes(value: bytes) -> bool:
 
 
 def decode_kubernetes(value: bytes) -> Decoded:
-    """Show a Kubernetes object like `kubectl get -o yaml`, but hide the values of a Secret."""
+    """Show a Kubernetes object like `kubectl get -o yaml`. The text values of a Secret are shown
+    under `stringData`; its binary values stay in base64."""
     content = decode_object(value)
     if content.get("kind") == "Secret":
-        content["data"] = dict.fromkeys(content.get("data") or {}, HIDDEN_VALUE)
+        for name, encoded in list((content.get("data") or {}).items()):
+            data = base64.b64decode(encoded)
+            if is_text(data):
+                content.setdefault("stringData", {})[name] = data.decode()
+                del content["data"][name]
     return _object_text(content, value)
-
-
-def is_secret(value: bytes) -> bool:
-    return value.startswith(MAGIC) and is_kubernetes(value) and type_of(value)[1] == "Secret"
-
-
-def decode_secret(value: bytes) -> Decoded:
-    """Show a Secret with its text values under `stringData`; binary values stay in base64."""
-    content = decode_object(value)
-    texts = {}
-    for name, encoded in list((content.get("data") or {}).items()):
-        data = base64.b64decode(encoded)
-        if is_text(data):
-            texts[name] = data.decode()
-            del content["data"][name]
-    return _object_text(content | {"stringData": texts}, value)
 
 
 def _object_text(content: dict[str, Any], value: bytes) -> Decoded:
@@ -311,7 +298,6 @@ def _object_text(content: dict[str, Any], value: bytes) -> Decoded:
 
 DECODERS = (
     Decoder("kubernetes", "Kubernetes", is_kubernetes, decode_kubernetes),
-    Decoder(SECRET_VALUES, "Show secret values", is_secret, decode_secret),
     Decoder("json", "JSON", is_json, decode_json),
     Decoder("yaml", "YAML", is_yaml, decode_yaml),
     Decoder("text", "Text", is_text, decode_text),
@@ -321,5 +307,10 @@ DECODERS = (
 
 
 def fitting(value: bytes) -> list[Decoder]:
-    """The decoders that can show the value, the best one first. Hex always can."""
+    """The decoders that can show the value, the best one first. Hex always can. A value with
+    masked secrets has only one decoder, which shows the masked text."""
+    shown = masked(value)
+    if shown != value:
+        best = next(decoder for decoder in DECODERS if decoder.fits(shown))
+        return [replace(best, decode=lambda _: best.decode(shown))]
     return [decoder for decoder in DECODERS if decoder.fits(value)]

@@ -11,6 +11,7 @@ from console.domain.values.decoders import (
     is_text,
     visible,
 )
+from console.domain.values.masking import masked_pair
 from kvserver.client.line_diff import hunks
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
@@ -61,8 +62,8 @@ def compare(before: str, after: str) -> Diff:
 
 def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
     """Compare two values line by line: as text if both are text or Kubernetes objects, otherwise as
-    hex dumps. None counts as empty. The values of a Secret stay hidden."""
-    sides = [value or b"" for value in (before, after)]
+    hex dumps. None counts as empty. Secrets are masked."""
+    sides = masked_pair(before or b"", after or b"")
     if all(is_text(value) or is_kubernetes(value) for value in sides):
         return compare(*map(_readable, sides))
     return compare(*(decode_hex(value).text + "\n" if value else "" for value in sides))

@@ -6,10 +6,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from console.domain.byte_text import show
+from console.domain.values.masking import masked_start
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.objects import MAGIC, decode
 
 PREVIEW_BYTES = 160
+SCANNED_BYTES = 512
+"""How much of a value is searched for secrets that begin in its preview."""
 SIGNATURES = (
     (b"\x89PNG\r\n\x1a\n", "PNG image"),
     (b"\xff\xd8\xff", "JPEG image"),
@@ -43,6 +46,7 @@ def summary_of(value: bytes) -> Summary:
 
 def preview(value: bytes) -> str:
     """The beginning of a value on one line."""
+    value = masked_start(value, SCANNED_BYTES)
     head = value[:PREVIEW_BYTES]
     if len(value) > PREVIEW_BYTES:
         # A character cut in two would show as stray bytes.

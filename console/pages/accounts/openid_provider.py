@@ -15,6 +15,7 @@ from authlib.integrations.base_client import OAuthError
 from authlib.integrations.django_client import OAuth
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
+from joserfc.errors import JoseError
 
 
 class ProviderError(Exception):
@@ -56,5 +57,5 @@ def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
 def _as_provider_error() -> Iterator[None]:
     try:
         yield
-    except (OAuthError, requests.RequestException, KeyError) as error:
+    except (OAuthError, JoseError, requests.RequestException, KeyError, ValueError) as error:
         raise ProviderError(str(error)) from error

@@ -22,6 +22,7 @@ from django.utils import timezone
 
 from console.audit_log import Outcome, note
 from console.domain.accounts.group_roles import Access, access_of
+from console.domain.byte_text import is_plain
 from console.models import Account, Cluster, ClusterGrant
 from console.web.access import Who, allow
 from console.web.redirects import next_path
@@ -83,21 +84,25 @@ def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) 
 
 def name_of(claims: Mapping[str, Any]) -> str:
     name = claims.get("preferred_username") or claims.get("email") or claims["sub"]
-    return str(name)[:150]
+    return Account.normalize_username(str(name))[:150].strip()
 
 
 def account_of(claims: Mapping[str, Any]) -> Account:
     """Return the account for these claims, creating it if needed, and update its roles."""
     groups = claims.get(settings.OIDC_GROUPS_CLAIM) or []
     access = access_of(settings.OIDC_ROLES, [groups] if isinstance(groups, str) else groups)
-    if not access.is_any:
-        raise NotAllowed("None of your groups has a role here. Ask an admin of the console.")
     identity = f"{claims.get('iss', settings.OIDC_ISSUER)}|{claims['sub']}"
+    if not access.is_any:
+        for former in Account.objects.filter(identity=identity):
+            _revoke_access(former)
+        raise NotAllowed("None of your groups has a role here. Ask an admin of the console.")
     name = name_of(claims)
     with transaction.atomic():
         account = Account.objects.filter(identity=identity).first()
         if account is None:
-            if Account.objects.filter(username=name).exists():
+            if not is_plain(name.replace("\\", "/").encode()):
+                raise NotAllowed(f"The name {name!r} has invisible characters. Ask an admin.")
+            if Account.objects.filter(username__iexact=name).exists():
                 raise NotAllowed(f"There is another account {name!r} already. Ask an admin.")
             account = Account(identity=identity, username=name)
             account.set_unusable_password()
@@ -107,6 +112,15 @@ def account_of(claims: Mapping[str, Any]) -> Account:
         account.save()
         _set_roles(account, access)
     return account
+
+
+@transaction.atomic
+def _revoke_access(account: Account) -> None:
+    """Remove the account's roles and end its sessions."""
+    account.grants.all().delete()
+    account.is_admin = False
+    account.set_unusable_password()  # a new random value, which invalidates the sessions
+    account.save()
 
 
 def _set_roles(account: Account, access: Access) -> None:

@@ -101,6 +101,8 @@ def _change_password(request: HttpRequest) -> dict[str, list[str]]:
     attempt.succeeded()
     if new_password != request.POST.get("again", ""):
         return {"again": ["The two new passwords differ."]}
+    if new_password == request.POST.get("current"):
+        return {"new": ["Choose a password that is different from your current one."]}
     try:
         validate_password(new_password, account)
     except ValidationError as error:

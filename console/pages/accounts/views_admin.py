@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from django.contrib import messages
-from django.core.exceptions import ValidationError
+from django.core.exceptions import PermissionDenied, ValidationError
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
@@ -57,6 +57,8 @@ def account(request: HttpRequest, pk: int) -> HttpResponse:
 @allow(Who.CONSOLE_ADMIN, "POST")
 def reset_password(request: HttpRequest, pk: int) -> HttpResponse:
     found = get_object_or_404(Account, pk=pk)
+    if found.identity:
+        raise PermissionDenied("This account uses single sign-on, so it can't have a password.")
     password = found.reset_password()
     note(request, "reset password", found.username)
     return _show_password(request, found, password)

@@ -8,7 +8,7 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 from django.utils import timezone
 
-from console.audit_log import etcdctl_for, note
+from console.audit_log import etcdctl_for, note_read
 from console.cluster_api.own_access import write_limits
 from console.cluster_api.rules import rules_for
 from console.domain.byte_text import show
@@ -18,7 +18,6 @@ from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.domain.values.decoders import (
-    SECRET_VALUES,
     Decoder,
     editable_text,
     fitting,
@@ -71,8 +70,6 @@ def _value_context(request: ConsoleRequest, found: Key) -> dict[str, Any]:
     assert found.value is not None
     decoders = fitting(found.value)
     chosen = _decoder_named(decoders, request.GET.get("as", ""))
-    if chosen.name == SECRET_VALUES:
-        note(request, "show secret values", show(found.key), cluster=request.cluster)
     editable = editable_text(found.value) is not None
     return {
         "found": found,
@@ -97,6 +94,7 @@ def raw(request: ConsoleRequest) -> HttpResponse:
     found, _ = reader.key(name, view_options.revision)
     if found is None:
         return plain(request, "There is no such key", show(name), 404)
+    note_read(request, "download value", show(name), f"revision {found.mod_revision}")
     response = HttpResponse(found.value, content_type="application/octet-stream")
     return as_download(response, file_name(name))
 

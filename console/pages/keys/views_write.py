@@ -13,7 +13,7 @@ from django.contrib import messages
 from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded, reveal
 from console.cluster_api import ClusterError, Compacted
 from console.domain.byte_text import show
 from console.domain.durations import parse_seconds
@@ -24,6 +24,7 @@ from console.domain.records import Key, Written
 from console.domain.roles import Role
 from console.domain.values.decoders import editable_text, visible, why_not_editable
 from console.domain.values.diff import Diff, compare
+from console.domain.values.masking import has_secrets
 from console.domain.values.merge import merge
 from console.domain.values.value_check import check, format_of, problem_of
 from console.pages.keys.context import key_context, lease_of
@@ -83,6 +84,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         reason = why_not_editable(found.value or b"")
         context = {**page, "found": found, "why": reason}
         return render(request, "keys/not_editable.html", context, status=409)
+    _reveal_for_editing(request, found)
     draft = Draft(
         key_text=show(name), value_text=text, base=found.mod_revision, held_lease=found.lease
     )
@@ -97,12 +99,20 @@ def edit_key(request: WriteRequest) -> HttpResponse:
     return render(request, "keys/form.html", context)
 
 
+def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
+    """Record that the editor shows a secret. It can't be edited while it is masked."""
+    for version in versions:
+        if version and has_secrets(version.value or b""):
+            reveal(request, show(version.key), "open secret in editor")
+
+
 def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     """Show the diff of an edit without writing it."""
     with attempt(f"Reading the key {draft.key_text}", **page):
         current, newest = request.reader.key(draft.key)
     if current is None or current.mod_revision != draft.base:
         return _conflict(request, draft, current, newest, page)
+    _reveal_for_editing(request, current)
     context = {
         **page,
         "draft": draft,
@@ -161,6 +171,7 @@ def _conflict(
 ) -> HttpResponse:
     """Render the conflict page with the original value, the concurrent change and the edit."""
     original = _key_at(request, draft.key, draft.base)
+    _reveal_for_editing(request, original, theirs)
     base = _text(original) if original else None
     their_text = _text(theirs)
     yours = visible(draft.value_text)

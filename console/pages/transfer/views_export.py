@@ -8,7 +8,9 @@ from asgiref.sync import sync_to_async
 from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpResponse, StreamingHttpResponse
 
+from console.audit_log import note_read
 from console.cluster_api import ClusterError, Reader
+from console.domain.byte_text import describe_range, show
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import read_parts
 from console.domain.roles import Role
@@ -37,6 +39,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
         # If reading fails at the start, an error page is shown instead of an empty file.
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
+    note_read(request, "export keys", describe_range(keys), f"revision {revision}")
     pages = export_chunks(reader, keys, revision, kind)
     body = _iterate_in_thread(pages) if isinstance(request, ASGIRequest) else pages
     response = StreamingHttpResponse(body, content_type=TYPES[kind])
@@ -54,6 +57,7 @@ def export_selected(request: ConsoleRequest) -> HttpResponse:
         return plain(request, "Nothing to export", sentence(error), 400)
     with attempt("Exporting keys", section="keys"):
         found = request.reader.keys_at(keys, revision)
+    note_read(request, "export keys", ", ".join(map(show, keys)))
     body = b"".join(encode_entry(key, "ndjson") for key in found if key)
     response = HttpResponse(body, content_type=TYPES["ndjson"])
     return as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")

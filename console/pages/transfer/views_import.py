@@ -14,6 +14,7 @@ from typing import Any
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
+from console.audit_log import note_read
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import recall
 from console.domain.backups.archive import ArchiveError
@@ -22,6 +23,7 @@ from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
 from console.domain.values.diff import Diff, compare_bytes
+from console.domain.values.masking import labelled
 from console.jobs.backups import snapshot_job
 from console.jobs.transfer.copy_source import keys_in_backup, keys_under, source_of
 from console.jobs.transfer.import_file import Source, first_entry, keep, lines
@@ -170,7 +172,9 @@ def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]
         request.reader.keys_at([entry.key for entry in detailed], plan.base) if detailed else []
     )
     diffs = {
-        entry.key: compare_bytes(current.value if current else None, entry.change.value)
+        entry.key: compare_bytes(
+            current.value if current else None, labelled(entry.key, entry.change.value or b"")
+        )
         for entry, current in zip(detailed, current_keys, strict=True)
         if entry.change
     }
@@ -275,4 +279,5 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
                 raise KeyFileError(f"sign in to {cluster.name} first")
         keys = keys_under(Reader(cluster), prefix, revision)
         text = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
+    note_read(request, "compare keys", f"{text}: {show(prefix) or 'all keys'}")
     return source_of(keys, prefix, target, f"{text}: {show(prefix) or 'all keys'}")

@@ -10,6 +10,7 @@ from typing import Any
 
 from django.http import HttpResponse
 
+from console.audit_log import note_read
 from console.domain.byte_text import show
 from console.domain.records import Event, Key
 from console.domain.roles import Role
@@ -59,6 +60,8 @@ def export(request: ConsoleRequest) -> HttpResponse:
             lines.append(_line(gap | range_field))
     if stopped_at:
         lines.append(_line({"gap": "not exported", "from_revision": str(stopped_at)}))
+    target = ", ".join(map(label, scope.ranges))
+    note_read(request, "export changes", target, f"revisions {first} to {until}")
     name = file_name(f"watch-{request.cluster.slug}-{first}-{until}".encode())
     response = HttpResponse(b"".join(lines), content_type="application/x-ndjson")
     return as_download(response, f"{name}.ndjson")

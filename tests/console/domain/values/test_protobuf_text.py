@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from console.domain.values import masking
 from console.domain.values.decoders import DECODERS, fitting
 from console.domain.values.protobuf_text import (
     is_message,
@@ -32,9 +33,12 @@ def test_kubernetes_object_is_shown_as_yaml() -> None:
 def test_values_of_a_secret_are_shown_only_on_request() -> None:
     data = {"password": "aHVudGVyMg==", "key": "//4="}
     secret = {"kind": "Secret", "apiVersion": "v1", "metadata": {"name": "db"}, "data": data}
-    first, second, *_ = fitting(encode(secret))
-    assert "aHVudGVyMg" not in first.decode(encode(secret)).text
-    text = second.decode(encode(secret)).text
+    secret["metadata"]["annotations"] = {"last-applied-configuration": "aHVudGVyMg=="}
+    [only] = fitting(encode(secret))
+    assert "aHVudGVyMg" not in only.decode(encode(secret)).text
+    with masking.request_scope():
+        masking.current().is_revealed = True
+        text = fitting(encode(secret))[0].decode(encode(secret)).text
     assert "  password: hunter2\n" in text
     assert "  key: //4=\n" in text
 

@@ -269,3 +269,13 @@ def test_duplicate_account_name_is_rejected(as_admin, ada) -> None:
     response = as_admin.post(reverse("new_account"), {"username": "ada"})
     assert response.status_code == 422
     assert errors(response) == {"username"}
+
+
+def test_temporary_password_is_not_accepted_as_the_new_one(db) -> None:
+    account = Account(username="newcomer")
+    temporary = account.reset_password()
+    browser = Browser()
+    browser.force_login(account)
+    form = dict.fromkeys(("current", "new", "again"), temporary)
+    assert browser.post(reverse("password"), form).status_code == 422
+    assert Account.objects.get(pk=account.pk).must_change_password

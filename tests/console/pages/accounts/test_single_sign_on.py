@@ -17,7 +17,7 @@ from tests.console.support.pages import text_of
 from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
 
 pytestmark = pytest.mark.django_db
-PEOPLE = {"ada": ["platform"], "bob": ["shop", "other"], "eve": []}
+PEOPLE = {"ada": ["platform"], "bob": ["shop", "other"], "eve": [], "bob ": ["shop"]}
 
 
 @pytest.fixture(scope="module")
@@ -82,6 +82,35 @@ def test_sso_does_not_take_over_an_account_with_a_password() -> None:
     assert response.status_code == 403 and "another account" in response.text
     local_account.refresh_from_db()
     assert local_account.is_admin and not local_account.identity
+
+
+def test_sso_name_with_a_trailing_space_does_not_imitate_another_account() -> None:
+    Account.objects.create("bob", "a long password")
+    assert sign_in("bob%20").status_code == 403
+    assert Account.objects.count() == 1
+
+
+def test_refused_sso_sign_in_removes_the_old_roles_and_sessions(settings: Any) -> None:
+    browser = sign_in("ada").client
+    assert browser.get(reverse("password")).status_code == 200
+    settings.OIDC_ROLES = parse_roles("shop=viewer")
+    assert sign_in("ada").status_code == 403
+    assert roles_of("ada") == {"prod": None, "test": None}
+    assert browser.get(reverse("password")).status_code == 302
+
+
+def test_sso_account_cannot_get_or_use_a_password() -> None:
+    browser, account = sign_in("ada").client, Account.objects.get()
+    assert browser.post(reverse("reset_password", args=[account.pk])).status_code == 403
+    form = {"username": "ada", "password": account.reset_password()}
+    assert Browser().post(reverse("login"), form).status_code == 401
+
+
+def test_id_token_with_another_nonce_is_rejected() -> None:
+    browser = Browser()
+    start = browser.get(reverse("sso_start"))["Location"].replace("nonce=", "nonce=x")
+    callback = requests.get(f"{start}&sub=ada", allow_redirects=False, timeout=60)
+    assert browser.get(callback.headers["Location"]).status_code == 401
 
 
 def test_sso_callback_without_a_started_sign_in_is_rejected() -> None:

@@ -1,0 +1,76 @@
+"""Which values count as secrets, and what remains visible of them."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from console.domain.values.diff import compare_bytes
+from console.domain.values.masking import CHANGED, MASK, has_secrets, labelled, masked, masked_pair
+from console.domain.values.value_summary import summary_of
+from kvserver.kubernetes.objects import encode
+
+SECRETS = [
+    b'{"host": "db", "password": "a\\"b hunter2"}',
+    b'{"dbPassword":"hunter2"}',
+    b'{"passwords": ["a]", "hunter2"]}',
+    b'{"inner": "{\\"token\\":\\"hunter2\\"}"}',
+    b'{"name": "DB_PASSWORD", "value": "hunter2"}',
+    b'{"url": "postgres://app:p@hunter2@db/shop"}',
+    b'{"pem": "-----BEGIN PRIVATE KEY-----\\nhunter2\\n-----END PRIVATE KEY-----"}',
+    b'{"data": {"a": "hunter2", "b": "' + b"x" * 900 + b'"}, "kind": "Secret"}',
+    b"db:\n  password: two words, hunter2\n  port: 1\n",
+    b"api_key: |\n  first\n  hunter2\nport: 1\n",
+    b"AWS_SECRET_ACCESS_KEY=hunter2\r\nREGION=eu\r\n",
+    b"<password>hunter2</password>",
+    b"ghp_hunter2aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
+    b"certificate\n-----BEGIN RSA PRIVATE KEY-----\nhunter2\n",
+    encode({"apiVersion": "v1", "kind": "ConfigMap", "data": {"a": "password=hunter2"}}),
+]
+
+
+@pytest.mark.parametrize("value", SECRETS, ids=range(len(SECRETS)))
+def test_secret_in_a_value_is_masked(value: bytes) -> None:
+    assert b"hunter2" not in masked(value) and MASK in masked(value)
+    assert "hunter2" not in summary_of(value).text
+    assert "hunter2" not in str(compare_bytes(b"", value))
+
+
+def test_masked_json_stays_valid_and_keeps_its_other_fields() -> None:
+    shown = json.loads(masked(b'{"token": 1234, "secret": "x", "port": 5432}'))
+    assert shown == {"token": MASK.decode(), "secret": MASK.decode(), "port": 5432}
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b'{"token_ttl": 30, "max_tokens": 5, "password": "", "secret": null, "useToken": true}',
+        b"secret:\n  secretName: db\n",
+        b"https://example.com:8443/a@b",
+        b"-----BEGIN CERTIFICATE-----\nabc\n-----END CERTIFICATE-----",
+    ],
+)
+def test_ordinary_value_is_not_masked(value: bytes) -> None:
+    assert not has_secrets(labelled(b"/app/token_ttl", value))
+
+
+@pytest.mark.parametrize("key", [b"/db/password", b"/a/secrets/db", b"/tls.key", b"a:API_KEY"])
+def test_value_of_a_key_with_a_secret_name_is_masked(key: bytes) -> None:
+    assert masked(labelled(key, b"hunter2")) == MASK
+
+
+def test_changed_secret_is_visible_as_a_change() -> None:
+    assert masked_pair(b"token=a\npwd=b", b"token=a\npwd=c")[1] == b"token=%s\npwd=%s" % (
+        MASK,
+        CHANGED,
+    )
+    assert masked_pair(labelled(b"/token", b"a"), b"b") == (MASK, CHANGED)
+    assert not compare_bytes(b"pwd=a\npwd=b\n", b"pwd=b\npwd=a\n").is_empty
+    assert compare_bytes(b"pwd=a", b"pwd=a").is_empty
+
+
+@pytest.mark.parametrize("unit", [b"token ", b'token=\\"', b"://a:", b'pwd:["', b"token=|\n"])
+def test_hostile_value_is_masked_in_linear_time(unit: bytes) -> None:
+    # Quadratic time would exceed the test's timeout.
+    assert masked(b"pwd=a\n" + unit * 50_000).startswith(b"pwd=" + MASK)
