@@ -126,6 +126,11 @@ class Cluster(models.Model):
         return self.etcd_user
 
     @property
+    def is_monitored(self) -> bool:
+        """Whether the console can reach the cluster without a person's credentials."""
+        return not self.asks_sign_in or bool(self.etcd_user or self.tls_certificate)
+
+    @property
     def is_production(self) -> bool:
         return self.environment == self.Environment.PRODUCTION
 

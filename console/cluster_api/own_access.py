@@ -51,14 +51,14 @@ def own_access(reader: Reader) -> OwnAccess:
 
 REMEMBERED_SECONDS = 5.0
 REMEMBERED_MAX = 200
-_remembered: dict[tuple[int, str, object], tuple[float, OwnAccess]] = {}
+_remembered: dict[tuple[int, int, object], tuple[float, OwnAccess]] = {}
 
 
 def recent_access(reader: Reader) -> OwnAccess:
-    """Return `own_access`, cached for a few seconds. Use it only for hints on pages; the server
-    checks every request."""
+    """Return `own_access`, cached for a few seconds. A changed permission takes effect on pages
+    after that time; the server checks every request."""
     cluster = reader.cluster
-    cache_key, now = (cluster.pk, connection_user(cluster), cluster.changed_at), time.monotonic()
+    cache_key, now = (cluster.pk, hash(cluster.credentials), cluster.changed_at), time.monotonic()
     taken_at, access = _remembered.get(cache_key, (float("-inf"), None))
     if access is None or now - taken_at > REMEMBERED_SECONDS:
         if len(_remembered) >= REMEMBERED_MAX:

@@ -7,6 +7,8 @@ session to the client.
 from __future__ import annotations
 
 import json
+from contextlib import suppress
+from copy import copy
 from typing import Any
 
 from console.encryption import SecretLost, decrypt, encrypt
@@ -40,6 +42,25 @@ def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
 
 def forget(session: Any, cluster: Cluster) -> None:
     session.pop(f"{PREFIX}{cluster.pk}", None)
+
+
+def with_stored_user(cluster: Cluster) -> Cluster:
+    """Return the connection as background tasks use it: with its stored etcd user, even if people
+    sign in with their own."""
+    if not cluster.asks_sign_in:
+        return cluster
+    unattended = copy(cluster)
+    unattended.credentials = None
+    if cluster.etcd_user:
+        password = ""
+        with suppress(SecretLost):  # the failed sign-in is reported
+            password = decrypt(cluster.etcd_password_encrypted)
+        unattended.credentials = PersonalCredentials(cluster.etcd_user, password)
+    return unattended
+
+
+def monitored_clusters() -> list[Cluster]:
+    return [with_stored_user(cluster) for cluster in Cluster.objects.all() if cluster.is_monitored]
 
 
 def password_of(cluster: Cluster) -> str:

@@ -93,6 +93,8 @@ class LeaseList:
     total: int
     unseen: int
     why_unseen: str
+    is_partial: bool = False
+    """Whether leases may be missing, because not all readable keys were searched."""
 
 
 @dataclass(frozen=True, slots=True)

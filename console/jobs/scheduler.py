@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 
 from django.utils.timezone import now
 
+from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.backups import backup_index, uploads
 from console.jobs import runner, worker
 from console.jobs.backups import snapshot_job
@@ -64,7 +65,8 @@ def start_due_snapshots(at: datetime | None = None) -> list[Job]:
         if not won:
             continue
         try:
-            started.append(start_snapshot(schedule.cluster, None, is_scheduled=True))
+            cluster = with_stored_user(schedule.cluster)
+            started.append(start_snapshot(cluster, None, is_scheduled=True))
         except worker.Busy:
             again = at + timedelta(seconds=BUSY_SECONDS)
             SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=again)

@@ -1,8 +1,8 @@
 """Records the health of all clusters, so that the charts need no Prometheus.
 
 There is one row per member every ten seconds. After a day they are reduced to one in five minutes,
-which is kept for ninety days. Connections for which users have to sign in to etcd are left out,
-because the console has no credentials for them. Runs in a thread of the process that serves.
+which is kept for ninety days. Connections where people sign in with their own etcd user are sampled
+with the stored user, if there is one. Runs in a thread of the process that serves.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from time import monotonic, time
 from django.db import connections
 
 from console.cluster_api import Reader
+from console.cluster_api.personal_credentials import monitored_clusters
 from console.models import Cluster, LeaderChange, Sample
 from console.monitoring.background import exclusive
 from console.monitoring.sampler import sampler
@@ -51,7 +52,7 @@ def record_all(pool: ThreadPoolExecutor) -> None:
     """One sample of every cluster, taken in parallel, so that one that is down doesn't delay the
     others."""
     second = int(time()) // SAMPLE_SECONDS * SAMPLE_SECONDS
-    clusters = list(Cluster.objects.filter(asks_sign_in=False))
+    clusters = monitored_clusters()
     found = pool.map(_read_health, clusters)
     for cluster, health in zip(clusters, found, strict=True):
         if health is not None:

@@ -51,13 +51,13 @@ class Sampler:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._slots: dict[tuple[int, str], _Slot] = {}
+        self._slots: dict[tuple[int, int], _Slot] = {}
 
     def snapshot(self, cluster: Cluster) -> Snapshot:
         """The members' state now, at most a second old."""
         with self._lock:
             # With personal credentials, each user has separate results.
-            cache_key = (cluster.pk, cluster.user_name)
+            cache_key = (cluster.pk, hash(cluster.credentials))
             slot = self._slots.get(cache_key)
             if slot is None or slot.stamp != cluster.changed_at:
                 slot = self._slots[cache_key] = _Slot(stamp=cluster.changed_at)
@@ -88,7 +88,7 @@ class Sampler:
 
     def latest(self, cluster: Cluster) -> Snapshot | None:
         """The last known state, without polling the members."""
-        slot = self._slots.get((cluster.pk, cluster.user_name))
+        slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
         return slot.snapshot if slot and slot.stamp == cluster.changed_at else None
 
     def check_leader(self, cluster: Cluster) -> None:
@@ -111,7 +111,7 @@ class Sampler:
     def forget(self, cluster: Cluster) -> None:
         """Discard the cached result, for example after a membership change."""
         with self._lock:
-            slot = self._slots.get((cluster.pk, cluster.user_name))
+            slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
         if slot:
             with slot.lock:
                 slot.snapshot = None

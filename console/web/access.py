@@ -26,10 +26,12 @@ from django_htmx.middleware import HtmxDetails
 
 from console.audit_log import reveal
 from console.cluster_api import Reader, Writer
+from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
 from console.domain.values import masking
 from console.models import Account, Cluster
+from console.web.visibility import sees_all_results
 
 
 class Who(Enum):
@@ -43,13 +45,16 @@ class Who(Enum):
 @dataclass(frozen=True, slots=True)
 class Rule:
     """Who may open a view. `writes`: its POST changes the cluster, which a read-only connection
-    forbids."""
+    forbids. `own_ranges`: its reader leaves out keys that the etcd user may not read. `all_keys`:
+    it shows stored results about all keys, so a personal etcd user needs the root role."""
 
     who: Who | Role
     methods: tuple[str, ...] = ("GET", "HEAD")
     writes: bool = False
     before_password_change: bool = False
     before_etcd_sign_in: bool = False
+    own_ranges: bool = False
+    all_keys: bool = False
 
 
 class ReadOnly(PermissionDenied):
@@ -82,10 +87,14 @@ def allow(
     writes: bool = False,
     before_password_change: bool = False,
     before_etcd_sign_in: bool = False,
+    own_ranges: bool = False,
+    all_keys: bool = False,
 ) -> Callable[[View], View]:
     """Declare and enforce a view's rule. Without methods it answers GET only."""
     verbs = tuple(dict.fromkeys(v for m in methods or ("GET",) for v in _with_head(m)))
-    rule = Rule(who, verbs, writes, before_password_change, before_etcd_sign_in)
+    rule = Rule(
+        who, verbs, writes, before_password_change, before_etcd_sign_in, own_ranges, all_keys
+    )
 
     def decorate(view: View) -> View:
         @wraps(view)
@@ -158,6 +167,13 @@ def enter_cluster(
         cluster.credentials = recall(request.session, cluster)
         if cluster.credentials is None and not rule.before_etcd_sign_in:
             return to_etcd_sign_in(request, slug)
+    if rule.all_keys and not sees_all_results(cluster, account):
+        raise PermissionDenied(
+            "Backups and size reports cover all keys, so they require an etcd user with the root "
+            f"role. You are signed in as {cluster.user_name}."
+        )
+    if rule.own_ranges:
+        request.reader = within_own_ranges(Reader(cluster))  # type: ignore[attr-defined]
     return None
 
 

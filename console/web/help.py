@@ -211,8 +211,12 @@ PAGES: dict[str, tuple[str, ...]] = {
     ),
     "key_access": ("The users who may read or change this key, with the role that allows it.",),
     "enable_auth": (
-        "Afterwards, every client has to sign in. The checks prevent you from locking out "
-        "yourself and the console.",
+        "Creates the root user and a separate user for this console, then requires every client "
+        "to sign in. The console saves its own credentials first, so it keeps its access.",
+    ),
+    "team_access": (
+        "Creates a role with access to one prefix, and gives it to the team's users. Use the same "
+        "team name again to add users or another prefix.",
     ),
     "disable_auth": (
         "Afterwards, every client that can reach the cluster may read and change everything. "

@@ -1,8 +1,4 @@
-"""Checks before authentication is enabled or disabled, and who would lose access.
-
-If authentication is enabled with credentials that don't work, the console
-is locked out; if it is disabled, any client has access (spec/auth.md §3).
-"""
+"""Determines who loses access when authentication is enabled."""
 
 from __future__ import annotations
 
@@ -10,61 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from console.domain.users.directory import Directory, EtcdUser
-
-
-@dataclass(frozen=True, slots=True)
-class Check:
-    """A precondition. `remedy` identifies the action that fixes it if it isn't met."""
-
-    is_met: bool
-    text: str
-    remedy: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """The user as which a connection authenticates. `method` is password, certificate or
-    nothing."""
-
-    name: str
-    method: str
-    user: EtcdUser | None
-
-
-def before_enabling(root: EtcdUser | None, identity: Identity) -> list[Check]:
-    """Return the checks before authentication is enabled: the server's two conditions, and those
-    that keep the console from being locked out."""
-    method = (
-        "its client certificate" if identity.method == "certificate" else "the password it holds"
-    )
-    subject = f"The user {identity.name}" if identity.name else "The connection's user"
-    return [
-        Check(root is not None, "The user root exists", "create-root"),
-        Check(
-            bool(root and root.is_admin),
-            "The user root has the role root",
-            "grant-root" if root else "",
-        ),
-        Check(
-            identity.method != "nothing",
-            f"This connection comes as {identity.name}, by {method}"
-            if identity.method != "nothing"
-            else "This connection has a user and a password, or a client certificate",
-            "connection",
-        ),
-        Check(identity.user is not None, f"{subject} exists in etcd", "create-own"),
-        Check(
-            bool(identity.user and identity.user.is_admin),
-            f"{subject} has the role root, so that the console can manage users and disable "
-            "authentication again",
-            "grant-own" if identity.user else "",
-        ),
-    ]
-
-
-def before_disabling(identity: Identity) -> list[Check]:
-    subject = f"The user {identity.name}" if identity.name else "The connection's user"
-    return [Check(bool(identity.user and identity.user.is_admin), f"{subject} has the role root")]
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ from kvserver.client.txn import Put
 CANNOT_OPEN = "This snapshot cannot be opened"
 
 
-@allow(Role.OPERATOR, "GET", "POST")
+@allow(Role.OPERATOR, "GET", "POST", all_keys=True)
 def browse(request: ConsoleRequest) -> HttpResponse:
     """List the keys of the snapshot `file`, one page at a time. POST starts a job to index it."""
     name = request.POST.get("file") or request.GET.get("file", "")
@@ -100,7 +100,7 @@ def _key_url(request: ConsoleRequest, file: str, key: bytes) -> str:
     return key_url(request.cluster, key, "snapshot_key", file=file)
 
 
-@allow(Role.OPERATOR, "GET", "POST", writes=True)
+@allow(Role.OPERATOR, "GET", "POST", writes=True, all_keys=True)
 def snapshot_key(request: WriteRequest) -> HttpResponse:
     """Compare a key in the snapshot `file` with its current value. POST restores the key if its
     mod_revision is still `base`."""

@@ -36,7 +36,7 @@ EVERY_MINUTES_MAX = 366 * 24 * 60
 COUNT_MAX = 10_000
 
 
-@allow(Role.OPERATOR)
+@allow(Role.OPERATOR, all_keys=True)
 def snapshots(request: ConsoleRequest) -> HttpResponse:
     return _page(request, _fields(_schedule(request)), {})
 
@@ -125,7 +125,7 @@ def _fields(schedule: SnapshotSchedule) -> dict[str, Any]:
     }
 
 
-@allow(Role.OPERATOR, "POST")
+@allow(Role.OPERATOR, "POST", all_keys=True)
 def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     """Save the snapshot schedule. This changes only the console's settings."""
     post = request.POST
@@ -138,11 +138,8 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
         errors["every"] = "Minutes, hours or days."
     count = _number(fields["keep_count"], "keep_count", 1, COUNT_MAX, errors)
     days = _number(fields["keep_days"] or "0", "keep_days", 0, COUNT_MAX, errors)
-    if is_on and request.cluster.asks_sign_in:
-        errors["is_on"] = (
-            "Each person signs in to this cluster with their own etcd user, so scheduled snapshots "
-            "need one too. Enter an etcd user for this connection first."
-        )
+    if is_on and not request.cluster.is_monitored:
+        errors["is_on"] = "Scheduled backups need a stored etcd user. Add one to this connection."
     if errors:
         return _page(request, fields | {"is_on": is_on}, errors)
     schedule = _schedule(request)
@@ -176,7 +173,7 @@ def _number(text: str, name: str, minimum: int, maximum: int, errors: dict[str, 
     return 0
 
 
-@allow(Role.OPERATOR, "POST")
+@allow(Role.OPERATOR, "POST", all_keys=True)
 def save_snapshot(request: ConsoleRequest) -> HttpResponse:
     """Start a job that saves a snapshot to the snapshot directory."""
     address = client_address(request)
@@ -188,7 +185,7 @@ def save_snapshot(request: ConsoleRequest) -> HttpResponse:
     return redirect("job", request.cluster.slug, job.pk)
 
 
-@allow(Role.OPERATOR, "POST")
+@allow(Role.OPERATOR, "POST", all_keys=True)
 def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     """Stream a member's snapshot to the browser without storing it."""
     health = sampler.snapshot(request.cluster).health
@@ -211,7 +208,7 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     return FileDownload(iter(stream), stream.total_bytes, name, on_finish)
 
 
-@allow(Role.OPERATOR, "POST")
+@allow(Role.OPERATOR, "POST", all_keys=True)
 def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
     """Send a saved snapshot to the browser."""
     saved = Snapshot.objects.filter(cluster=request.cluster, pk=snapshot).first()

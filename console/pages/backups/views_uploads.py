@@ -27,7 +27,7 @@ NO_FILE = "No backup was sent"
 NOT_STORED = "The backup could not be kept"
 
 
-@allow(Role.OPERATOR, "POST")
+@allow(Role.OPERATOR, "POST", all_keys=True)
 def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
     """Store an uploaded snapshot and start a job that verifies its digest and indexes it.
 
@@ -70,7 +70,7 @@ def _browse_url(request: ConsoleRequest, name: str) -> str:
     return page_url(request.cluster, "browse_snapshot", file=name)
 
 
-@allow(Role.OPERATOR, "GET", "POST")
+@allow(Role.OPERATOR, "GET", "POST", all_keys=True)
 def remove_upload(request: ConsoleRequest) -> HttpResponse:
     """Delete the uploaded snapshot `file`, after a confirmation."""
     name = request.POST.get("file") or request.GET.get("file", "")

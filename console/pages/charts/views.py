@@ -75,7 +75,7 @@ def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
         "changes": list(reversed(changes))[:CHANGES_SHOWN],
         "changes_count": len(changes),
         "findings": series.findings(slot_samples, span, [change.second for change in changes]),
-        "is_sampled": not cluster.asks_sign_in,
+        "is_sampled": cluster.is_monitored,
         "has_samples": bool(slot_samples),
     }
 
@@ -202,7 +202,9 @@ def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list
     markers = [
         geometry.Mark(
             geometry.x_of(int(row.at.timestamp()), span),
-            f"{row.at:%m-%d %H:%M:%S} {row.account_name}: {row.action} {row.target[:60]}",
+            f"{row.at:%m-%d %H:%M:%S} {row.account_name}: {row.action}"
+            # With personal etcd users, the target may be a key that this person can't read.
+            + ("" if cluster.asks_sign_in else f" {row.target[:60]}"),
             "audit",
         )
         for row in rows

@@ -35,7 +35,7 @@ LINES_SHOWN = 6
 DIFF_BYTES_MAX = 64 * 1024
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def history(request: ConsoleRequest) -> HttpResponse:
     shows = "deleted" if request.GET.get("show") == "deleted" else "changes"
     page: dict[str, Any] = {
@@ -167,7 +167,7 @@ class Change:
     diff: Diff | None
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
     """Show all changes of one revision."""
     page: dict[str, Any] = {

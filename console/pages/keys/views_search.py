@@ -27,7 +27,7 @@ from kvserver.client.key_ranges import KeyRange, prefix_range
 STEP_SECONDS_MAX = 3.0
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def search(request: ConsoleRequest) -> HttpResponse:
     query = request.GET
     page: dict[str, Any] = {

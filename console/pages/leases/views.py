@@ -28,7 +28,7 @@ KEYS_SHOWN = 200
 TTL_SECONDS_MAX = 9_000_000_000  # spec/lease.md G3
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def leases(request: ConsoleRequest) -> HttpResponse:
     page: dict[str, Any] = {
         **page_context("leases"),

@@ -18,7 +18,7 @@ from console.web.key_urls import BadAddress, bytes_of
 from console.web.layout import page_context
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def locks(request: ConsoleRequest) -> HttpResponse:
     page: dict[str, Any] = {
         **page_context("leases", "Locks and elections"),
@@ -26,7 +26,7 @@ def locks(request: ConsoleRequest) -> HttpResponse:
         "prefix": request.GET.get("prefix", ""),
     }
     try:
-        held_locks = locks_of(request.cluster, bytes_of(page["prefix"]))
+        held_locks = locks_of(request.reader, bytes_of(page["prefix"]))
     except BadAddress as error:
         return plain(request, "This address names no prefix", str(error), 400)
     except TooManyLeases:

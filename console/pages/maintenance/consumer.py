@@ -9,7 +9,8 @@ from channels.db import database_sync_to_async
 from console.domain.roles import Role
 from console.models import Job
 from console.pages.maintenance.job_context import fragment
-from console.web.live import LiveConsumer
+from console.web.live import LiveConsumer, account_of
+from console.web.visibility import visible_jobs
 
 TICK_SECONDS = 1.0
 
@@ -28,7 +29,7 @@ class JobConsumer(LiveConsumer):
 
     def _html(self) -> str:
         pk = self.scope["url_route"]["kwargs"]["job"]
-        job = Job.objects.filter(cluster=self.cluster, pk=pk).first()
+        job = visible_jobs(self.cluster, account_of(self.session_key)).filter(pk=pk).first()
         return self.html_of(job) if job else ""
 
     def html_of(self, job: Job) -> str:

@@ -18,6 +18,7 @@ from console.pages.maintenance.job_context import job_context
 from console.pages.overview.context import MemberRow, health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
+from console.web.visibility import visible_jobs
 from kvserver.client.diagnosis import Alarm
 
 JOBS_SHOWN = 8
@@ -38,7 +39,7 @@ def live(request: ConsoleRequest) -> HttpResponse:
 
 def live_context(request: ConsoleRequest) -> dict[str, Any]:
     health, rows = health_now(request.cluster)
-    jobs = list(Job.objects.filter(cluster=request.cluster)[:JOBS_SHOWN])
+    jobs = list(visible_jobs(request.cluster, request.user)[:JOBS_SHOWN])
     return {
         "health": health,
         "rows": [_database(row, health.alarms) for row in rows],
@@ -107,7 +108,7 @@ def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
 
 def job_of(request: ConsoleRequest, pk: int) -> Job:
-    found = Job.objects.filter(cluster=request.cluster, pk=pk).first()
+    found = visible_jobs(request.cluster, request.user).filter(pk=pk).first()
     if found is None:
         raise Http404("There is no such job on this cluster.")
     return found

@@ -41,7 +41,7 @@ SORTS = {
 }
 
 
-@allow(Role.OPERATOR, "GET", "POST")
+@allow(Role.OPERATOR, "GET", "POST", all_keys=True)
 def sizes(request: ConsoleRequest) -> HttpResponse:
     """Show the newest size scan, grouped by prefixes of `depth` and ordered by `sort`.
 

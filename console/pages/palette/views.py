@@ -8,6 +8,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.cluster_api import ClusterError, Denied, Reader
+from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
 from console.domain.byte_text import show
 from console.domain.keys.search import Needle, scan
@@ -66,7 +67,7 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
     """Return the template context with the matching keys, or with an error message."""
     try:
         prefix = bytes_of(query)
-        part = Reader(cluster).part(prefix_range(prefix), KEYS_SHOWN)
+        part = within_own_ranges(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
     except BadAddress as error:
         return {"trouble": f"Not looked for as a key: {error}."}
     except Denied:
@@ -101,7 +102,7 @@ def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Target]:
     """Return keys that contain `text` but don't start with it, from a time-limited scan."""
     deadline = time.monotonic() + CONTAINING_SECONDS_MAX
     step = scan(
-        Reader(cluster).part,
+        within_own_ranges(Reader(cluster)).part,
         EVERYTHING,
         Needle(text, ignores_case=True),
         is_out_of_time=lambda: time.monotonic() > deadline,

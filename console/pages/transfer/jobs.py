@@ -12,6 +12,7 @@ from console.jobs.worker import Step
 from console.models import Job
 from console.web.access import ConsoleRequest
 from console.web.errors import plain
+from console.web.visibility import visible_jobs
 
 
 def begin(request: ConsoleRequest, kind: str, parameters: dict[str, Any], steps: list[Step]) -> Job:
@@ -22,9 +23,11 @@ def begin(request: ConsoleRequest, kind: str, parameters: dict[str, Any], steps:
 
 
 def busy(request: ConsoleRequest) -> HttpResponse:
-    running = Job.objects.filter(
-        cluster=request.cluster, lane=Job.Lane.KEYS, state=Job.State.RUNNING
-    ).first()
+    running = (
+        visible_jobs(request.cluster, request.user)
+        .filter(lane=Job.Lane.KEYS, state=Job.State.RUNNING)
+        .first()
+    )
     running_text = (
         f" {running.get_kind_display()} {running.pk} of {running.account_name}" if running else ""
     )
@@ -37,5 +40,7 @@ def planned(request: ConsoleRequest, text: str) -> Job | None:
     """Return the finished comparison job with the ID `text`, or None."""
     if not (text.isascii() and text.isdigit() and len(text) < 18):
         return None
-    done = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.COMPARE, state=Job.State.DONE)
+    done = visible_jobs(request.cluster, request.user).filter(
+        kind=Job.Kind.COMPARE, state=Job.State.DONE
+    )
     return done.filter(pk=int(text), result__has_key="plan").first()

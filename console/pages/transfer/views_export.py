@@ -10,6 +10,7 @@ from django.http import HttpResponse, StreamingHttpResponse
 
 from console.audit_log import note_read
 from console.cluster_api import ClusterError, Reader
+from console.cluster_api.limited_reader import LimitedReader
 from console.domain.byte_text import describe_range, show
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import read_parts
@@ -26,7 +27,7 @@ PAGE_KEYS = 200
 TYPES = {"ndjson": "application/x-ndjson", "yaml": "application/yaml"}
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
     view_options = ViewOptions.from_query(request.GET)
     prefix = bytes_of(request.GET.get("prefix", ""))
@@ -43,8 +44,10 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
     pages = export_chunks(reader, keys, revision, kind)
     body = _iterate_in_thread(pages) if isinstance(request, ASGIRequest) else pages
     response = StreamingHttpResponse(body, content_type=TYPES[kind])
-    name = f"{request.cluster.slug}-{file_name(prefix) if prefix else 'all'}-r{revision}.{kind}"
-    return as_download(response, name)
+    name = file_name(prefix) if prefix else "all"
+    if isinstance(reader, LimitedReader) and reader.parts(keys) != [keys]:
+        name += "-partial"
+    return as_download(response, f"{request.cluster.slug}-{name}-r{revision}.{kind}")
 
 
 @allow(Role.VIEWER, "POST")

@@ -37,6 +37,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
+from console.web.visibility import sees_all_results
 from kvserver.client.backup import BackupError
 from kvserver.client.batches import OPS_MAX
 from kvserver.client.key_files import KeyFileError
@@ -241,7 +242,7 @@ def _clusters(request: ConsoleRequest) -> list[Cluster]:
 def _backups(request: ConsoleRequest) -> list[Snapshot]:
     """Return the snapshots that the user may copy from. They hold all values, so this needs the
     operator role."""
-    if request.role < Role.OPERATOR:
+    if request.role < Role.OPERATOR or not sees_all_results(request.cluster, request.user):
         return []
     verified = Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
     return [

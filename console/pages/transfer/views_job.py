@@ -12,6 +12,7 @@ from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.transfer.job_context import job_context
 from console.web.access import ConsoleRequest, allow
+from console.web.visibility import visible_jobs
 
 
 @allow(Role.EDITOR)
@@ -42,7 +43,7 @@ def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
 
 def job_of(request: ConsoleRequest, pk: int) -> Job:
-    found = Job.objects.filter(cluster=request.cluster, lane=Job.Lane.KEYS, pk=pk).first()
+    found = visible_jobs(request.cluster, request.user).filter(lane=Job.Lane.KEYS, pk=pk).first()
     if found is None:
         raise Http404("There is no such import or rewind on this cluster.")
     return found

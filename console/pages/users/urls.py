@@ -2,7 +2,14 @@
 
 from django.urls import path
 
-from console.pages.users import views_auth, views_own, views_roles, views_tester, views_users
+from console.pages.users import (
+    views_auth,
+    views_own,
+    views_roles,
+    views_team,
+    views_tester,
+    views_users,
+)
 
 pages = [
     path("/users", views_users.users, name="users"),
@@ -13,6 +20,7 @@ pages = [
     path("/user/role", views_users.user_role, name="user_role"),
     path("/roles", views_roles.roles, name="roles"),
     path("/roles/new", views_roles.new_role, name="new_role"),
+    path("/roles/team", views_team.team_access, name="team_access"),
     path("/role", views_roles.role, name="etcd_role"),
     path("/role/delete", views_roles.delete_role, name="delete_role"),
     path("/role/grant", views_roles.grant_permission, name="grant_permission"),

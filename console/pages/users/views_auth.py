@@ -1,36 +1,41 @@
-"""Enables and disables authentication, after checks and with a reason for the audit log.
+"""Enables and disables authentication, with a reason for the audit log.
 
-A password can't be tested while authentication is off. The console therefore offers to set its
-stored password on the etcd user first, and tests its access after enabling.
+A password can't be tested while authentication is off. So that the console is never locked out, it
+creates its own etcd user and saves that user's password before it enables authentication.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from itertools import count
+from typing import Any
 
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 
 from console.audit_log import Outcome, note, recorded
-from console.cluster_api import ClusterError, Denied, auth
-from console.cluster_api.identity import connection_user
-from console.cluster_api.personal_credentials import password_of
+from console.cluster_api import Denied, Reader, auth
+from console.cluster_api.own_access import own_access
+from console.cluster_api.personal_credentials import with_stored_user
 from console.commands import users as commands
 from console.domain.roles import Role
-from console.domain.users.directory import ROOT, EtcdUser
-from console.domain.users.preflight import (
-    Check,
-    Identity,
-    before_disabling,
-    before_enabling,
-    losses,
+from console.domain.users.directory import ROOT
+from console.domain.users.preflight import losses
+from console.encryption import encrypt
+from console.models import Cluster
+from console.pages.users import steps
+from console.pages.users.forms import (
+    ctl,
+    directory_of,
+    new_password,
+    users_context,
+    with_error_pages,
 )
-from console.pages.users.forms import access_url, ctl, directory_of, users_context, with_error_pages
+from console.pages.users.steps import Step
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.key_urls import query_url
+
+CONSOLE_USER = "keydeck-console"
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
@@ -38,142 +43,149 @@ from console.web.key_urls import query_url
 def enable_auth(request: WriteRequest) -> HttpResponse:
     if auth.is_enabled(request.reader):
         return _redirect_unchanged(request, "on")
-    identity = identity_of(request)
+    errors = _errors(request)
+    names = auth.user_names(request.reader)
+    is_posted = request.method == "POST"
+    root_password = new_password(request, errors) if is_posted and ROOT not in names else ""
+    name, password = _console_user(request.cluster, names), steps.generate_password()
+    plan = [
+        *_root_steps(request, names, root_password),
+        *_console_steps(request, names, name, password),
+    ]
+    if is_posted and not errors:
+        for step in plan:
+            step.apply(request)
+        _store_credentials(request, name, password)
+        return _enable(request)
     directory = directory_of(request)
-    checks = before_enabling(_find_user(request, ROOT), identity)
-    extra = {"losses": losses(directory), "directory": directory, "own_identity": identity}
-    return _confirm_switch(request, "enable", checks, extra)
+    remaining = losses(directory)
+    context = {
+        "steps": plan,
+        "needs_password": ROOT not in names,
+        "console_user": name,
+        "directory": directory,
+        "admins": dict.fromkeys([ROOT, name, *remaining.admins]),
+        "limited": [user for user in remaining.limited if user != ROOT],
+        "without": [user for user in remaining.without if user not in (ROOT, name)],
+        "command": steps.script(
+            [*(step.command for step in plan), ctl(request).line("auth enable")]
+        ),
+    }
+    return _form(request, "enable", errors, context)
+
+
+def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> list[Step]:
+    """The server's conditions: the user root exists and has the root role (spec/auth.md §3)."""
+    grant = steps.grant_role(request, ROOT, ROOT)
+    if ROOT not in names:
+        return [steps.create_user(request, ROOT, password, "with the password below"), grant]
+    return [] if auth.user(request.reader, ROOT).is_admin else [grant]
+
+
+def _console_user(cluster: Cluster, names: list[str]) -> str:
+    """The user that this connection has created before, or an unused name. Another console may
+    have its own user, whose password must not be changed."""
+    if cluster.etcd_user.startswith(CONSOLE_USER):
+        return cluster.etcd_user
+    candidates = (f"{CONSOLE_USER}-{number}" if number > 1 else CONSOLE_USER for number in count(1))
+    return next(name for name in candidates if name not in names)
+
+
+def _console_steps(
+    request: ConsoleRequest, names: list[str], name: str, password: str
+) -> list[Step]:
+    step = steps.create_user(request, name, password, "for this console")
+    if name in names:
+        step = Step(
+            f"Generate a new password for {name}",
+            "set etcd password",
+            name,
+            commands.change_password(ctl(request), name),
+            lambda writer: auth.change_password(writer, name, password),
+        )
+    return [step, steps.grant_role(request, name, ROOT)]
+
+
+def _store_credentials(request: ConsoleRequest, name: str, password: str) -> None:
+    cluster = request.cluster
+    cluster.etcd_user, cluster.etcd_password_encrypted = name, encrypt(password)
+    cluster.save(update_fields=["etcd_user", "etcd_password_encrypted", "changed_at"])
+    note(request, "change connection", cluster.name, detail=f"etcd user {name}", cluster=cluster)
+
+
+def _enable(request: WriteRequest) -> HttpResponse:
+    """Enable authentication, and verify that the console still has access."""
+    cluster = request.cluster
+    _switch(request, "enable")
+    try:
+        auth.user_names(Reader(with_stored_user(cluster)))
+    except Denied as error:  # another client has changed the console's user in the meantime
+        user, detail = cluster.etcd_user, error.message
+        note(
+            request,
+            "sign in to etcd",
+            user,
+            outcome=Outcome.REFUSED,
+            detail=detail,
+            cluster=cluster,
+        )
+        context = users_context(request, "users", "Authentication is on", "Enable")
+        return render(request, "users/shut_out.html", context | {"refusal": error}, status=403)
+    messages.success(request, "Authentication is on.")
+    return redirect("users", cluster.slug)
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def disable_auth(request: WriteRequest) -> HttpResponse:
-    if not auth.is_enabled(request.reader):
+    access = own_access(request.reader)
+    if not access.is_enabled:
         return _redirect_unchanged(request, "off")
-    identity = identity_of(request)
-    return _confirm_switch(
-        request, "disable", before_disabling(identity), {"own_identity": identity}
-    )
-
-
-def identity_of(request: ConsoleRequest) -> Identity:
-    """Return the etcd user that the connection authenticates as, and by which method.
-
-    A password takes precedence over a certificate, because etcd checks the token first
-    (spec/auth.md §6).
-    """
-    cluster = request.cluster
-    name = connection_user(cluster)
-    method = "nothing"
-    if cluster.user_name:
-        method = "password" if password_of(cluster) else "nothing"
-    elif name:
-        method = "certificate"
-    return Identity(name, method, _find_user(request, name))
-
-
-def _find_user(request: ConsoleRequest, name: str) -> EtcdUser | None:
-    """The user; None if it doesn't exist or the connection may not see it."""
-    if not name:
-        return None
-    try:
-        return auth.user(request.reader, name)
-    except ClusterError as error:
-        if auth.is_absent(error) or error.code == "PERMISSION_DENIED":
-            return None
-        raise
+    errors = _errors(request)
+    if request.method == "POST" and not access.has_full_access:
+        errors["checks"] = "Only an etcd user with the root role can disable authentication."
+    if request.method == "POST" and not errors:
+        _switch(request, "disable")
+        messages.success(request, "Authentication is off.")
+        return redirect("users", request.cluster.slug)
+    context = {"access": access, "command": ctl(request).line("auth disable")}
+    return _form(request, "disable", errors, context)
 
 
 def _redirect_unchanged(request: ConsoleRequest, state: str) -> HttpResponse:
-    messages.info(request, f"Authentication is {state} already.")
+    messages.info(request, f"Authentication is already {state}.")
     return redirect("users", request.cluster.slug)
 
 
-def _confirm_switch(
-    request: WriteRequest, verb: str, checks: list[Check], extra: dict[str, object]
-) -> HttpResponse:
-    is_ready = all(check.is_met for check in checks)
-    reason = request.POST.get("reason", "").strip()[:500]
-    errors: dict[str, str] = {}
+def _reason(request: ConsoleRequest) -> str:
+    return request.POST.get("reason", "").strip()[:500]
+
+
+def _errors(request: ConsoleRequest) -> dict[str, str]:
+    errors = {}
     if request.method == "POST":
-        if not is_ready:
-            errors["checks"] = "Nothing was changed: a check is not met."
-        if not reason:
-            errors["reason"] = "A reason is needed: it stands in the audit."
+        if not _reason(request):
+            errors["reason"] = "Enter a reason for the audit log."
         if not is_confirmed(request):
             errors["confirm"] = WRONG_NAME
-        if not errors:
-            return _switch(request, verb, reason)
-    title = f"{verb.capitalize()} authentication"
-    context = users_context(request, "users", title) | {
+    return errors
+
+
+def _form(
+    request: ConsoleRequest, verb: str, errors: dict[str, str], extra: dict[str, Any]
+) -> HttpResponse:
+    context = users_context(request, "users", f"{verb.capitalize()} authentication") | {
         "verb": verb,
-        "checks": [(check, _remedy(request, check.remedy)) for check in checks],
-        "is_ready": is_ready,
-        "reason": reason,
+        "reason": _reason(request),
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
-        "command": ctl(request).line(f"auth {verb}"),
         **extra,
     }
     return render(request, "users/auth.html", context, status=422 if errors else 200)
 
 
-def _remedy(request: ConsoleRequest, remedy: str) -> tuple[str, str] | None:
-    """Return the URL and link text of the page that fixes a failed check."""
-    cluster, user_name = request.cluster, connection_user(request.cluster)
-    new_user, role = (partial(access_url, cluster, route) for route in ("new_user", "user_role"))
-    connection = query_url(reverse("edit_cluster", args=[cluster.slug]), next=request.path)
-    return {
-        "create-root": (new_user(name=ROOT), "Create the user root"),
-        "grant-root": (role(user=ROOT, role=ROOT), "Grant it the role root"),
-        "connection": (connection, "Change the connection"),
-        "create-own": (new_user(name=user_name), f"Create the user {user_name}")
-        if user_name
-        else None,
-        "grant-own": (role(user=user_name, role=ROOT), f"Grant {user_name} the role root"),
-    }.get(remedy)
-
-
-def _switch(request: WriteRequest, verb: str, reason: str) -> HttpResponse:
-    cluster = request.cluster
-    if verb == "enable" and "set_password" in request.POST and cluster.user_name:
-        _set_connection_password(request)
+def _switch(request: WriteRequest, verb: str) -> None:
     command = ctl(request).line(f"auth {verb}")
-    with recorded(request, f"{verb} authentication", cluster.name, command=command) as row:
-        row.detail = f"reason: {reason}"
+    with recorded(request, f"{verb} authentication", request.cluster.name, command=command) as row:
+        row.detail = f"reason: {_reason(request)}"
         (auth.enable if verb == "enable" else auth.disable)(request.writer)
-    if verb == "enable" and (refusal := _access_error(request)):
-        context = users_context(request, "users", "Authentication is on", "Enable") | {
-            "refusal": refusal
-        }
-        return render(request, "users/shut_out.html", context, status=403)
-    messages.success(request, f"Authentication is {'on' if verb == 'enable' else 'off'}.")
-    return redirect("users", cluster.slug)
-
-
-def _set_connection_password(request: WriteRequest) -> None:
-    """Set the etcd user's password to the connection's stored one, so that it is known to work."""
-    cluster = request.cluster
-    name = cluster.user_name
-    command = commands.change_password(ctl(request), name)
-    with recorded(request, "set etcd password", name, command=command) as row:
-        auth.change_password(request.writer, name, password_of(cluster))
-        row.detail = "to the one this connection holds"
-
-
-def _access_error(request: ConsoleRequest) -> ClusterError | None:
-    """The error that the connection gets after authentication has been enabled; None if it still
-    has access."""
-    try:
-        auth.user_names(request.reader)
-    except Denied as error:
-        note(
-            request,
-            "sign in to etcd",
-            connection_user(request.cluster),
-            outcome=Outcome.REFUSED,
-            detail=error.message,
-            cluster=request.cluster,
-        )
-        return error
-    return None

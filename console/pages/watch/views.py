@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from django.http import HttpResponse
@@ -11,13 +11,15 @@ from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Reader
+from console.cluster_api.limited_reader import LimitedReader, within_own_ranges
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
+from console.domain.paging import EVERYTHING
 from console.domain.records import History
 from console.domain.roles import Role
 from console.monitoring.authors import changes_of
 from console.pages.watch.context import export_url, listed_ranges, rows_of, url
-from console.pages.watch.scope import KINDS, Scope, label, pairs_of, scope_of
+from console.pages.watch.scope import KINDS, RANGES_MAX, Scope, label, pairs_of, scope_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
 from console.web.layout import page_context
@@ -43,7 +45,7 @@ class RangeHistory:
 def watch(request: ConsoleRequest) -> HttpResponse:
     """Shows events of the past. The WebSocket continues after the last revision that this page has
     read, so that no event is missing."""
-    scope = scope_of(request.GET)
+    scope = _or_own_ranges(request, scope_of(request.GET))
     page: dict[str, Any] = {
         **page_context("watch"),
         "scope": scope,
@@ -75,6 +77,16 @@ def watch(request: ConsoleRequest) -> HttpResponse:
         request, scope, [result for result in ranges if result.history]
     )
     return render(request, "watch/page.html", context, status=status)
+
+
+def _or_own_ranges(request: ConsoleRequest, scope: Scope) -> Scope:
+    """Watch the user's readable ranges if the URL names none."""
+    if scope.requested or scope.errors:
+        return scope
+    reader = within_own_ranges(request.reader)
+    if not isinstance(reader, LimitedReader):
+        return scope
+    return replace(scope, requested=tuple(reader.parts(EVERYTHING)[:RANGES_MAX]))
 
 
 def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:

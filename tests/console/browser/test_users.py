@@ -147,7 +147,7 @@ def test_role_is_created_tested_and_enforced_by_mouse(
 
     enable_by_mouse(tab)
     assert (can_put(three, "amy", b"/app/x"), can_put(three, "amy", b"/apple")) == (True, False)
-    sidebar(page, "Keys")  # the connection signs in as root
+    sidebar(page, "Keys")  # the connection signs in with its own user
     expect(page.locator("main")).to_contain_text("keys")
     sidebar(page, "Users")
     page.get_by_role("link", name="Disable authentication…").click()
@@ -157,25 +157,10 @@ def test_role_is_created_tested_and_enforced_by_mouse(
     expect_state(page, "auth-off")
 
 
-def fill_credentials(page: Page) -> None:
-    """Enter the root user's credentials in the connection form, expanding the section if needed."""
-    expect(page.get_by_label("Endpoints")).to_be_visible()
-    if not page.get_by_label("User", exact=True).is_visible():
-        page.get_by_text("Sign-in to etcd").press("Enter")
-    page.get_by_label("User", exact=True).fill("root")
-    page.get_by_label("Password", exact=True).fill(PASSWORD)
-
-
 def enable_by_mouse(tab: Visit) -> None:
     page = tab.page
     sidebar(page, "Users")
     page.get_by_role("link", name="Enable authentication…").click()
-    if page.get_by_role("button", name="Enable authentication").is_disabled():
-        page.get_by_role("link", name="Change the connection").click()
-        fill_credentials(page)
-        page.get_by_role("button", name="Save connection").click()
-        expect(page).to_have_url(re.compile("/auth/enable$"))
-    expect(page.locator(".checks .met")).to_have_count(5)
     page.get_by_label("Reason").fill("only who is known")
     page.get_by_role("button", name="Enable authentication").click()
     expect_state(page, "auth-on")
@@ -244,6 +229,8 @@ PAGES = [
     "/role?name=app",
     "/role/grant?name=app&kind=readwrite&shape=prefix&key=/orders",
     "/role/grant?name=app&kind=readwrite&shape=range&key=b&end=a",
+    "/roles/team?name=app&kind=read&key=/orders&users=amy,bea",
+    "/auth/enable",
     "/role/delete?name=app",
     "/permissions?user=amy&verb=put&shape=prefix&key=/app/&prev=on",
     "/permissions/txn?user=amy&txn=compare+/app/x%0Adel+/zzz",

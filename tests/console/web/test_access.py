@@ -118,6 +118,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "user_password": (Role.ADMIN, True),
     "user_role": (Role.ADMIN, True),
     "roles": (Role.OPERATOR, False),
+    "team_access": (Role.ADMIN, True),
     "new_role": (Role.ADMIN, True),
     "etcd_role": (Role.OPERATOR, False),
     "delete_role": (Role.ADMIN, True),

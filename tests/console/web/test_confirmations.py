@@ -80,6 +80,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "delete_key": Action(2, "?key=/guarded/key"),
     "revoke_lease": Action(2),
     "end_client": Action(2, "?address=127.0.0.1:1"),
+    "team_access": Action(2, "?name=team&key=/team/&kind=read&users=ada"),
     "user_role": Action(2, "?user=ada&role=readers"),
     "grant_permission": Action(2, "?name=readers&kind=write&shape=prefix&key=/b/"),
     "revoke_permission": Action(2, "?name=readers&key=/app/&range_end=/app0"),
@@ -263,7 +264,7 @@ def test_page_requires_the_confirmation_of_its_danger_level(
     assert has_focus == (level >= 3)
     assert ('name="confirm"' in form) == (level >= 3)
     assert ('name="reason"' in form) == (level >= 4)
-    assert ('class="checks"' in form) or level < 4
+    assert ('class="checks"' in form) or ('id="steps"' in form) or level < 4
     production.environment = Cluster.Environment.STAGING
     production.save()
     assert 'name="confirm"' not in confirming(shown(admin, name, objects))

@@ -41,7 +41,7 @@ MORE = {
     **dict.fromkeys(
         ("users", "roles", "etcd_role", "delete_role", "revoke_permission"), DIRECTORY_CALLS_MAX
     ),
-    **dict.fromkeys(("findings", "key_access", "enable_auth"), DIRECTORY_CALLS_MAX),
+    **dict.fromkeys(("findings", "key_access", "enable_auth", "team_access"), DIRECTORY_CALLS_MAX),
     **dict.fromkeys(("permissions", "permissions_who", "grant_permission"), DIRECTORY_CALLS_MAX),
 }
 SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{file}", "{upload}"}

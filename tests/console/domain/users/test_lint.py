@@ -6,7 +6,6 @@ import pytest
 
 from console.domain.users.directory import Directory, EtcdRole, EtcdUser, Permission
 from console.domain.users.lint import lint, unusual_range
-from console.domain.users.preflight import Identity, before_disabling, before_enabling, losses
 
 ROOT_USER = EtcdUser("root", ("root",))
 
@@ -115,44 +114,3 @@ def test_disabled_auth_is_reported_and_findings_are_sorted_by_severity() -> None
 def test_incomplete_user_list_causes_no_finding() -> None:
     directory = Directory((EtcdUser("u"),), (EtcdRole("r", (permission(b"/a/", b"/a0"),)),), 5)
     assert rules(directory) == {"no-roles"}
-
-
-def met(checks) -> list[bool]:
-    return [check.is_met for check in checks]
-
-
-def test_enabling_auth_requires_root_and_a_connection_with_the_root_role() -> None:
-    admin = Identity("root", "password", ROOT_USER)
-    assert met(before_enabling(ROOT_USER, admin)) == [True] * 5
-    assert met(before_enabling(None, Identity("", "nothing", None))) == [False] * 5
-    assert met(before_enabling(EtcdUser("root"), admin)) == [True, False, True, True, True]
-    rita = Identity("rita", "password", EtcdUser("rita", ("reader",)))
-    assert met(before_enabling(ROOT_USER, rita)) == [True, True, True, True, False]
-    unknown = Identity("ghost", "certificate", None)
-    assert met(before_enabling(ROOT_USER, unknown)) == [True, True, True, False, False]
-    no_credentials = Identity("root", "nothing", ROOT_USER)
-    assert met(before_enabling(ROOT_USER, no_credentials)) == [True, True, False, True, True]
-
-
-def test_disabling_auth_requires_the_root_role() -> None:
-    assert met(before_disabling(Identity("root", "password", ROOT_USER))) == [True]
-    assert met(before_disabling(Identity("u", "password", EtcdUser("u")))) == [False]
-    assert met(before_disabling(Identity("", "nothing", None))) == [False]
-
-
-def test_users_who_lose_access_by_enabling_auth_are_listed() -> None:
-    directory = Directory(
-        (
-            ROOT_USER,
-            EtcdUser("rita", ("r",)),
-            EtcdUser("idle"),
-            EtcdUser("void", ("none", "empty")),
-        ),
-        (
-            EtcdRole("r", (permission(b"/a/", b"/a0"),)),
-            EtcdRole("none"),
-            EtcdRole("empty", (permission(b"b", b"a"),)),
-        ),
-    )
-    found = losses(directory)
-    assert (found.admins, found.limited, found.without) == (("root",), ("rita",), ("idle", "void"))

@@ -22,7 +22,6 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import (
     Page,
-    compact,
     errors,
     fact,
     links,
@@ -45,63 +44,62 @@ def with_root(auth_admin: AuthAdmin, password: str = "root's") -> None:
     auth_admin.user("root", "root", password=password)
 
 
-def check_results(text: str) -> list[str]:
-    return [check["class"][0] for check in select(text, ".checks li")]
-
-
 def test_connection_works_after_authentication_is_enabled(
     admin: Browser,
     auth_admin: AuthAdmin,
     member: ServerProcess,
     cluster: Cluster,
 ) -> None:
-    with_root(auth_admin, "another than the connection's")
+    with_root(auth_admin, "pw")
     auth_admin.role("app", (2, b"/app/", b"/app0"))
     auth_admin.user("amy", "app")
     auth_admin.user("idle")
     shown = admin.get(url("enable_auth"))
-    assert check_results(shown.text) == ["met"] * 5
-    assert texts(shown, "[data-state=keeps-all] b") == ["root"]
+    assert not select(shown, "input[type=password]")
+    assert texts(shown, "[data-state=keeps-all] b") == ["root", "keydeck-console"]
     assert texts(shown, "[data-state=keeps-some] b") == ["amy"]
     assert texts(shown, "[data-state=keeps-nothing] b") == ["idle"]
     assert not auth.is_enabled(Reader(cluster))
-    response = admin.post(url("enable_auth"), {**REASON, "set_password": "on"}, follow=True)
+    response = admin.post(url("enable_auth"), REASON, follow=True)
     assert "auth-on" in states(response)
     assert auth.is_enabled(Reader(cluster))
     assert admin.get(url("keys")).status_code == 200
     assert (put(member, "amy", b"/app/x"), put(member, "amy", b"/other")) == (True, False)
     rows = [(row.action, row.outcome) for row in AuditRow.objects.all()]
-    assert rows == [("enable authentication", "done"), ("set etcd password", "done")]
+    actions = ["enable authentication", "change connection", "grant role", "create etcd user"]
+    assert rows == [(action, "done") for action in actions]
+    assert put(member, "root", b"/other"), "root keeps its password"
     assert last_row().command.endswith("auth enable")
     assert REASON["reason"] in last_row().detail
 
 
-@pytest.mark.parametrize("missing", ["user", "role", "own"])
-def test_failed_check_prevents_enabling_authentication(
-    admin,
-    auth_admin,
-    cluster: Cluster,
-    missing: str,
+@pytest.mark.parametrize("asks_sign_in", [False, True])
+def test_one_form_enables_authentication_on_a_cluster_without_users(
+    admin, member, cluster: Cluster, asks_sign_in: bool
 ) -> None:
-    if missing == "role":
-        auth_admin.user("root")
-    if missing == "own":
-        with_root(auth_admin)
-        Cluster.objects.update(etcd_user="rita")
-    shown = compact(admin.get(url("enable_auth")).text)
-    assert "unmet" in check_results(shown)
-    assert select(shown, "form.confirm button[disabled]")
-    remedy = {
-        "user": url("new_user", name="root"),
-        "role": url("user_role", user="root", role="root").replace("&", "&amp;"),
-        "own": url("new_user", name="rita"),
-    }[missing]
-    assert f'href="{remedy}"' in shown
-    response = admin.post(url("enable_auth"), REASON)
-    assert response.status_code == 422
-    assert errors(response) == {"checks"}
-    assert not auth.is_enabled(Reader(cluster))
-    assert not AuditRow.objects.exists()
+    Cluster.objects.update(etcd_user="", etcd_password_encrypted="", asks_sign_in=asks_sign_in)
+    sign_in(admin, "anybody", "")
+    assert errors(admin.post(url("enable_auth"), REASON)) == {"password"}
+    assert not auth.user_names(Reader(cluster))
+    form = {**REASON, "password": "new password", "again": "new password"}
+    assert admin.post(url("enable_auth"), form).status_code == 302
+    assert put(member, "root", b"/a", "new password")
+    if asks_sign_in:
+        assert sign_in(admin, "root", "new password").status_code == 302
+    assert "auth-on" in states(admin.get(url("users")))
+    assert "new password" not in f"{[row.__dict__ for row in AuditRow.objects.all()]}"
+
+
+def test_console_user_is_reused_but_that_of_another_console_is_not(
+    admin, auth_admin, member
+) -> None:
+    auth_admin.user("root", password="pw")
+    auth_admin.user("keydeck-console", "root")
+    for page in ("enable_auth", "disable_auth", "enable_auth"):
+        assert admin.post(url(page), REASON).status_code == 302
+        assert Cluster.objects.get().etcd_user == "keydeck-console-2"
+    assert put(member, "keydeck-console", b"/a")
+    assert "auth-on" in states(admin.get(url("users")))
 
 
 def test_enabling_authentication_requires_a_reason_and_in_production_the_name(
@@ -132,8 +130,16 @@ def test_enabling_authentication_requires_a_reason_and_in_production_the_name(
 def test_lockout_after_enabling_authentication_explains_how_to_recover(
     admin,
     auth_admin,
+    monkeypatch,
 ) -> None:
     with_root(auth_admin, "pw")
+    enable = auth.enable
+
+    def interfere(writer) -> None:
+        auth_admin("UserChangePassword", name="keydeck-console", password="another")
+        enable(writer)
+
+    monkeypatch.setattr(auth, "enable", interfere)
     response = admin.post(url("enable_auth"), REASON)
     assert response.status_code == 403
     text = plain(response.text)
@@ -276,7 +282,7 @@ def test_users_with_access_to_a_key_are_listed(admin, auth_admin, cluster) -> No
 
 @pytest.fixture
 def personal_cluster(auth_admin: AuthAdmin, cluster: Cluster) -> Cluster:
-    """A connection that requires personal credentials; its stored ones aren't used."""
+    """A connection that requires personal credentials; its stored user is root."""
     auth_admin.role("reader", (0, b"/pub/", b"/pub0"))
     auth_admin.user("rita", "reader", password="rita's own")
     auth_admin.enable()

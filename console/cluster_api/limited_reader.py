@@ -1,0 +1,152 @@
+"""Reads for an etcd user who may read only some ranges.
+
+A server rejects a request if any part of its range isn't permitted. `LimitedReader` requests the
+permitted parts instead and merges the responses. Only views that list keys use it; the preview of a
+write must see its whole range or fail.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, islice
+
+from console.cluster_api import ClusterError, Denied, Reader
+from console.cluster_api.events import Scan
+from console.cluster_api.identity import connection_user
+from console.cluster_api.own_access import recent_access
+from console.domain.paging import EVERYTHING
+from console.domain.records import Event, History, LeaseList, read_parts
+from console.domain.users.directory import readable
+from console.domain.users.roots import roots_of
+from console.domain.users.spans import Span, earlier, span_of
+from console.models import Cluster
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
+from kvserver.proto import rpc_pb2
+
+LEASED_KEYS_MAX = 20_000
+"""The number of keys that are searched for leases."""
+PAGE_KEYS = 500
+
+
+def within_own_ranges(reader: Reader) -> Reader:
+    """Return a `LimitedReader` if the connection's user may read some keys, but not all."""
+    if not connection_user(reader.cluster):
+        return reader
+    try:
+        access = recent_access(reader)
+    except ClusterError:
+        return reader  # the view reports the error
+    spans = readable(access.roles)
+    if access.has_full_access or not spans or spans[0].covers(Span(FROM_NUL, None)):
+        return reader
+    return LimitedReader(reader.cluster, spans)
+
+
+class LimitedReader(Reader):
+    """A reader that leaves out the keys outside `spans`."""
+
+    def __init__(
+        self, cluster: Cluster, spans: Sequence[Span], *, is_serializable: bool = False
+    ) -> None:
+        super().__init__(cluster, is_serializable=is_serializable)
+        self.spans = spans
+
+    def reading(self, *, is_serializable: bool) -> Reader:
+        return LimitedReader(self.cluster, self.spans, is_serializable=is_serializable)
+
+    def parts(self, keys: KeyRange) -> list[KeyRange]:
+        """The readable parts of a range. If there are none, the range itself is returned, so that
+        the server rejects it."""
+        wanted = span_of(keys.start, keys.end)
+        return [
+            KeyRange(max(span.start, wanted.start), earlier(span.end, wanted.end) or FROM_NUL)
+            for span in self.spans
+            if span.overlaps(wanted)
+        ] or [keys]
+
+    def prefixes(self, keys: KeyRange) -> list[bytes]:
+        """The readable prefixes in a range."""
+        roots = roots_of(self.spans, span_of(keys.start, keys.end))
+        return [root.prefix for root in roots if root.prefix]
+
+    def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
+        if not request.range_end:
+            return super()._range(request)
+        merged, limit = rpc_pb2.RangeResponse(), request.limit
+        is_by_change = request.sort_target == rpc_pb2.RangeRequest.MOD
+        for keys in self.parts(KeyRange(request.key, request.range_end)):
+            request.key, request.range_end = keys.start, keys.end
+            if limit and not is_by_change:
+                request.limit = limit - len(merged.kvs)
+                request.count_only = request.count_only or not request.limit
+            answer = super()._range(request)
+            if not request.revision:  # read all parts at the same revision
+                request.revision = answer.header.revision
+            if not merged.HasField("header"):
+                merged.header.CopyFrom(answer.header)
+            merged.kvs.extend(answer.kvs)
+            merged.count += answer.count
+        if is_by_change:
+            merged.kvs.sort(key=lambda kv: -kv.mod_revision)
+            del merged.kvs[limit or len(merged.kvs) :]
+        merged.more = merged.count > len(merged.kvs)
+        return merged
+
+    def newest_revision(self, keys: KeyRange) -> int:
+        return super().newest_revision(self.parts(keys)[0])
+
+    def compacted(self, keys: KeyRange, newest: int) -> int:
+        return super().compacted(self.parts(keys)[0], newest)
+
+    def history(self, keys: KeyRange, *, start: int, until: int, known_last: int = 0) -> History:
+        return self.scan(keys, start=start, until=until).newest()
+
+    def scan(self, keys: KeyRange, *, start: int, until: int, seconds: float | None = None) -> Scan:
+        scan = super().scan
+        return _MergedScan(
+            [scan(part, start=start, until=until, seconds=seconds) for part in self.parts(keys)]
+        )
+
+    def leases(self, skip: int, limit: int) -> LeaseList:
+        """Read a page of leases. A server lists them only for a user who may read all their keys;
+        otherwise they are found through the readable keys."""
+        try:
+            return super().leases(skip, limit)
+        except Denied:
+            pass
+        # Since etcd 3.7, a read without values doesn't return leases (spec/kv.md R11).
+        pages = read_parts(lambda rest: self.part(rest, PAGE_KEYS, has_values=True), EVERYTHING)
+        keys = chain.from_iterable(pages)
+        attached: defaultdict[int, list[bytes]] = defaultdict(list)
+        for key in islice(keys, LEASED_KEYS_MAX):
+            if key.lease:
+                attached[key.lease].append(key.key)
+        found = (
+            replace(self.lease_time(lease), keys=tuple(attached[lease]))
+            for lease in sorted(attached)[skip : skip + limit]
+        )
+        alive = tuple(lease for lease in found if not lease.is_gone)
+        return LeaseList(alive, len(attached), 0, "", is_partial=next(keys, None) is not None)
+
+
+class _MergedScan(Scan):
+    """The events of several ranges, in the order of their revisions."""
+
+    def __init__(self, scans: Sequence[Scan]) -> None:
+        self._scans = scans
+
+    def __iter__(self) -> Iterator[Event]:
+        return iter(heapq.merge(*self._scans, key=lambda event: event.revision))
+
+    def covered(self, events: tuple[Event, ...] = (), left_out: int = 0) -> History:
+        parts = [scan.covered(events, left_out) for scan in self._scans]
+        return replace(
+            parts[0],
+            first=max(part.first for part in parts),
+            compacted=max(part.compacted for part in parts),
+            read_to=min(part.read_to for part in parts),
+            is_complete=all(part.is_complete for part in parts),
+        )

@@ -1,0 +1,66 @@
+"""Changes to users and roles that one form previews and then applies in order."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from console.audit_log import recorded
+from console.cluster_api import Writer, auth
+from console.commands import users as commands
+from console.commands.command import Command
+from console.domain.byte_text import show
+from console.pages.users.forms import ctl
+from console.web.access import ConsoleRequest, WriteRequest
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One call. `text` describes it in the preview; `action` and `target` go into the audit log."""
+
+    text: str
+    action: str
+    target: str
+    command: Command
+    call: Callable[[Writer], None]
+
+    def apply(self, request: WriteRequest) -> None:
+        with recorded(request, self.action, self.target, command=self.command):
+            self.call(request.writer)
+
+
+def create_user(request: ConsoleRequest, name: str, password: str, note: str) -> Step:
+    return Step(
+        f"Create user {show(name.encode())} {note}",
+        "create etcd user",
+        name,
+        commands.add_user(ctl(request), name, has_password=True),
+        lambda writer: auth.add_user(writer, name, password),
+    )
+
+
+def grant_role(request: ConsoleRequest, user: str, role: str) -> Step:
+    return Step(
+        f"Give {show(user.encode())} the {show(role.encode())} role",
+        "grant role",
+        f"{role} to {user}",
+        ctl(request).line("user grant-role", user, role),
+        lambda writer: auth.grant_role(writer, user, role),
+    )
+
+
+def generate_password() -> str:
+    return secrets.token_urlsafe(18)
+
+
+def script(commands: Sequence[Command]) -> Command:
+    """Join commands into one."""
+    calls = [call for command in commands for call in command.calls]
+    return Command("\n".join(commands), calls, commands[0].endpoint, commands[0].user)
+
+
+def digest(steps: Sequence[Step], *facts: object) -> str:
+    """Return a hash of a preview, to detect changes before it is confirmed."""
+    return hashlib.sha256(repr(([step.command for step in steps], facts)).encode()).hexdigest()[:32]

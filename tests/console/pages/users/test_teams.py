@@ -1,0 +1,186 @@
+"""A team with access to one prefix: the form, the pages its users see, and stored results."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+from django.utils.timezone import now
+
+from console.cluster_api import ClusterError, Reader, auth
+from console.cluster_api.limited_reader import within_own_ranges
+from console.domain.paging import EVERYTHING
+from console.domain.roles import Role
+from console.jobs import runner
+from console.jobs.scheduler import start_due_snapshots
+from console.jobs.worker import create_for
+from console.models import (
+    AuditRow,
+    Cluster,
+    Job,
+    PersonalCredentials,
+    Sample,
+    Snapshot,
+    SnapshotSchedule,
+)
+from console.monitoring.recorder import record_all
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import errors, hidden, select, states, texts
+from tests.console.support.routes import ROUTES
+from tests.console.support.store import Store
+from tests.console.support.users import as_user, get, put, url
+
+TEAM = {"name": "pay", "key": "/pay/", "kind": "readwrite", "users": "amy, bea"}
+
+
+def confirm(admin: Browser, preview) -> object:
+    return admin.post(url("team_access"), hidden(preview.text))
+
+
+def test_one_form_gives_a_team_its_prefix(admin, auth_admin, member) -> None:
+    auth_admin.user("amy")
+    auth_admin.enable()
+    preview = admin.get(url("team_access", **TEAM))
+    assert len(select(preview, "#steps li")) == 5 == preview.text.count("etcdctl --endpoints")
+    assert not AuditRow.objects.exists()
+    done = confirm(admin, preview)
+    [password] = texts(done, "#passwords td.mono")
+    assert put(member, "amy", b"/pay/a") and put(member, "bea", b"/pay/a", password)
+    assert not get(member, "bea", b"/payroll", password)
+    assert [row.outcome for row in AuditRow.objects.all()] == ["done"] * 5
+    assert password not in f"{[row.__dict__ for row in AuditRow.objects.all()]}"
+    assert "unchanged" in states(admin.get(url("team_access", **TEAM)))
+
+
+def test_team_form_rejects_a_stale_preview_and_invalid_input(admin, auth_admin, cluster) -> None:
+    preview = admin.get(url("team_access", **TEAM))
+    auth_admin.role("pay", (2, b"/other/", b"/other0"))
+    response = confirm(admin, preview)
+    assert {"stale", "other-permission"} <= set(states(response))
+    assert not auth.user_names(Reader(cluster))
+    invalid = admin.get(url("team_access", name="root", key="", kind="all", users="a\\"))
+    assert errors(invalid) == {"name", "key", "kind", "users"}
+
+
+def test_failed_team_setup_shows_passwords_and_can_be_continued(admin, monkeypatch) -> None:
+    def fail(*args: object) -> None:
+        raise ClusterError("INTERNAL", "failed", "")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(auth, "grant_role", fail)
+        failed = confirm(admin, admin.get(url("team_access", **TEAM)))
+    assert "incomplete" in states(failed) and texts(failed, "#passwords tbody th") == ["amy"]
+    [link] = select(failed, "main .buttons a")
+    assert len(select(admin.get(link["href"]), "#steps li")) == 3
+
+
+@pytest.fixture
+def root(auth_admin, member, cluster: Cluster, settings, tmp_path) -> Iterator[Store]:
+    """Direct access to a cluster on which people sign in with their own etcd users."""
+    settings.SNAPSHOT_DIR = tmp_path / "snapshots"
+    auth_admin.role("team", (2, b"/a/", b"/a0"), (0, b"/c/", b"/c0"), (0, b"/one", b""))
+    auth_admin.user("bea", "team")
+    auth_admin.enable()
+    cluster.asks_sign_in = True
+    cluster.save()
+    client = as_user(member, "root", "root's")
+    yield Store(client)
+    client.close()
+
+
+def signed_in(cluster: Cluster, user: str, password: str) -> Browser:
+    browser = browser_of(make_account(f"{user}-account", cluster, Role.OPERATOR))
+    browser.post(url("etcd_sign_in"), {"user": user, "password": password})
+    return browser
+
+
+@pytest.fixture
+def bea(root: Store, cluster: Cluster) -> Browser:
+    return signed_in(cluster, "bea", "pw")
+
+
+def test_pages_show_the_ranges_of_a_limited_user(bea: Browser, root: Store) -> None:
+    own, foreign = root.grant_lease(600), root.grant_lease(600)
+    root.put(b"/a/own-lock/%x" % own, b"", own)
+    root.put(b"/b/foreign-lock/%x" % foreign, b"", foreign)
+    revision = root.put_all({b"/a/first": b"v", b"/b/foreign": b"v", b"/c/second": b"v"})
+    both = ("first", "second")
+    for address, expected in {
+        url("key_search", q="s"): both,
+        url("history"): both,
+        reverse("revision", args=["one", revision]): both,
+        url("watch"): both,
+        url("palette_keys", q="/"): both,
+        url("leases"): (f"{own:x}",),
+        url("locks"): ("own-lock",),
+    }.items():
+        page = bea.get(address)
+        assert page.status_code == 200, address
+        assert all(text in page.text for text in expected), address
+        assert "foreign" not in page.text and f"{foreign:x}" not in page.text, address
+    assert "own-ranges" in states(bea.get(url("history")))
+    assert bea.get(url("history", prefix="/b/")).status_code == 403
+    export = bea.get(url("export_keys"))
+    keys = [json.loads(line)["key"] for line in b"".join(export.streaming_content).splitlines()]
+    assert {"/a/first", "/c/second"} <= set(keys) and "/b/foreign" not in keys
+    assert "partial" in export["Content-Disposition"]
+
+
+def test_limited_reader_pages_and_sorts_across_ranges(root: Store, cluster: Cluster) -> None:
+    for key in (b"/one", b"/a/1", b"/b/1", b"/c/1"):
+        root.put(key, b"v")
+    cluster.credentials = PersonalCredentials("bea", "pw")
+    reader = within_own_ranges(Reader(cluster))
+    everything = reader.part(EVERYTHING, 100)
+    assert everything.keys[-1].key == b"/one" and not everything.has_more
+    for limit in range(1, everything.count):
+        part = reader.part(EVERYTHING, limit)
+        assert (part.keys, part.count) == (everything.keys[:limit], everything.count)
+        assert part.has_more
+    assert [key.key for key in reader.changed_last(EVERYTHING, 2)] == [b"/c/1", b"/a/1"]
+
+
+def test_stored_user_takes_samples_and_backups_that_only_root_can_open(
+    bea: Browser, cluster: Cluster, monkeypatch
+) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        record_all(pool)
+    assert Sample.objects.get().is_up
+    monkeypatch.setattr(
+        runner, "launch", lambda job: runner.execute(job.pk, credentials=job.cluster.credentials)
+    )
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, next_at=now())
+    start_due_snapshots()
+    snapshot = Snapshot.objects.get(state="verified")
+    download = reverse("download_saved", args=["one", snapshot.pk])
+    assert bea.post(download).status_code == 403
+    for page in ("snapshots", "sizes", "browse_snapshot", "snapshot_key"):
+        assert bea.get(url(page)).status_code == 403, page
+    source = f"backup:{snapshot.pk}"
+    assert source not in bea.get(url("copy_keys")).text
+    assert bea.post(url("copy_keys"), {"source": source}).status_code == 422
+    operator = signed_in(cluster, "root", "root's")
+    assert operator.get(url("snapshots")).status_code == 200
+    assert source in operator.get(url("copy_keys")).text
+
+
+def test_every_backup_page_requires_access_to_all_keys() -> None:
+    views = [route.callback for route in ROUTES.values()]
+    rules = [view.access_rule for view in views if ".backups." in view.__module__]
+    assert rules and all(rule.all_keys for rule in rules)
+
+
+def test_jobs_and_audited_keys_of_other_people_are_hidden(bea: Browser, cluster: Cluster) -> None:
+    job = create_for(cluster, make_account("other"), Job.Kind.SIZES, [])
+    address = reverse("job", args=["one", job.pk])
+    AuditRow.objects.create(cluster=cluster, action="put key", target="/b/foreign")
+    assert bea.get(address).status_code == 404
+    assert address not in bea.get(url("maintenance")).text
+    assert "foreign" not in bea.get(url("over_time")).text
+    assert signed_in(cluster, "root", "root's").get(address).status_code == 200
+    Job.objects.update(account=bea.get(address).wsgi_request.user)
+    assert bea.get(address).status_code == 200
