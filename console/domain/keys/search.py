@@ -6,9 +6,10 @@ One step reads a limited number of keys at one revision, and the next step conti
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from console.domain.records import Key, ReadPart
+from console.domain.values.masking import MASK, masked
 from kvserver.client.key_ranges import KeyRange, after
 
 KEYS_PER_CALL, CALLS_PER_STEP = 1000, 20
@@ -82,6 +83,13 @@ class Step:
     calls: int
 
 
+def _without_secrets(excerpt: Excerpt, needle: Needle, key: Key) -> Excerpt:
+    """Return the excerpt of the masked value, or just the mask if the match is inside a secret."""
+    if not needle.in_values or not key.value or (shown := masked(key.value)) == key.value:
+        return excerpt
+    return needle.find(replace(key, value=shown)) or Excerpt(b"", MASK, b"")
+
+
 def scan(
     read: ReadPart,
     keys: KeyRange,
@@ -107,7 +115,7 @@ def scan(
             last_key = key.key
             excerpt = needle.find(key)
             if excerpt:
-                matches.append(Match(key, excerpt))
+                matches.append(Match(key, _without_secrets(excerpt, needle, key)))
                 if len(matches) == MATCHES_PER_STEP:
                     break
         if scanned >= left or not part.keys:

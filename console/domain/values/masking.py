@@ -24,6 +24,8 @@ _NAME = (
     rb"(?:pass(?:words?|wd|phrase)|[_.-]pass|pwd|secrets?|token|credentials?|authorization"
     rb"|(?:api|private|access|secret|signing|encryption|master)[_-]?key|key-data)"
 )
+_HINTS = re.compile(rb"pass|pwd|secret|token|credential|authorization|key|id_")
+"""Parts of all names of secrets, in lower case. Searching for them first is much faster."""
 _SECRET_KEY = re.compile(
     rb"(?:%s(?:\.\w{1,5})?|\.key|id_rsa|id_ed25519)\Z"
     rb"|(?:\A|[/:])(?:secrets?|credentials|passwords|tokens)[/:]" % _NAME,
@@ -68,7 +70,8 @@ class SecretValue(bytes):
 
 def labelled(key: bytes, value: bytes) -> bytes:
     """Return the value, as a `SecretValue` if the name of its key suggests a secret."""
-    return SecretValue(value) if value and _SECRET_KEY.search(key) else value
+    is_secret = value and _HINTS.search(key.lower()) and _SECRET_KEY.search(key)
+    return SecretValue(value) if is_secret else value
 
 
 @dataclass(slots=True)
@@ -173,7 +176,8 @@ def _replace_in_text(text: bytes, replacement: Replacement) -> bytes:
         return label + quote + replacement(label, secret) + quote
 
     for pattern in (_PRIVATE_KEY, _FIELD, _URL_PASSWORD, _TOKEN):
-        text = pattern.sub(replace, text)
+        if pattern is not _FIELD or _HINTS.search(text.lower()):
+            text = pattern.sub(replace, text)
     return text
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import time
 from functools import partial
 from typing import Any
@@ -10,8 +11,8 @@ from django.http import HttpResponse
 from django.shortcuts import render
 from django.urls import reverse
 
-from console.audit_log import etcdctl_for
-from console.domain.byte_text import show
+from console.audit_log import etcdctl_for, note_read
+from console.domain.byte_text import describe_range, show
 from console.domain.keys.search import Needle, Step, scan
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import PLAIN, ViewOptions
@@ -79,6 +80,8 @@ def _step(
     revision: int,
 ) -> Step:
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
+    if needle.in_values:
+        _audit(request, keys, needle)
     deadline = time.monotonic() + STEP_SECONDS_MAX
     return scan(
         partial(reader.part, has_values=needle.in_values),
@@ -88,6 +91,15 @@ def _step(
         revision=revision,
         is_out_of_time=lambda: time.monotonic() > deadline,
     )
+
+
+def _audit(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
+    """Record a search in values once for all its steps. Even a masked match says something about a
+    secret. The search text isn't stored, because it may be one."""
+    digest = hashlib.sha256(repr((request.cluster.pk, keys, needle)).encode()).hexdigest()
+    if not request.GET.get("after") or request.session.get("searched") != digest:
+        note_read(request, "search values", describe_range(keys))
+        request.session["searched"] = digest
 
 
 def _context(

@@ -114,4 +114,4 @@ def test_range_history_needs_read_permission_only_on_that_range(browser) -> None
     response = browser.get(reverse("history", args=["g"]), {"prefix": "/pub/"})
     assert response.status_code == 200
     assert "/pub/a" in response.text
-    assert browser.get(reverse("history", args=["g"])).status_code == 403
+    assert browser.get(reverse("history", args=["g"]), {"prefix": "/other/"}).status_code == 403

@@ -1,0 +1,77 @@
+"""Secrets are masked on every page, and each way to read them leaves an audit row."""
+
+from __future__ import annotations
+
+import base64
+from urllib.parse import urlencode
+
+import pytest
+from django.urls import reverse
+
+from console.models import AuditRow
+from tests.console.support.pages import select, states
+
+SECRET = "hunter2"
+pytestmark = pytest.mark.also_on_etcd
+
+
+def url(page: str, **query: object) -> str:
+    return f"{reverse(page, args=['one'])}?{urlencode(query)}"
+
+
+def actions() -> list[str]:
+    return [row.action for row in AuditRow.objects.all()]
+
+
+@pytest.mark.parametrize(
+    ("name", "template"), [("password", "{}"), ("db.json", '{{"token": "{}"}}')]
+)
+def test_pages_mask_a_secret_until_it_is_revealed(
+    as_editor, store, prefix: bytes, name: str, template: str
+) -> None:
+    folder, key = prefix.decode(), prefix.decode() + name
+    old = store.put(key.encode(), template.format(f"{SECRET}-old").encode())
+    value = template.format(SECRET).encode()
+    new = store.put(key.encode(), value)
+    encodings = (SECRET, SECRET.encode().hex(" ")[:11], base64.b64encode(value).decode())
+    for address in (
+        url("keys", prefix=folder),
+        url("key", key=key),
+        url("key", key=key, **{"as": "hex"}),
+        url("key_history", key=key, a=old, b=new),
+        url("restore_key", key=key, rev=old),
+        url("rename_key", key=key),
+        url("watch", prefix=folder, rev=old),
+        url("rewind", prefix=folder, to=old),
+        reverse("revision", args=["one", new]),
+    ):
+        page = as_editor.get(address, follow=True)
+        assert not [text for text in encodings if text in page.text], address
+        assert "secrets-masked" in states(page) and not actions(), address
+        [link] = select(page, "#reveal a")
+        revealed = as_editor.get(link["href"], follow=True)
+        assert any(text in revealed.text for text in encodings), address
+        assert actions() == ["reveal secrets"], address
+        AuditRow.objects.all().delete()
+
+
+def test_every_way_around_the_mask_is_audited(as_editor, store, prefix: bytes) -> None:
+    folder, key = prefix.decode(), prefix.decode() + "password"
+    revision = store.put(key.encode(), SECRET.encode())
+    search = url("key_search", prefix=folder, q="hunt", **{"in": "values"})
+    for address, action in {
+        url("key_raw", key=key): "download value",
+        url("edit_key", key=key): "open secret in editor",
+        url("export_keys", prefix=folder): "export keys",
+        url("watch_export", prefix=folder, **{"from": revision}): "export changes",
+        search: "search values",
+    }.items():
+        assert as_editor.get(address).status_code == 200
+        assert actions() == [action]
+        AuditRow.objects.all().delete()
+    assert "er2" not in as_editor.get(search).text.partition("<main")[2]
+    conflict = as_editor.post(url("new_key"), {"key": key, "value": "x"})
+    assert conflict.status_code == 409 and actions()[0] == "open secret in editor"
+    as_editor.post(url("export_selected"), {"key": key})
+    assert actions()[0] == "export keys"
+    assert SECRET not in str(list(AuditRow.objects.values()))
