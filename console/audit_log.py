@@ -13,11 +13,12 @@ from django.conf import settings
 from django.http import HttpRequest
 
 from console import config
-from console.cluster_api import ClusterError, Denied, OutcomeUnknown
+from console.cluster_api import ClusterError, Denied, OutcomeUnknown, Writer
 from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
 from console.domain.values import masking
 from console.models import Account, AuditRow, Cluster
+from console.monitoring.authors import record_author
 
 Outcome = AuditRow.Outcome
 
@@ -42,24 +43,34 @@ def recorded(
     *,
     command: str = "",
     revision_before: int | None = None,
+    writer: Writer | None = None,
 ) -> Iterator[AuditRow]:
-    """Record a write to `request.cluster`. The outcome is `done` unless the body of the `with`
-    statement raises an exception or sets another outcome."""
+    """Record a write to `request.cluster`, and the author of the revisions that it creates. The
+    outcome is `done` unless the body of the `with` statement sets another one, or fails before a
+    write is applied. `writer` defaults to the request's."""
     row = start_row(request, action, target, command=command, revision_before=revision_before)
+    writer = writer or getattr(request, "writer", None)
+    sent = writer.sent if writer else []
+    first = len(sent)
     try:
         yield row
         if row.outcome == Outcome.SENT:
             row.outcome = Outcome.DONE
-    except ClusterError as error:
-        row.outcome = _outcome(error)
-        row.detail = " · ".join(filter(None, [row.detail, f"{error.code}: {error.message}"]))
-        raise
     except Exception as error:
-        if row.outcome == Outcome.SENT:
+        last = sent[-1] if sent[first:] else None
+        if isinstance(error, ClusterError):
+            row.outcome = _outcome(error)
+            row.detail = " · ".join(filter(None, [row.detail, f"{error.code}: {error.message}"]))
+        elif row.outcome == Outcome.SENT:
             row.outcome, row.detail = Outcome.FAILED, type(error).__name__
+        if last and (last.is_applied or last.is_unknown):
+            row.outcome = Outcome.DONE if last.is_applied else Outcome.SENT
         raise
     finally:
         row.save()
+        for write in sent[first:]:
+            if writer and write.txn:
+                record_author(writer.cluster, row.account_name, write.txn)
 
 
 def start_row(

@@ -406,6 +406,25 @@ class NotificationTarget(models.Model):
         ordering: ClassVar = ["name"]
 
 
+class Authorship(models.Model):
+    """A revision that an account created through the console (monitoring/authors.py)."""
+
+    cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="authorships")
+    store_id = models.CharField(max_length=16)
+    """The cluster ID in the response, in hexadecimal. A connection may later lead to another
+    cluster."""
+    revision = models.BigIntegerField()
+    at = models.DateTimeField(auto_now_add=True)
+    account_name = models.CharField(max_length=150)
+    puts = models.JSONField(default=list)
+    """A keyed digest of each key and value that was put."""
+    deletes = models.JSONField(default=list)
+    """The start and end of each range in which keys were deleted, in hexadecimal."""
+
+    class Meta:
+        indexes: ClassVar = [models.Index(fields=["cluster", "revision"], name="author_lookup")]
+
+
 class AuditRow(models.Model):
     """One action in the audit log, stored before its request is sent. Names are copied, so that the
     row outlives its account and cluster."""

@@ -150,6 +150,21 @@
     );
   });
 
+  // --- time zone: the server formats all times, in the zone that these cookies name --------------
+  function setCookie(name, value) {
+    // biome-ignore lint/suspicious/noDocumentCookie: the Cookie Store API needs HTTPS
+    document.cookie = `${name}=${encodeURIComponent(value)}; path=/; max-age=31536000; samesite=lax`;
+  }
+  setCookie("keydeck_zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
+  document.addEventListener("click", (event) => {
+    const button = event.target.closest?.("[data-utc]");
+    if (!button) return;
+    setCookie("keydeck_utc", button.dataset.utc);
+    // Reloading the response to a form would send the form again.
+    if ("reloads" in button.dataset) location.reload();
+    else button.closest("details").open = false;
+  });
+
   // --- countdowns ------------------------------------------------------------------------------
   function duration(seconds) {
     const pad = (number) => String(number).padStart(2, "0");

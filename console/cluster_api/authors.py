@@ -1,4 +1,4 @@
-"""Reads the authors of revisions. Keydeck's members record them; etcd's don't."""
+"""Reads the authors and times of revisions. Keydeck's members record them; etcd's don't."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from kvserver.errors import Code
 from kvserver.proto import changes_pb2
 
 CALL_SECONDS = 1.0
+LOOKUP_SECONDS = 3.0
 OTHERS_SECONDS = 0.1
 """How long to wait for the other members after the first response."""
 REVISIONS_MAX = 1000
@@ -32,15 +33,15 @@ class RecordedAuthor:
     address: str
 
 
-_refused_until: dict[tuple[int, datetime], float] = {}
-"""The time of the next request, by the connection's ID and the time of its last change."""
+_refused_until: dict[tuple[int, datetime, str], float] = {}
+"""The time of the next request, by the connection's ID, last change and user."""
 _lock = threading.Lock()
 
 
 def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
     """Return the author of each revision. The result is empty if the members don't record authors
     or don't respond quickly, because pages work without it."""
-    connection = cluster.pk, cluster.changed_at
+    connection = cluster.pk, cluster.changed_at, cluster.user_name
     with _lock:
         if _refused_until.get(connection, 0.0) > time.monotonic():
             return {}
@@ -64,3 +65,15 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
                 at = datetime.fromtimestamp(author.time, UTC)
                 found[author.revision] = RecordedAuthor(at, author.user, host)
     return found
+
+
+def recorded_bounds(cluster: Cluster, at: datetime) -> tuple[int, int]:
+    """Return bounds for the revision that was current at a time. An unknown bound is 0."""
+    client = clients.of(cluster)
+    request = changes_pb2.RevisionAtRequest(time=int(at.timestamp()))
+    answers = client.fan_out(
+        client.config.endpoints, lambda stubs: stubs.changes.RevisionAt, request, LOOKUP_SECONDS
+    )
+    known = [answer.response for answer in answers if answer.response]
+    highest = min((bounds.revision_max for bounds in known if bounds.revision_max), default=0)
+    return max((bounds.revision_min for bounds in known), default=0), highest

@@ -55,7 +55,9 @@ def cluster_errors() -> Iterator[None]:
 
 def domain_error(error: CallFailed) -> ClusterError:
     kind: type[ClusterError] = ClusterError
-    if error.is_outcome_unknown:
+    # gRPC's client has this text for a response that it drops; servers write it in lower case.
+    is_response_dropped = error.is_write and "Received message larger" in error.message
+    if error.is_outcome_unknown or is_response_dropped:
         kind = OutcomeUnknown
     elif error.message in DEFINITE_FAILURES:
         kind = ClusterError

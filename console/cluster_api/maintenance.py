@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from console.cluster_api.errors import ClusterError, cluster_errors, domain_error
+from console.cluster_api.errors import ClusterError, domain_error
 from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import WRITE_SECONDS, Writer
 from console.domain.maintenance.plan import MemberHash, Sizes
@@ -32,7 +32,7 @@ def defragment(writer: Writer, member: Member) -> Sizes:
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
     request, seconds = rpc_pb2.DefragmentRequest(), DEFRAGMENT_SECONDS_MAX
-    with cluster_errors():
+    with writer.sending():
         writer._client.write_to(endpoint, lambda s: s.maintenance.Defragment, request, seconds)
     return Sizes.of(verify_member(writer, endpoint, member))
 

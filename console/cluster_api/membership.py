@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from console.cluster_api.errors import cluster_errors
 from console.cluster_api.writer import WRITE_SECONDS, Writer
 from kvserver.client import Endpoint
 from kvserver.client.client import MethodSelector
@@ -63,5 +62,5 @@ def move_leader(writer: Writer, leader: Member, target: Member) -> None:
 def _write_to(
     writer: Writer, member: Member, method: MethodSelector, request: Any, seconds: float
 ) -> Any:
-    with cluster_errors():
+    with writer.sending():
         return writer._client.write_to(Endpoint.parse(member.reached_at), method, request, seconds)

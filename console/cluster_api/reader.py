@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 from console.cluster_api import conversion
 from console.cluster_api.certificates import certificates
 from console.cluster_api.client_pool import clients
-from console.cluster_api.errors import Denied, TooLarge, cluster_errors
+from console.cluster_api.errors import Compacted, Denied, TooLarge, Unreachable, cluster_errors
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
 from console.domain.paging import PAGE_KEYS, Page
-from console.domain.records import History, Key, LeaseList, LeaseTime, Listing, Part
+from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
 from kvserver.client import Client, Endpoint
 from kvserver.client.client import MethodSelector
@@ -146,6 +146,11 @@ class Reader:
         request = rpc_pb2.RangeRequest(key=keys.start, count_only=True)
         return int(self._range(request).header.revision)
 
+    def cluster_id(self, key: bytes) -> int:
+        """Return the cluster's ID. The connection must be allowed to read `key`."""
+        request = rpc_pb2.RangeRequest(key=key, count_only=True, serializable=True)
+        return int(self._read(lambda stubs: stubs.kv.Range, request).header.cluster_id)
+
     def history(self, keys: KeyRange, *, start: int, until: int, known_last: int = 0) -> History:
         """Return the newest events from revision `start` to `until`. `known_last`, if given, is the
         revision of the range's last event."""
@@ -156,6 +161,16 @@ class Reader:
         """Return an iterator over the events of a range, for callers that don't keep all of
         them."""
         return Scan(self._client, keys, start=start, until=until, seconds=seconds)
+
+    def events_at(self, keys: KeyRange, revision: int) -> Iterator[Event]:
+        """Yield all events of one revision. Raises a `ClusterError` if some may be missing."""
+        scan = self.scan(keys, start=revision, until=revision)
+        yield from scan
+        covered, endpoints = scan.covered(), ", ".join(self.cluster.endpoint_list)
+        if covered.compacted:
+            raise Compacted("OUT_OF_RANGE", f"revision {revision} has been compacted", endpoints)
+        if not covered.is_complete:
+            raise Unreachable("DEADLINE_EXCEEDED", "reading the history timed out", endpoints)
 
     def retained(self, keys: KeyRange) -> tuple[int, int]:
         """The newest revision and the compact revision."""

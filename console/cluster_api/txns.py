@@ -14,7 +14,8 @@ def txn_result(txn: Txn, response: rpc_pb2.TxnResponse) -> TxnResult:
         _answer(operation, op_response)
         for operation, op_response in zip(executed, response.responses, strict=True)
     ]
-    return TxnResult(response.succeeded, response.header.revision, tuple(answers))
+    header = response.header
+    return TxnResult(response.succeeded, header.revision, tuple(answers), header.cluster_id)
 
 
 def _answer(operation: Operation, op_response: rpc_pb2.ResponseOp) -> Answer:

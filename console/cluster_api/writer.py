@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 
-from console.cluster_api.errors import cluster_errors
+from console.cluster_api.errors import ClusterError, OutcomeUnknown, cluster_errors
 from console.cluster_api.reader import Reader
 from console.cluster_api.txns import txn_result
 from console.domain.keys.txn import TxnResult
 from console.domain.records import LeaseTime, Written
+from console.models import Cluster
 from kvserver.client.client import MethodSelector
 from kvserver.client.txn import Delete, Get, Put, Txn, txn_request, unchanged
 from kvserver.proto import rpc_pb2
@@ -16,8 +20,43 @@ from kvserver.proto import rpc_pb2
 WRITE_SECONDS = 8.0
 
 
+@dataclass(frozen=True, slots=True)
+class Sent:
+    """The outcome of one write: its error, or its result if it is a transaction."""
+
+    error: ClusterError | None = None
+    txn: TxnResult | None = None
+
+    @property
+    def is_applied(self) -> bool:
+        return self.error is None and (self.txn is None or bool(self.txn.writes))
+
+    @property
+    def is_unknown(self) -> bool:
+        return isinstance(self.error, OutcomeUnknown)
+
+
 class Writer(Reader):
-    """A reader that may also write. Every write of a key is one guarded txn."""
+    """A reader that may also write. Every write of a key is one guarded txn.
+
+    It belongs to one request or job. `sent` lists its writes, so that the audit log and error pages
+    can tell what was changed.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+        self.sent: list[Sent] = []
+
+    @contextmanager
+    def sending(self) -> Iterator[None]:
+        """Add the outcome of the write in the body to `sent`."""
+        try:
+            with cluster_errors():
+                yield
+        except ClusterError as error:
+            self.sent.append(Sent(error))
+            raise
+        self.sent.append(Sent())
 
     def put(
         self,
@@ -37,7 +76,9 @@ class Writer(Reader):
 
     def txn(self, txn: Txn) -> TxnResult:
         answer = self._write(lambda stubs: stubs.kv.Txn, txn_request(txn))
-        return txn_result(txn, answer)
+        result = txn_result(txn, answer)
+        self.sent[-1] = Sent(txn=result)
+        return result
 
     def grant_lease(self, seconds: int, lease: int = 0) -> LeaseTime:
         """Grant a lease. Its TTL may be longer than requested (spec/lease.md G4)."""
@@ -49,7 +90,7 @@ class Writer(Reader):
         """Renew a lease once. If it has expired, the server returns 0 seconds (spec/lease.md K3),
         which is converted to -1."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-        with cluster_errors():
+        with self.sending():
             answer = self._client.write_once(
                 lambda stubs: stubs.lease.LeaseKeepAlive, request, WRITE_SECONDS
             )
@@ -61,7 +102,7 @@ class Writer(Reader):
         return int(self._write(lambda stubs: stubs.lease.LeaseRevoke, request).header.revision)
 
     def _write(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
-        with cluster_errors():
+        with self.sending():
             return self._client.write(method, request, seconds or WRITE_SECONDS)
 
     def _guarded(self, key: bytes, mod_revision: int, operation: Put | Delete) -> Written:

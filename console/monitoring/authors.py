@@ -1,106 +1,163 @@
 """Determines when a revision was written, and by whom.
 
-The audit log has the time and account of changes made through this console. Keydeck's members
-record the time, user and address of all others. For etcd, the samples give the time to about ten
-seconds, and the author is unknown.
+Keydeck's members record the time, user and address of each revision. For etcd, the samples give the
+time to about ten seconds, and the author is unknown.
+
+The console also records the revisions that its accounts create. A restored or replaced cluster uses
+the same numbers again, so such a record counts only if the cluster ID, the time and the content of
+the change all match.
 """
 
 from __future__ import annotations
 
-import threading
-import time
-from array import array
-from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime, timedelta
 
-from django.db.models import Max
+from django.utils.crypto import salted_hmac
+from django.utils.timezone import localdate, localtime, now
 
+from console.cluster_api import ClusterError, Reader
 from console.cluster_api.authors import recorded_authors
-from console.models import AuditRow, Cluster, Sample
+from console.domain.keys.txn import TxnResult
+from console.domain.records import Event, Key
+from console.models import Authorship, Cluster
+from console.monitoring.time_lookup import sampled_revisions, time_text
+from kvserver.client.key_ranges import KeyRange, after
+from kvserver.client.txn import Delete, Put
 
-REFRESH_SECONDS = 5.0
+CLOSE = timedelta(seconds=40)
+"""The longest interval that is shown as one approximate time."""
+CLOCK_SKEW_MAX = timedelta(seconds=30)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """The time and author of a revision. `author` is a console account, or the user or address of
-    another client; it is empty if unknown."""
+    """The time and author of a revision. It was written between `since` and `until`; an unknown
+    bound is None. `author` is a console account, or the user or address of another client; it is
+    empty if unknown."""
 
-    at: datetime
+    since: datetime | None
+    until: datetime | None
     author: str = ""
-    is_older: bool = False
-    """Whether the change happened before `at`, the time of the console's first sample."""
 
     @property
-    def is_today(self) -> bool:
-        return self.at.date() == datetime.now(UTC).date()
+    def at(self) -> datetime:
+        """The latest possible time."""
+        return min(self.until or now(), now())
+
+    @property
+    def precision(self) -> str:
+        if self.since is None:
+            return "before" if self.until else "unknown"
+        if self.since == self.until:
+            return "exact"
+        if self.at - self.since <= CLOSE:
+            return "about"
+        return "between" if self.until else "after"
+
+    @property
+    def is_close(self) -> bool:
+        return self.precision in {"exact", "about"}
 
     @property
     def seconds_ago(self) -> float:
-        return (datetime.now(UTC) - self.at).total_seconds()
+        return (now() - self.at).total_seconds()
+
+    @property
+    def time_text(self) -> str:
+        """Everything that is known about the time."""
+        if self.since is None:
+            return f"before {time_text(self.at)}" if self.until else "at an unknown time"
+        if self.since == self.until:
+            return time_text(self.since)
+        return f"between {time_text(self.since)} and {time_text(self.at)}"
+
+    @property
+    def short_text(self) -> str:
+        """The time for a list: 18:20:05, ≈ 18:20, before 3 Nov 18:20."""
+        last = _clock(self.at, "%H:%M:%S" if self.precision == "exact" else "%H:%M")
+        first = _clock(self.since, "%H:%M") if self.since else ""
+        return {
+            "exact": last,
+            "about": f"≈ {last}",
+            "between": f"{first} – {last}" if first != last else f"≈ {last}",
+            "before": f"before {_clock(self.at + timedelta(seconds=59), '%H:%M')}",
+            "after": f"after {first}",
+            "unknown": "time unknown",
+        }[self.precision]
 
 
-class Timeline:
-    """The revisions that one cluster had at the ends of the samples, in memory: 90 days of samples
-    take half a megabyte. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._ends = array("q")
-        self._revisions = array("q")
-        self._read_until = 0
-        self._read_at = float("-inf")
-
-    def read(self, cluster: Cluster) -> None:
-        """Add the samples since the last call."""
-        with self._lock:
-            if time.monotonic() - self._read_at < REFRESH_SECONDS:
-                return
-            samples = Sample.objects.filter(
-                cluster=cluster, is_up=True, revision__gt=0, second__gt=self._read_until
-            )
-            rows = samples.order_by("second").values_list("second", "grain_seconds")
-            for second, grain, revision in rows.annotate(Max("revision")):
-                self._add(second + grain, revision)
-                self._read_until = second
-            self._read_at = time.monotonic()
-
-    def _add(self, end: int, revision: int) -> None:
-        # A restored cluster has a lower revision; forget the higher ones.
-        while self._revisions and self._revisions[-1] > revision:
-            self._revisions.pop()
-            self._ends.pop()
-        if not self._revisions or self._revisions[-1] < revision:
-            self._revisions.append(revision)
-            self._ends.append(end)
-
-    def change(self, revision: int) -> Change:
-        """Estimate a revision's time as the end of the first sample that contains it."""
-        with self._lock:
-            index = bisect_left(self._revisions, revision)
-            if index == len(self._revisions):
-                return Change(datetime.now(UTC))  # newer than the last sample
-            at = datetime.fromtimestamp(self._ends[index], UTC)
-            return Change(at, is_older=index == 0)
+def _clock(at: datetime, pattern: str) -> str:
+    local = localtime(at)
+    return f"{local:{pattern}}" if local.date() == localdate() else f"{local.day} {local:%b %H:%M}"
 
 
-_timelines: dict[int, Timeline] = {}
+def record_author(cluster: Cluster, account_name: str, result: TxnResult) -> None:
+    """Record the author of a transaction's revision, if the transaction created one."""
+    writes = result.writes
+    if writes and account_name:
+        Authorship.objects.create(
+            cluster=cluster,
+            store_id=f"{result.cluster_id:x}",
+            revision=result.revision,
+            account_name=account_name,
+            puts=[_digest(put.key, put.value) for put in writes if isinstance(put, Put)],
+            deletes=[
+                [delete.key.hex(), (delete.end or after(delete.key)).hex()]
+                for delete in writes
+                if isinstance(delete, Delete)
+            ],
+        )
 
 
-def changes_of(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Change]:
-    """Return the time and, if known, the author of each revision."""
-    wanted = set(revisions)
-    timeline = _timelines.setdefault(cluster.pk, Timeline())
-    timeline.read(cluster)
-    found = {revision: timeline.change(revision) for revision in wanted}
-    for revision, known in recorded_authors(cluster, wanted).items() if wanted else ():
-        found[revision] = Change(known.at, known.user or known.address)
-    rows = AuditRow.objects.filter(
-        cluster=cluster, outcome=AuditRow.Outcome.DONE, revision_after__in=wanted
-    )
-    for row in rows.only("revision_after", "at", "account_name"):
-        assert row.revision_after is not None
-        found[row.revision_after] = Change(row.at, row.account_name)
+def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int, Change]:
+    """Return the time and author of the revision of each key or event. For a plain revision, or a
+    key without its value, the console's own records can't be verified and aren't used."""
+    by_revision = {_revision(item): item for item in shown}
+    if not by_revision:
+        return {}
+    sampled = sampled_revisions(cluster)
+    found = {revision: Change(*sampled.interval(revision)) for revision in by_revision}
+    for revision, known in recorded_authors(cluster, by_revision).items():
+        found[revision] = Change(known.at, known.at, known.user or known.address)
+    for record in list(_verified_records(cluster, by_revision, found)):
+        found[record.revision] = Change(record.at, record.at, record.account_name)
     return found
+
+
+def _verified_records(
+    cluster: Cluster, shown: dict[int, Key | Event | int], times: dict[int, Change]
+) -> Iterator[Authorship]:
+    store_id = ""
+    for record in Authorship.objects.filter(cluster=cluster, revision__in=shown).order_by("pk"):
+        item, change = shown[record.revision], times[record.revision]
+        skew = CLOCK_SKEW_MAX if change.precision == "exact" else timedelta()
+        is_outdated = change.since is not None and record.at + skew < change.since
+        if isinstance(item, int) or is_outdated or not _has_written(record, item):
+            continue
+        try:
+            store_id = store_id or f"{Reader(cluster).cluster_id(item.key):x}"
+        except ClusterError:
+            return
+        if record.store_id == store_id:
+            yield record
+
+
+def _has_written(record: Authorship, item: Key | Event) -> bool:
+    put = item.now if isinstance(item, Event) else item
+    if put is None:
+        return any(item.key in KeyRange(*map(bytes.fromhex, keys)) for keys in record.deletes)
+    return put.value is not None and _digest(put.key, put.value) in record.puts
+
+
+def _revision(item: Key | Event | int) -> int:
+    if isinstance(item, int):
+        return item
+    return item.revision if isinstance(item, Event) else item.mod_revision
+
+
+def _digest(key: bytes, value: bytes) -> str:
+    """A keyed digest, so that values can't be guessed from the database."""
+    data = b"%d:%b%b" % (len(key), key, value)
+    return salted_hmac("authorship", data, algorithm="sha256").hexdigest()[:16]

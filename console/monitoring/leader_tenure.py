@@ -6,6 +6,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from time import time
 
+from django.utils.timezone import localtime
+
 from console.models import Cluster, LeaderChange
 from kvserver.client.diagnosis import Health
 
@@ -25,7 +27,7 @@ def leader_tenure(cluster: Cluster, health: Health, now: float | None = None) ->
         return ""
     seconds = (time() if now is None else now) - change.second
     if seconds < HOUR:
-        since = datetime.fromtimestamp(change.second, UTC)
-        return f"since {since:%H:%M} UTC" if change.before else ""
+        since = localtime(datetime.fromtimestamp(change.second, UTC))
+        return f"since {since:%H:%M %Z}" if change.before else ""
     length = f"{int(seconds // DAY)} d" if seconds >= DAY else f"{int(seconds // HOUR)} h"
     return f"for {length}" if change.before else f"for at least {length}"

@@ -1,22 +1,113 @@
-"""Converts times to revisions and back, using the console's samples.
+"""Converts times to revisions and back.
 
-etcd doesn't store times. Each sample of the console contains the revision that every member had
-reached at that time (monitoring/recorder.py). Between two samples nothing is known, so every result
-is an interval.
+Keydeck's members record the time of each revision; etcd's don't. Each sample of the console
+contains the revision that the cluster had reached (monitoring/recorder.py). Between two samples
+nothing is known, so results are intervals.
 """
 
 from __future__ import annotations
 
-import math
+import threading
+from array import array
+from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
-from django.db.models import QuerySet
+from django.db.models import Max
+from django.utils.timezone import localtime
 
+from console.cluster_api.authors import recorded_bounds
 from console.models import Cluster, Sample
+from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS
 
 SAMPLE_AGE_SECONDS_MAX = 3
 """Maximum age of the members' responses in a sample (monitoring/sampler.py)."""
+
+
+class SampledRevisions:
+    """A cache of the revisions in one cluster's samples: 90 days take under a megabyte.
+    Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._revisions = array("q")
+        self._reached_by = array("q")
+        """For each revision, the end of the first sample that has it."""
+        self._current_until = array("q")
+        """For each revision, the last time at which it was certainly the newest."""
+        self._read_until = 0
+
+    def update(self, cluster: Cluster) -> None:
+        """Add the samples since the last call."""
+        with self._lock:
+            # The list of grains lets the database use its index.
+            samples = Sample.objects.filter(
+                cluster=cluster,
+                grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),
+                second__gt=self._read_until,
+                is_up=True,
+                revision__gt=0,
+            )
+            rows = samples.order_by("second").values_list("second", "grain_seconds")
+            for second, grain, revision in rows.annotate(Max("revision")):
+                self._add(second, grain, revision)
+                self._read_until = second
+
+    def _add(self, second: int, grain: int, revision: int) -> None:
+        # A restored cluster has a lower revision; forget the higher ones.
+        kept = bisect_right(self._revisions, revision)
+        del self._revisions[kept:], self._reached_by[kept:], self._current_until[kept:]
+        if not kept or self._revisions[-1] < revision:
+            self._revisions.append(revision)
+            self._reached_by.append(second + grain)
+            self._current_until.append(0)
+        self._current_until[-1] = second - SAMPLE_AGE_SECONDS_MAX
+
+    def interval(self, revision: int) -> tuple[datetime | None, datetime | None]:
+        """The times between which a revision was written. An unknown bound is None."""
+        with self._lock:
+            index = bisect_left(self._revisions, revision)
+            after = self._current_until[index - 1] if index else 0
+            before = self._reached_by[index] if index < len(self._revisions) else 0
+        return _time(after), _time(before)
+
+    def bounds(self, at: datetime) -> tuple[int, int]:
+        """Bounds for the revision that was current at a time. An unknown bound is 0."""
+        with self._lock:
+            earlier = bisect_right(self._reached_by, at.timestamp())
+            later = bisect_left(self._current_until, at.timestamp())
+            return (
+                self._revisions[earlier - 1] if earlier else 0,
+                self._revisions[later] if later < len(self._revisions) else 0,
+            )
+
+
+def _time(second: int) -> datetime | None:
+    return datetime.fromtimestamp(second, UTC) if second else None
+
+
+_sampled: dict[int, tuple[datetime, SampledRevisions]] = {}
+
+
+def sampled_revisions(cluster: Cluster) -> SampledRevisions:
+    changed_at, sampled = _sampled.get(cluster.pk, (None, None))
+    if sampled is None or changed_at != cluster.changed_at:
+        sampled = SampledRevisions()
+        _sampled[cluster.pk] = cluster.changed_at, sampled
+    sampled.update(cluster)
+    return sampled
+
+
+def revision_bounds(cluster: Cluster, at: datetime, newest: int) -> tuple[int, int]:
+    """Return the lowest and the highest revision that may have been current at a time. The lowest
+    is 0 if the records don't go back that far. `newest` is the current revision, or 0."""
+    lowest, highest = recorded_bounds(cluster, at)
+    sampled_lowest, sampled_highest = sampled_revisions(cluster).bounds(at)
+    highest = min(filter(None, (highest or sampled_highest, newest)), default=0)
+    if highest == 1:  # the empty store
+        return 1, 1
+    lowest = lowest or sampled_lowest
+    return (0 if 0 < highest < lowest else lowest), highest
 
 
 class NoRevisionAtTime(Exception):
@@ -25,13 +116,12 @@ class NoRevisionAtTime(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RevisionAtTime:
-    """The range of revisions, from `revision` to `latest`, that the store may have had at the time
-    `requested`. `seen_at` is the end of the last sample before that time."""
+    """The revisions, from `revision` to `latest`, that may have been current at the time
+    `requested`. `latest` is 0 if it is unknown."""
 
     requested: datetime
     revision: int
     latest: int
-    seen_at: datetime
 
     @property
     def is_exact(self) -> bool:
@@ -39,86 +129,38 @@ class RevisionAtTime:
 
     @property
     def description(self) -> str:
-        text = f"{utc_text(self.requested)} is revision {self.revision}"
+        at = time_text(self.requested)
         if self.is_exact:
-            return f"{text}: nothing was written between the samples around it."
-        more = self.latest - self.revision
+            return f"At {at}, the cluster was at revision {self.revision}."
+        revisions = f"to {self.latest}" if self.latest else "or later"
         return (
-            f"{text}, sampled by {utc_text(self.seen_at)}. Up to {more} later "
-            f"revision{'s' if more > 1 else ''} may belong before that time too, "
-            f"the last of them {self.latest}."
+            f"The exact revision at {at} isn't known: it was {self.revision} {revisions}. "
+            f"Using {self.revision}."
         )
 
 
 def revision_at_time(
     cluster: Cluster, requested: datetime, now: datetime, *, newest: int, compacted: int
 ) -> RevisionAtTime:
-    """Find the revision that the store had at a given time. `newest` and `compacted` are its
-    current and its compact revision. Raises NoRevisionAtTime."""
+    """Find the revision that was current at a time. `newest` and `compacted` are the current and
+    the compact revision. Raises NoRevisionAtTime."""
+    at = time_text(requested)
     if requested > now:
-        raise NoRevisionAtTime(f"{utc_text(requested)} has not come yet: it is {utc_text(now)}.")
-    samples = _samples(cluster)
-    before = _ended_by(cluster, int(requested.timestamp()))
-    if before is None:
-        first = samples.order_by("second").first()
-        since = (
-            f"The first sample of this cluster is of {utc_text(_ends(first))}."
-            if first
-            else "No sample was taken of this cluster yet, and none is of a connection that asks "
-            "people for their own credentials."
-        )
-        raise NoRevisionAtTime(f"What the store was at {utc_text(requested)} is not known. {since}")
-    if before.revision < compacted:
+        raise NoRevisionAtTime(f"{at} is in the future.")
+    lowest, highest = revision_bounds(cluster, requested, newest)
+    if not lowest:
         raise NoRevisionAtTime(
-            f"At {utc_text(requested)} the store was at revision {before.revision} or a little "
-            f"later, which is compacted: it keeps what was from revision {compacted} on"
-            f"{_kept_since(cluster, compacted)}."
+            f"Neither the cluster nor the console has a record of the revision at {at}. Enter a "
+            "later time or a revision."
         )
-    surely_later = math.ceil(requested.timestamp()) + SAMPLE_AGE_SECONDS_MAX
-    later = samples.filter(second__gte=surely_later).order_by("second", "-revision").first()
-    latest = later.revision if later else newest
-    return RevisionAtTime(requested, before.revision, max(before.revision, latest), _ends(before))
+    if lowest < compacted:
+        raise NoRevisionAtTime(
+            f"Revision {lowest}, the last one recorded before {at}, has been compacted. The oldest "
+            f"available revision is {compacted}."
+        )
+    return RevisionAtTime(requested, lowest, highest)
 
 
-def _ended_by(cluster: Cluster, second: int) -> Sample | None:
-    """The newest sample that ended by `second`. A thinned sample has the highest revision of its
-    interval, which may have been reached at the very end."""
-    found = None
-    for grain in set(_samples(cluster).values_list("grain_seconds", flat=True).distinct()):
-        ended = _samples(cluster).filter(grain_seconds=grain, second__lte=second - grain)
-        last = ended.order_by("-second", "-revision").first()
-        if last and (found is None or _ends(last) > _ends(found)):
-            found = last
-    return found
-
-
-def _kept_since(cluster: Cluster, compacted: int) -> str:
-    first = _samples(cluster).filter(revision__gte=compacted).order_by("second").first()
-    return f", reached by {utc_text(_ends(first))}" if first else ""
-
-
-def when(cluster: Cluster, revision: int) -> tuple[datetime | None, datetime] | None:
-    """The times between which the store reached a revision; None if no sample contains it. The
-    first time is None if there is no earlier sample."""
-    samples = _samples(cluster)
-    reached = samples.filter(revision__gte=revision).order_by("second").first()
-    if reached is None:
-        return None
-    last = samples.filter(second__lt=reached.second).order_by("-second").first()
-    if last is None:
-        return None, _ends(reached)
-    return datetime.fromtimestamp(last.second, UTC) - timedelta(
-        seconds=SAMPLE_AGE_SECONDS_MAX
-    ), _ends(reached)
-
-
-def _samples(cluster: Cluster) -> QuerySet[Sample]:
-    return Sample.objects.filter(cluster=cluster, is_up=True, revision__gt=0)
-
-
-def _ends(sample: Sample) -> datetime:
-    return datetime.fromtimestamp(sample.second + sample.grain_seconds, UTC)
-
-
-def utc_text(at: datetime) -> str:
-    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+def time_text(at: datetime) -> str:
+    """Format a time in the user's zone."""
+    return f"{localtime(at):%Y-%m-%d %H:%M:%S %Z}"

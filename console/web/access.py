@@ -31,6 +31,7 @@ from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
 from console.domain.values import masking
 from console.models import Account, Cluster
+from console.web.revision_field import redirect_from_time
 from console.web.visibility import sees_all_results
 
 
@@ -103,7 +104,7 @@ def allow(
                 response = HttpResponse(status=405)
                 response["Allow"] = ", ".join(rule.methods)
                 return response
-            if refusal := admit(request, rule, kwargs):
+            if refusal := admit(request, rule, kwargs) or redirect_from_time(request):
                 return refusal
             with masking.request_scope():
                 if isinstance(rule.who, Role) and request.GET.get("reveal"):

@@ -26,12 +26,12 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Unreachable: (
         "The cluster does not respond",
         503,
-        "No endpoint of this connection answered in time. Nothing was changed.",
+        "No endpoint of this connection answered in time.",
     ),
     NoLeader: (
         "The cluster has no leader",
         503,
-        "Some members respond, but not enough of them to elect a leader. Nothing was changed.",
+        "Some members respond, but not enough of them to elect a leader.",
     ),
     Compacted: (
         "This revision has been compacted",
@@ -49,16 +49,48 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "The cluster answered with more than the console takes in one message.",
     ),
     OutcomeUnknown: (
-        "It is not known whether this was written",
+        "The outcome is unknown",
         504,
-        "The write was sent and no answer came. Look at what is there before sending it again.",
+        "The cluster didn't confirm the request.",
     ),
     ClusterError: (
         "The cluster refused",
         502,
-        "The call reached the cluster, which answered with an error. Nothing was changed.",
+        "The call reached the cluster, which answered with an error.",
     ),
 }
+
+
+OUTCOMES = {
+    "applied": "The change was applied before this error occurred.",
+    "partly-applied": "Only the earlier steps of the change were applied.",
+    "unknown": "The change may or may not have been applied. Check before you try again.",
+    "unchanged": "Nothing was changed.",
+    "": "",
+}
+
+
+def _outcome(request: HttpRequest) -> str:
+    """What a failed request has done to the cluster, as a key of OUTCOMES. It is empty for a
+    request that may not write, because that may be the page after a write."""
+    writer = getattr(request, "writer", None)
+    if writer is None:
+        return ""
+    if any(write.is_unknown for write in writer.sent):
+        return "unknown"
+    if any(write.is_applied for write in writer.sent):
+        return "applied" if writer.sent[-1].is_applied else "partly-applied"
+    return "unchanged"
+
+
+def _state(request: HttpRequest, error: ClusterError) -> tuple[dict[str, str], int]:
+    """The texts and the status of an error page."""
+    headline, status, explanation = STATES[type(error)]
+    outcome = "unknown" if isinstance(error, OutcomeUnknown) else _outcome(request)
+    if outcome == "applied":
+        headline = "Saved, but the result can't be shown"
+    explanation = f"{explanation} {OUTCOMES[outcome]}".rstrip()
+    return {"headline": headline, "explanation": explanation, "outcome": outcome}, status
 
 
 class FailedAttempt(Exception):
@@ -82,14 +114,13 @@ def cluster_error(
 ) -> HttpResponse:
     """Render the error page for a failed call to a cluster. `tried` is the beginning of a sentence
     that names the action."""
-    headline, status, explanation = STATES[type(error)]
+    texts, status = _state(request, error)
     return render(
         request,
         "errors/cluster.html",
         {
-            "title": headline,
-            "headline": headline,
-            "explanation": explanation,
+            **texts,
+            "title": texts["headline"],
             "error": error,
             "tried": tried,
             # Only a GET gets a retry link, so that no write is repeated.
@@ -118,11 +149,10 @@ def form_again(
     request: HttpRequest, template: str, error: ClusterError, context: dict[str, Any]
 ) -> HttpResponse:
     """Shows the form again, with its input and the reason for the failure."""
-    headline, status, explanation = STATES[type(error)]
+    texts, status = _state(request, error)
     context = context | {
         "failure": error,
-        "headline": headline,
-        "explanation": explanation,
+        **texts,
         "is_denied": isinstance(error, Denied),
     }
     return render(request, template, context, status=status)
@@ -170,7 +200,10 @@ def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
 
 def server_error(request: HttpRequest) -> HttpResponse:
     text = "The console failed on this page. The details are in its log."
-    return plain(request, "Something went wrong", text, 500)
+    outcome = _outcome(request)
+    # The request may have started a job, which has a separate writer.
+    outcome = "" if outcome == "unchanged" else OUTCOMES[outcome]
+    return plain(request, "Something went wrong", f"{text} {outcome}".rstrip(), 500)
 
 
 def plain(

@@ -15,6 +15,10 @@ AREAS: dict[str, tuple[str, ...]] = {
     "history": (
         "Every write gets a revision number. You can view, compare and restore old versions until "
         "they are compacted.",
+        "Each row of the timeline is one request. Revert undoes it after a preview, and skips keys "
+        "that have changed again.",
+        "Every revision field also takes a time, such as 18:20 or 10 min ago. etcd doesn't record "
+        "times, so the console estimates them to about ten seconds while it runs.",
     ),
     "watch": (
         "Changes as they happen, newest first, in the ranges listed at the top. Open one to "
@@ -105,10 +109,6 @@ PAGES: dict[str, tuple[str, ...]] = {
         "page. If you stop it, the current batch is finished first.",
         "Each batch is one transaction. It is skipped if one of its keys has changed since the "
         "comparison.",
-    ),
-    "at_time": (
-        "etcd stores revisions, not times. The console has recorded when each revision was "
-        "current, so it can find the revisions for a time.",
     ),
     "upload_value": (
         "Stores a file as a value, byte for byte. An existing key is replaced only if it hasn't "

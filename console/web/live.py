@@ -19,10 +19,12 @@ from django.conf import settings
 from django.contrib.auth import get_user
 from django.http import HttpRequest
 from django.http.request import validate_host
+from django.utils import timezone
 
 from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
 from console.models import Account, Cluster
+from console.web.time_zone import zone_of
 
 # The WebSocket library can't send codes from 1001 to 2999, so the console defines its own. The
 # browser reconnects after codes from 4500 on.
@@ -48,6 +50,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         if refusal:
             await self.close(refusal)
             return
+        timezone.activate(zone_of(self.scope["cookies"]))  # the tasks inherit it
         self._tasks = [asyncio.create_task(self._guard(self.run())), self._rechecking()]
 
     async def disconnect(self, code: int) -> None:

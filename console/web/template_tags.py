@@ -12,20 +12,19 @@ from django.template import Context
 from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
+from django.utils.timezone import localtime
 
 from console.domain.byte_size import bytesize
 from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
 from console.domain.keys.search import Excerpt
-from console.domain.records import Event
 from console.domain.values import masking
 from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
-from console.monitoring.authors import Change
+from console.monitoring.authors import Change, changes_of
 from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
-from console.monitoring.time_lookup import utc_text, when
 from console.web import key_urls
 from console.web.icons import PATHS
 from kvserver.client.diagnosis import Health
@@ -38,8 +37,6 @@ register.filter(show)
 register.simple_tag(describe_range, name="range_words")
 
 NAME_END_CHARACTERS = 8
-GROUPS_OPEN = 5
-"""The number of keys whose changes are expanded when a history page opens."""
 
 
 @register.filter
@@ -104,14 +101,9 @@ def known_of(changes: Mapping[int, Change], revision: int) -> Change | None:
 
 
 @register.filter
-def lines_of(diffs: Mapping[int, Mapping[bytes, Any]], event: Event) -> Any:
-    """The changed lines of an event (console/pages/history/views_range.py)."""
-    return diffs.get(event.revision, {}).get(event.key)
-
-
-@register.filter
-def keeps_open(number: int) -> bool:
-    return number <= GROUPS_OPEN
+def within(key: bytes, folder: bytes) -> str:
+    """A key relative to a folder."""
+    return show(key.removeprefix(folder) or key)
 
 
 @register.simple_tag
@@ -204,23 +196,16 @@ def leader_tenure_suffix(cluster: Cluster, health: Health) -> str:
 
 
 @register.filter
-def utc(second: int) -> str:
-    """Format a Unix time as a date and time in UTC."""
-    return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%d %H:%M:%S")
+def unix_time(second: int) -> str:
+    """Format a Unix time as a date and time in the user's zone."""
+    return f"{localtime(datetime.fromtimestamp(second, UTC)):%Y-%m-%d %H:%M:%S}"
 
 
 @register.simple_tag
 def reached_when(cluster: Cluster, revision: int) -> str:
-    """Describe when the store reached a revision; empty if no sample contains it."""
-    found = when(cluster, revision)
-    if found is None:
-        return ""
-    since, until = found
-    if since is None:
-        return f"reached by {utc_text(until)}"
-    if since.date() == until.date():
-        return f"reached {since:%Y-%m-%d}, {since:%H:%M:%S} to {until:%H:%M:%S} UTC"
-    return f"reached between {utc_text(since)} and {utc_text(until)}"
+    """Describe when a revision was written; empty if that is unknown."""
+    change = changes_of(cluster, [revision])[revision]
+    return "" if change.precision == "unknown" else f"written {change.time_text}"
 
 
 @register.filter

@@ -27,10 +27,13 @@ from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds, program
 
 TIMEOUTS = (
+    "cluster_api.authors.CALL_SECONDS",
+    "cluster_api.authors.LOOKUP_SECONDS",
     "cluster_api.events.HISTORY_SECONDS",
     "cluster_api.member_comparison.COMPARISON_SECONDS_MAX",
     "cluster_api.reader.READ_SECONDS",
     "cluster_api.reader.STATUS_SECONDS",
+    "cluster_api.timeline.SEARCH_SECONDS",
     "cluster_api.writer.WRITE_SECONDS",
     "pages.keys.tree_pane.LEVEL_SECONDS_MAX",
     "pages.maintenance.views_compact.PREVIEW_SECONDS",
@@ -110,12 +113,6 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Increase the console's timeouts, so that pages don't time out on a slow machine."""
     for bound in TIMEOUTS:
         monkeypatch.setattr(f"console.{bound}", CALL_SECONDS_MAX)
-
-
-@pytest.fixture(autouse=True)
-def no_cached_timelines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clear the cache by cluster ID, because the test database reuses the IDs."""
-    monkeypatch.setattr("console.monitoring.authors._timelines", {})
 
 
 @pytest.fixture

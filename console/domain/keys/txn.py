@@ -27,6 +27,17 @@ class TxnResult:
     succeeded: bool
     revision: int
     answers: tuple[Answer, ...]
+    cluster_id: int = 0
+
+    @property
+    def writes(self) -> list[Put | Delete]:
+        """The operations that changed keys. Without any, `revision` is that of an earlier write."""
+        return [
+            operation
+            for answer in self.answers
+            if isinstance(operation := answer.operation, Put)
+            or (isinstance(operation, Delete) and answer.count)
+        ]
 
 
 def none_newer(keys: KeyRange, revision: int) -> Guard:

@@ -12,7 +12,7 @@ from itertools import chain, islice
 from typing import Any, Protocol
 
 from console.domain.byte_text import describe_range, parse, show
-from console.domain.records import Key, LeaseTime, Part, ReadPart, read_parts
+from console.domain.records import Event, Key, LeaseTime, Part, ReadPart, read_parts
 from kvserver.client.batches import Change
 from kvserver.client.key_ranges import KeyRange
 
@@ -28,6 +28,7 @@ class Difference:
 
     old: Key | None
     now: Key | None
+    is_skipped: bool = False
 
     @property
     def key(self) -> bytes:
@@ -37,6 +38,8 @@ class Difference:
 
     @property
     def kind(self) -> str:
+        if self.is_skipped:
+            return "skipped"
         if self.old is None:
             return "delete"
         return "change" if self.now else "create"
@@ -70,6 +73,7 @@ class Values(Protocol):
     def part(self, keys: KeyRange, limit: int, revision: int) -> Part: ...
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]: ...
     def lease_time(self, lease: int) -> LeaseTime: ...
+    def events_at(self, keys: KeyRange, revision: int) -> Iterator[Event]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,14 +87,15 @@ class Rewind:
     def description(self) -> str:
         return f"{describe_range(self.keys)} to revision {self.to}"
 
-    def to_json(self) -> dict[str, str]:
+    def to_json(self) -> dict[str, Any]:
         return {"start": show(self.keys.start), "end": show(self.keys.end), "to": str(self.to)}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Rewind:
         return cls(KeyRange(parse(data["start"]), parse(data["end"])), int(data["to"]))
 
-    def differences(self, read: ReadPart, base: int) -> Iterator[Difference | None]:
+    def differences(self, values: Values, base: int) -> Iterator[Difference | None]:
+        read = values.part
         return differences(walk(read, self.keys, self.to), walk(read, self.keys, base))
 
     def changes(self, values: Values, base: int, *, takes_leases: bool) -> Iterator[Change]:
@@ -106,8 +111,8 @@ class Rewind:
 
         changed = (
             difference
-            for difference in self.differences(values.part, base)
-            if difference is not None
+            for difference in self.differences(values, base)
+            if difference is not None and not difference.is_skipped
         )
         while block := list(islice(changed, VALUES_AT_ONCE)):
             wanted = [difference.key for difference in block if difference.old is not None]

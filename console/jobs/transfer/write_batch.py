@@ -23,7 +23,7 @@ def write_batch(
     text = f"{target} · batch {number}, {len(batch)} key{'s' if len(batch) > 1 else ''}"
     command = command_of(actor.cluster, batch, len(batch))
     try:
-        with recorded(actor, action, text, command=command) as row:
+        with recorded(actor, action, text, command=command, writer=writer) as row:
             result = result_of(number, batch, writer.txn(txn_of(batch)))
             row.outcome = Outcome.DONE if result.state == "done" else Outcome.CONFLICT
             row.revision_after = result.revision

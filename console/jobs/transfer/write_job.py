@@ -12,10 +12,12 @@ from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from console.cluster_api import ClusterError, Reader, Unreachable, Writer
+from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.transfer.batches import BatchResult
 from console.domain.transfer.plan import Plan
+from console.domain.transfer.revert import Revert, rewind_of
 from console.domain.transfer.rewind import Rewind
 from console.encryption import decrypt, encrypt
 from console.jobs.transfer import import_file
@@ -85,8 +87,9 @@ class CompareJob(_KeysJob):
             base = reader.newest_revision(one_key(import_file.first_entry(source).key))
             found = import_plan(reader, source, base)
         else:
-            rewind = Rewind.from_json(self.params["rewind"])
-            found = rewind_plan(reader, rewind, reader.newest_revision(rewind.keys))
+            rewind = rewind_of(self.params["rewind"])
+            base = reader.newest_revision(rewind.keys)
+            found = rewind_plan(reader_for(rewind, reader), rewind, base)
         plan = Plan(0)
         for done, so_far in found:
             plan = so_far
@@ -113,13 +116,21 @@ def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int
         yield number, plan
 
 
+def reader_for(rewind: Rewind, reader: Reader) -> Reader:
+    """A rewind must see its whole range. A revert covers the keys that the timeline showed,
+    which may be in several permitted ranges."""
+    return within_own_ranges(reader) if isinstance(rewind, Revert) else reader
+
+
 def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int, Plan]]:
     """Compares the keys of a range, and reports the progress."""
     plan = Plan(base)
     yield 0, plan
-    for number, difference in enumerate(rewind.differences(reader.part, base), 1):
+    for number, difference in enumerate(rewind.differences(reader, base), 1):
         if difference is None:
             plan.counts["same"] += 1
+        elif difference.is_skipped:
+            plan.counts["skipped"] += 1
         else:
             plan.add(difference.key, difference.kind)
         yield number, plan
@@ -190,10 +201,11 @@ class RewindJob(_WriteJob):
 
     @property
     def target(self) -> str:
-        return Rewind.from_json(self.params["rewind"]).description
+        return rewind_of(self.params["rewind"]).description
 
     def changes(self, reader: Reader) -> Iterator[Change]:
-        rewind = Rewind.from_json(self.params["rewind"])
+        rewind = rewind_of(self.params["rewind"])
+        reader = reader_for(rewind, reader)
         return rewind.changes(reader, int(self.params["base"]), takes_leases=self.params["leases"])
 
 

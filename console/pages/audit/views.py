@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from urllib.parse import urlencode
 
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.shortcuts import render
+from django.utils.timezone import get_current_timezone
 
 from console.models import AuditRow
 from console.web.access import Who, allow
@@ -22,7 +23,7 @@ EXPORT_CHUNK_ROWS = 500
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """The filter of the audit page. `since` and `until` are inclusive dates in UTC."""
+    """The filter of the audit page. `since` and `until` are inclusive dates in the user's zone."""
 
     search_text: str = ""
     outcome: str = ""
@@ -90,9 +91,11 @@ class Filter:
             if value:
                 rows = rows.filter(**{field: value})
         if self.since:
-            rows = rows.filter(at__gte=datetime.combine(self.since, time.min, UTC))
+            rows = rows.filter(
+                at__gte=datetime.combine(self.since, time.min, get_current_timezone())
+            )
         if self.until:
-            end = datetime.combine(self.until, time.min, UTC) + timedelta(days=1)
+            end = datetime.combine(self.until, time.min, get_current_timezone()) + timedelta(days=1)
             rows = rows.filter(at__lt=end)
         return rows
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import render
+from django.utils.timezone import localtime
 
 from console.domain.byte_size import bytesize
 from console.domain.charts import geometry, series
@@ -190,8 +191,8 @@ def plain_number(value: float) -> str:
 
 
 def time_label(second: int, span_seconds: int) -> str:
-    """Format a Unix time as an axis label, in UTC."""
-    at = datetime.fromtimestamp(second, UTC)
+    """Format a Unix time as an axis label."""
+    at = localtime(datetime.fromtimestamp(second, UTC))
     return at.strftime("%H:%M") if span_seconds <= 86400 else at.strftime("%m-%d")
 
 
@@ -202,7 +203,7 @@ def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list
     markers = [
         geometry.Mark(
             geometry.x_of(int(row.at.timestamp()), span),
-            f"{row.at:%m-%d %H:%M:%S} {row.account_name}: {row.action}"
+            f"{localtime(row.at):%m-%d %H:%M:%S} {row.account_name}: {row.action}"
             # With personal etcd users, the target may be a key that this person can't read.
             + ("" if cluster.asks_sign_in else f" {row.target[:60]}"),
             "audit",
@@ -212,7 +213,7 @@ def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list
     markers += [
         geometry.Mark(
             geometry.x_of(change.second, span),
-            f"{datetime.fromtimestamp(change.second, UTC):%m-%d %H:%M:%S} leader: "
+            f"{localtime(datetime.fromtimestamp(change.second, UTC)):%m-%d %H:%M:%S} leader: "
             f"{change.before} → {change.after}, term {change.term}",
             "leader",
         )

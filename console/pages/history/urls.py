@@ -2,12 +2,11 @@
 
 from django.urls import path
 
-from console.pages.history import views_key, views_range, views_restore, views_time
+from console.pages.history import views_key, views_range, views_restore
 
 pages = [
     path("/key/history", views_key.key_history, name="key_history"),
     path("/key/restore", views_restore.restore_key, name="restore_key"),
-    path("/at", views_time.at_time, name="at_time"),
     path("/history", views_range.history, name="history"),
     path("/revision/<int:revision>", views_range.revision, name="revision"),
 ]

@@ -49,7 +49,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
         "newest": newest,
         "history": history,
         "rows": rows,
-        "changes": changes_of(request.cluster, (row.revision for row in rows)),
+        "changes": changes_of(request.cluster, [*history.events, *filter(None, [baseline])]),
         "window": window(history.compacted, newest, (row.revision for row in rows)),
         "command": etcdctl_for(request.cluster).watch(one_key(name), history.first),
     }

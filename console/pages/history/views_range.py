@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
@@ -13,16 +12,18 @@ from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied
-from console.cluster_api.recent_changes import grouped, recent_changes
+from console.cluster_api.timeline import windows
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
+from console.domain.history.timeline import Entry, entries_of
 from console.domain.history.versions import window
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
 from console.domain.roles import Role
-from console.domain.values.diff import Diff, Row
+from console.domain.values.diff import Diff
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
+from console.pages.history.timeline import BadFilter, rows_of, timeline
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, number_of, query_url
@@ -31,7 +32,7 @@ from kvserver.client.key_ranges import KeyRange, prefix_range
 
 DELETED_KEYS_MAX = 500
 DIFFS_MAX = 50
-LINES_SHOWN = 6
+DELETIONS_SHOWN = 5
 DIFF_BYTES_MAX = 64 * 1024
 
 
@@ -50,11 +51,16 @@ def history(request: ConsoleRequest) -> HttpResponse:
     except BadAddress as error:
         return render(request, "history/range.html", {**page, "bad_prefix": error}, status=400)
     keys = prefix_range(prefix)
-    page |= {"prefix": prefix, "range": keys, "folder": prefix[: prefix.rfind(b"/") + 1]}
-    read = _deleted if shows == "deleted" else _changes
+    page |= {"prefix": prefix, "range": keys}
+    if request.htmx.target == "last-deletions":
+        return _last_deletions(request, keys)
+    read = _deleted if shows == "deleted" else timeline
     try:
         sampler.check_quorum(request.cluster)
         context = read(request, keys, position)
+    except BadFilter as error:
+        page["errors"] = {error.name: str(error)}
+        return render(request, "history/range.html", page, status=400)
     except Denied as error:
         return render(request, "history/range.html", {**page, "denied": error}, status=403)
     except ClusterError as error:
@@ -64,48 +70,18 @@ def history(request: ConsoleRequest) -> HttpResponse:
     return render(request, "history/range.html", page | context)
 
 
-def _changes(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
-    """Return the template context with the changes up to revision `position` (0: the newest)."""
-    newest, compacted = request.reader.retained(keys)
-    until = min(position or newest, newest)
-    recent = recent_changes(request.reader, keys, compacted=compacted, until=until)
-    groups = grouped(recent)
-    revisions = [event.revision for event in recent.events]
-    revisions += [group.revision for group in groups]
-    return {
-        "groups": groups,
-        "diffs": _diffs(recent.events),
-        "changes_count": len(recent.events),
-        "changes": changes_of(request.cluster, revisions),
-        "older_count": len(recent.older),
-        "window": window(compacted, newest, revisions),
-        "earlier_url": _page_url(request, at=recent.start - 1)
-        if compacted + 1 < recent.start <= until
-        else None,
-        "newest_url": _page_url(request) if until < newest else None,
-        "command": etcdctl_for(request.cluster).watch(keys, recent.start),
-    }
-
-
-def _diffs(events: Iterable[Event]) -> dict[int, dict[bytes, ChangedLines]]:
-    """The changed lines in the newest events, by revision and key."""
-    diffs: defaultdict[int, dict[bytes, ChangedLines]] = defaultdict(dict)
-    for event in islice(events, DIFFS_MAX):
-        diff = describe(event, DIFF_BYTES_MAX)
-        if diff is not None:
-            changed = [row for row in diff.rows if row.kind in {"add", "del"}]
-            diffs[event.revision][event.key] = ChangedLines(
-                tuple(changed[:LINES_SHOWN]), max(0, len(changed) - LINES_SHOWN)
-            )
-    return diffs
-
-
-@dataclass(frozen=True, slots=True)
-class ChangedLines:
-    """The first changed lines of a value. `more` is the number of omitted lines."""
-
-    rows: tuple[Row, ...]
-    more: int
+def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
+    """Render the offer to restore the keys of an empty folder. It is empty if there were none, or
+    if the history can't be read."""
+    entries: list[Entry] = []
+    with suppress(ClusterError):
+        newest, compacted = request.reader.retained(keys)
+        for part in windows(request.reader, keys, first=compacted + 1, last=newest):
+            entries = [entry for entry in part.entries if entry.verb == "deleted"]
+            if part.entries:
+                break
+    deletions = rows_of(request.cluster, entries[:DELETIONS_SHOWN], only="deleted")
+    return render(request, "history/_deletions.html", {"deletions": deletions})
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +89,16 @@ class DeletedKey:
     """A key that was deleted and has not been created again. `last` is a revision at which it
     existed."""
 
-    key: bytes
-    deleted_at: int
+    event: Event
     size_bytes: int | None
+
+    @property
+    def key(self) -> bytes:
+        return self.event.key
+
+    @property
+    def deleted_at(self) -> int:
+        return self.event.revision
 
     @property
     def last(self) -> int:
@@ -130,25 +113,24 @@ def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
     newest = request.reader.newest_revision(keys)
     scan = request.reader.scan(keys, start=max(1, position), until=newest)
     deleted: dict[bytes, DeletedKey] = {}
-    dropped = 0
     for event in scan:
         deleted.pop(event.key, None)
         if event.is_delete:
             size = event.prev.size_bytes if event.prev else None
-            deleted[event.key] = DeletedKey(event.key, event.revision, size)
-        if len(deleted) > DELETED_KEYS_MAX:
-            del deleted[next(iter(deleted))]
-            dropped += 1
+            deleted[event.key] = DeletedKey(replace(event, prev=None), size)
     covered = scan.covered()
     compacted = covered.compacted or request.reader.compacted(keys, newest)
-    rows = list(deleted.values())[::-1]
+    gone = list(deleted.values())[::-1]
+    shown = gone[:DELETED_KEYS_MAX]
+    groups = (entry for entry in entries_of(row.event for row in gone) if entry.count > 1)
     has_more = not covered.is_complete and covered.read_to >= covered.first
     return {
         "history": covered,
-        "gone": rows,
-        "changes": changes_of(request.cluster, (row.deleted_at for row in rows)),
-        "dropped": dropped,
-        "window": window(compacted, newest, (row.deleted_at for row in rows)),
+        "gone": shown,
+        "deletions": rows_of(request.cluster, islice(groups, DELETIONS_SHOWN), only="deleted"),
+        "changes": changes_of(request.cluster, (row.event for row in shown)),
+        "dropped": len(gone) - len(shown),
+        "window": window(compacted, newest, (row.deleted_at for row in shown)),
         "continue_url": _page_url(request, at=covered.read_to + 1) if has_more else None,
         "command": etcdctl_for(request.cluster).watch(keys, covered.first),
     }
@@ -184,8 +166,12 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
             if is_retained
             else None
         )
+        entries = list(entries_of(found.events)) if found else []
+        if found and found.left_out:
+            entries = list(entries_of(request.reader.events_at(EVERYTHING, revision)))
     context = {
         **page,
+        "row": next(iter(rows_of(request.cluster, entries)), None),
         "window": window(compacted, newest, (revision,)),
         "changes": _with_diffs(found.events) if found else [],
         "history": found,

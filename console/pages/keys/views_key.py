@@ -73,7 +73,7 @@ def _value_context(request: ConsoleRequest, found: Key) -> dict[str, Any]:
     editable = editable_text(found.value) is not None
     return {
         "found": found,
-        "changes": changes_of(request.cluster, [found.mod_revision]),
+        "changes": changes_of(request.cluster, [found]),
         "lease": lease_of(request, found),
         "decoders": decoders,
         "decoder": chosen,

@@ -123,7 +123,7 @@ def _listing_context(
     cluster = request.cluster
     return {
         "listing": listing,
-        "changes": changes_of(cluster, (item.mod_revision for item in listing.keys)),
+        "changes": changes_of(cluster, listing.keys),
         "folder": prefix[: prefix.rfind(b"/") + 1],
         "first_number": page.seen + 1,
         "last_number": page.seen + len(listing.keys),

@@ -7,7 +7,7 @@ from typing import Any
 from django.db.models import Count, Sum
 from django.template.loader import render_to_string
 
-from console.domain.transfer.rewind import Rewind
+from console.domain.transfer.revert import rewind_of
 from console.models import Job
 from console.pages.maintenance.job_context import LEVELS, steps_of
 from console.web.key_urls import list_url, page_url
@@ -38,6 +38,7 @@ def job_context(job: Job) -> dict[str, Any]:
     return {
         "job": job,
         "cluster": job.cluster,
+        "kind": "Revert" if _is_revert(job) and job.kind == Job.Kind.REWIND else "",
         "about": _description(job),
         "state": state,
         "headline": "partly done" if is_partly_done else ENDED.get(state, state),
@@ -57,10 +58,14 @@ def job_context(job: Job) -> dict[str, Any]:
     }
 
 
+def _is_revert(job: Job) -> bool:
+    return "revert" in job.result.get("rewind", {})
+
+
 def _description(job: Job) -> str:
     if "source" in job.result:
         return str(job.result["source"]["name"])
-    return Rewind.from_json(job.result["rewind"]).description
+    return rewind_of(job.result["rewind"]).description
 
 
 def _plan_url(job: Job) -> str:
@@ -75,4 +80,9 @@ def _undo_url(job: Job) -> str | None:
     was made."""
     if job.kind != Job.Kind.REWIND:
         return None
+    if _is_revert(job):  # other keys of the range must stay as they are
+        first, *more = job.batches.filter(state="done")[:2]
+        keys = {name: job.result["rewind"][name] for name in ("start", "end")}
+        is_known = first.revision and not more
+        return page_url(job.cluster, "rewind", revert=first.revision, **keys) if is_known else None
     return page_url(job.cluster, "rewind", **job.result["fields"], to=job.result["base"])

@@ -10,16 +10,18 @@ from typing import Any
 
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
+from django.urls import reverse
 
 from console.cluster_api import ClusterError, Reader
 from console.commands.command import Command
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
+from console.domain.transfer.revert import Revert
 from console.domain.transfer.rewind import Rewind
 from console.domain.values.diff import compare_bytes
 from console.jobs.transfer.write_batch import command_of
-from console.jobs.transfer.write_job import kept_plan, rewind_plan, stages
+from console.jobs.transfer.write_job import kept_plan, reader_for, rewind_plan, stages
 from console.jobs.worker import Busy
 from console.models import Job
 from console.pages.keys.context import keys_context
@@ -28,8 +30,10 @@ from console.pages.transfer.jobs import begin, busy, planned
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, list_url, number_of
+from console.web.key_urls import BadAddress, list_url, number_of, page_url
+from console.web.layout import page_context
 from kvserver.client.batches import OPS_MAX, Change
+from kvserver.client.key_ranges import KeyRange
 
 DETAILS_SHOWN = 5
 """Number of keys in the sample whose changes are shown in detail."""
@@ -44,22 +48,48 @@ CurrentAndOld = list[Key | None]
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def rewind(request: WriteRequest) -> HttpResponse:
-    """Preview or start a rewind of a range to revision `to`. `plan` is a comparison job's ID."""
+    """Preview or start a rewind of a range to revision `to`. `plan` is a comparison job's ID.
+
+    With `revert`, only the keys that this revision has changed are restored.
+    """
     page = keys_context("Rewind")
     keys, fields, prefix = range_of(request)
     to = number_of(request.POST.get("to") or request.GET.get("to", ""))
     base = number_of(request.POST.get("base", ""))
     page |= {"range": keys, "fields": fields, "prefix": prefix, "to": to}
     page["cancel_url"] = list_url(request.cluster, prefix)
-    if not to:
+    target = _revert_of(request, keys, page) or Rewind(keys, to)
+    request.reader = reader_for(target, request.reader)
+    if not target.to:
         return render(request, "transfer/rewind.html", page)
     try:
-        return _rewind(request, Rewind(keys, to), base, page)
+        return _rewind(request, target, base, page)
     except Busy:
         return busy(request)
     except ClusterError as error:
         extra = {**page, "newest_url": page["cancel_url"]}
-        return cluster_error(request, error, f"Comparing with revision {to}", **extra)
+        return cluster_error(request, error, f"Comparing with revision {target.to}", **extra)
+
+
+def _revert_of(request: ConsoleRequest, keys: KeyRange, page: dict[str, Any]) -> Revert | None:
+    """Read the parameters of a revert, if there are any, and add them to the page."""
+    params = request.POST if request.method == "POST" else request.GET
+    options = {name: params[name] for name in ("revert", "only", "overwrite") if params.get(name)}
+    if "revert" not in options:
+        return None
+    revision = number_of(options["revert"])
+    if revision < 2:
+        raise BadAddress("the first revision that can be reverted is 2")
+    revert = Revert(keys, revision - 1, options.get("only") == "deleted", "overwrite" in options)
+    fields = page["fields"] | options
+    page |= page_context("history", f"Revert revision {revision}") | {
+        "revert": revert,
+        "fields": fields,
+        "to": revert.to,
+        "cancel_url": reverse("revision", args=[request.cluster.slug, revision]),
+        "overwrite_url": page_url(request.cluster, "rewind", **fields | {"overwrite": "1"}),
+    }
+    return revert
 
 
 def _rewind(
@@ -87,6 +117,9 @@ def _rewind(
 
 
 def _key_count(reader: Reader, target: Rewind) -> int:
+    if isinstance(target, Revert):
+        reader.key(target.keys.start, target.revision)  # fails for a future revision
+        return sum(1 for _ in reader.events_at(target.keys, target.revision))
     return max(reader.count(target.keys), reader.count(target.keys, target.to))
 
 

@@ -79,7 +79,7 @@ def rows_html(cluster: Cluster, batch: EventBatch) -> str:
     context = {
         "cluster": cluster,
         "rows": rows_of(batch.events),
-        "changes": changes_of(cluster, (event.revision for event in batch.events)),
+        "changes": changes_of(cluster, batch.events),
         "left_out": batch.left_out,
         "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,

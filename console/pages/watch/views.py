@@ -125,7 +125,7 @@ def _events_context(
     etcdctl = etcdctl_for(request.cluster)
     return {
         "rows": rows_of(shown),
-        "changes": changes_of(request.cluster, (event.revision for event in shown)),
+        "changes": changes_of(request.cluster, shown),
         "unshown": len(events) - len(shown) + sum(history.left_out for history in histories),
         "revisions_read": (first, read_to),
         "newest": newest,

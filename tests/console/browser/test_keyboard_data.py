@@ -103,7 +103,7 @@ def test_keys_are_browsed_by_keyboard(keys: Keyboard, served_store: Store) -> No
     expect(page.locator("h1")).to_be_focused()
     old = served_store.put(b"/walk/001/v", b"newer") - 1
     keys.unfold("Latest revision")
-    keys.field("As of revision", str(old))
+    keys.field("As of revision or time", str(old), role="combobox")
     keys.choose("Read", "ser")
     keys.button("Apply")
     expect(page.locator("pre.value")).to_have_text("v1")
@@ -185,11 +185,11 @@ def test_range_is_deleted_and_restored_by_keyboard(keys: Keyboard, served_store:
     expect(page.locator("h1")).to_contain_text("3 keys deleted")
     keys.link("Bring them back")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    keys.radio("The lease it had then", "A key keeps the lease")
+    keys.radio("Attach the earlier leases", "Keep current leases")
     keys.button("Rewind range")
     expect_job(page)
     assert served_store.get(b"/hand-range/1").value == b"v"
-    keys.link("Undo by a rewind")
+    keys.link("Undo")
     expect_facts(page, deleted=3)
 
 
@@ -292,7 +292,7 @@ def test_versions_are_compared_and_restored_by_keyboard(
     expect(page.get_by_role("status")).to_contain_text("Restored /hand/lost")
     assert served_store.get(b"/hand/lost").value == b"bye\n"
     keys.open("/c/local/history?prefix=/hand/old")
-    keys.link(f"revision {revisions[1]}")
+    keys.link("/hand/old changed")
     expect(page.locator("h1")).to_contain_text("Revision")
     keys.press("[")
     expect(page).to_have_url(re.compile(f"/revision/{revisions[0]}$"))

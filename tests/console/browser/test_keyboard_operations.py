@@ -324,7 +324,7 @@ def test_member_comparison_size_scan_and_compaction_work_by_keyboard(
     expect(page.locator("#prefixes")).to_contain_text("/keyboard/")
     keys.go("m", "Maintenance")
     keys.link("Compact…")
-    keys.field("Compact at revision", str(revision - 1))
+    keys.field("Compact at revision or time", str(revision - 1), role="combobox")
     keys.submit()
     expect(page).to_have_url(re.compile(rf"revision={revision - 1}"))
     keys.confirm("Compact cluster")

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
+from time import time
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.urls import reverse
 
+from console.domain.history.times import parse_time
 from console.models import Cluster, Sample
-from console.monitoring.time_lookup import NoRevisionAtTime, revision_at_time, when
+from console.monitoring.time_lookup import NoRevisionAtTime, revision_at_time, sampled_revisions
+from console.web.revision_field import PARAMETERS
 from tests.console.support.pages import fact, numbers, select, toast
 from tests.console.support.store import Store
+from tests.support.servers import wait_until
 
 START = int(datetime(2026, 11, 29, 12, tzinfo=UTC).timestamp())
+
+
+@pytest.fixture
+def sampled(db: None, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """A cluster of which only the samples are known."""
+    monkeypatch.setattr("console.monitoring.time_lookup.recorded_bounds", lambda *_: (0, 0))
+    return Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
 
 
 def sample(cluster: Cluster, second: int, revision: int, *, grain: int = 10, member: str = "a"):
@@ -35,108 +47,120 @@ def moment(cluster: Cluster, second: float, *, newest: int = 900, compacted: int
     return revision_at_time(cluster, at(second), at(100_000), newest=newest, compacted=compacted)
 
 
-def test_time_between_two_samples_maps_to_a_range_of_revisions(cluster: Cluster) -> None:
+def test_time_between_two_samples_maps_to_a_range_of_revisions(sampled: Cluster) -> None:
     for second, revision in ((0, 5), (10, 8), (20, 8), (30, 20)):
-        sample(cluster, second, revision)
-        sample(cluster, second, revision - 1, member="b")  # a lagging member
-    found = moment(cluster, 20)
+        sample(sampled, second, revision)
+        sample(sampled, second, revision - 1, member="b")  # a lagging member
+    found = moment(sampled, 20)
     assert (found.revision, found.latest) == (8, 20)  # the next sample gives the upper bound
-    assert not found.is_exact and 12 in numbers(found.description)
-    exact = moment(cluster, 10.5)
-    assert (exact.revision, exact.latest) == (5, 8)
-    sample(cluster, 40, 20)
-    sample(cluster, 50, 20)
-    assert moment(cluster, 45).is_exact
+    assert not found.is_exact
+    earlier = moment(sampled, 10.5)
+    assert (earlier.revision, earlier.latest) == (5, 8)
+    sample(sampled, 40, 20)
+    sample(sampled, 50, 20)
+    assert moment(sampled, 45).is_exact
+    assert moment(sampled, 5000).latest == 900
 
 
-def test_time_after_the_last_sample_maps_to_a_range_up_to_the_newest_revision(
-    cluster: Cluster,
-) -> None:
-    sample(cluster, 0, 5)
-    assert moment(cluster, 5000).latest == 900
+def test_revision_of_a_thinned_sample_applies_only_from_its_end(sampled: Cluster) -> None:
+    sample(sampled, 0, 5, grain=300)
+    sample(sampled, 300, 60, grain=300)
+    assert moment(sampled, 400).revision == 5
+    assert moment(sampled, 600).revision == 60
 
 
-def test_revision_of_a_thinned_sample_applies_only_from_its_end(cluster: Cluster) -> None:
-    sample(cluster, 0, 5, grain=300)
-    sample(cluster, 300, 60, grain=300)
-    assert moment(cluster, 400).revision == 5
-    assert moment(cluster, 600).revision == 60
-
-
-def test_time_without_samples_is_rejected_with_a_reason(cluster: Cluster) -> None:
+def test_time_without_samples_is_rejected_with_a_reason(sampled: Cluster) -> None:
     with pytest.raises(NoRevisionAtTime):
-        moment(cluster, 50)
-    sample(cluster, 0, 0)  # the sample of a member that was down is ignored
-    sample(cluster, 10, 5)
-    sample(cluster, 100, 50)
-    with pytest.raises(NoRevisionAtTime, match="2026-11-29 12:00:20"):
-        moment(cluster, 15)
+        moment(sampled, 50)
+    sample(sampled, 0, 0)  # the sample of a member that was down is ignored
+    sample(sampled, 10, 5)
+    sample(sampled, 100, 50)
     with pytest.raises(NoRevisionAtTime):
-        moment(cluster, 200_000)
-    with pytest.raises(NoRevisionAtTime, match=r"\b40\b.* 12:01:50"):
-        moment(cluster, 60, compacted=40)
-    assert moment(cluster, 110, compacted=50).revision == 50  # the compact revision can be read
+        moment(sampled, 15)
+    with pytest.raises(NoRevisionAtTime):
+        moment(sampled, 200_000)
+    with pytest.raises(NoRevisionAtTime, match=r"\b40\b"):
+        moment(sampled, 60, compacted=40)
+    assert moment(sampled, 110, compacted=50).revision == 50  # the compact revision is readable
 
 
-def test_revision_maps_to_the_times_of_the_samples_around_it(cluster: Cluster) -> None:
-    assert when(cluster, 5) is None
-    sample(cluster, 0, 5)
-    sample(cluster, 10, 9)
-    sample(cluster, 10, 3, member="b")
-    assert when(cluster, 5) == (None, at(10))
-    assert when(cluster, 6) == (at(-3), at(20))
-    assert when(cluster, 10) is None
+def test_time_before_a_restore_is_not_mapped_to_a_reused_revision(sampled: Cluster) -> None:
+    for second, revision in ((0, 5), (10, 100), (100, 20), (110, 200)):
+        sample(sampled, second, revision)
+    assert moment(sampled, 50).revision == 5
+
+
+def test_revision_maps_to_the_times_of_the_samples_around_it(sampled: Cluster) -> None:
+    assert sampled_revisions(sampled).interval(5) == (None, None)
+    sample(sampled, 0, 5)
+    sample(sampled, 10, 9)
+    sample(sampled, 10, 3, member="b")
+    intervals = [sampled_revisions(sampled).interval(revision) for revision in (5, 6, 10)]
+    assert intervals == [(None, at(10)), (at(-3), at(20)), (at(7), None)]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("2026-10-25 01:30", "2026-10-24T23:30"),
+        ("2026-10-25T01:30:00Z", "2026-10-25T01:30"),
+        ("2026-10-25 01:30:00 UTC", "2026-10-25T01:30"),
+        ("9:05", "2026-10-25T08:05"),
+        ("18:20", "2026-10-24T16:20"),
+        ("Yesterday  9:05", "2026-10-24T07:05"),
+        ("12 hours ago", "2026-10-24T23:00"),  # the clocks were changed in between
+        ("10min ago", "2026-10-25T10:50"),
+        *[(text, None) for text in ("", "20261025", "-1", "25:00", "2026-13-01", "0001-01-01")],
+    ],
+)
+def test_typed_time_is_read_in_the_users_zone(text: str, expected: str | None) -> None:
+    found = parse_time(text, datetime(2026, 10, 25, 12, tzinfo=ZoneInfo("Europe/Berlin")))
+    assert (found and f"{found.astimezone(UTC):%Y-%m-%dT%H:%M}") == expected
 
 
 # --- served ---------------------------------------------------------------------------------------
 
 
-def ask(browser, page: str, time: str):
-    return browser.get(reverse("at_time", args=["one"]), {"page": page, "time": time})
+@pytest.mark.also_on_etcd
+def test_every_revision_field_takes_a_time(as_admin, cluster, store: Store, prefix) -> None:
+    revision = store.put(prefix, b"v")
+    sample(cluster, int(time()) - START - 60, revision)
+    for route, name in PARAMETERS.items():
+        url = reverse(route, args=["one"])
+        answer = as_admin.get(url, {"prefix": "/t/", name: "0 s ago"})
+        assert answer.headers["Location"] == (
+            f"{url}?prefix=/t/&{name}={revision + (route == 'watch')}"
+        )
 
 
-def stamp(moment: datetime) -> str:
-    return moment.strftime("%Y-%m-%dT%H:%M:%S")
-
-
-def test_page_can_be_shown_as_of_a_time(as_viewer, cluster, store: Store, prefix) -> None:
-    old = store.put(prefix + b"a", b"before")
-    store.put(prefix + b"a", b"after")
-    ago = datetime.now(UTC) - timedelta(minutes=5)
-    Sample.objects.create(
-        cluster=cluster,
-        second=int(ago.timestamp()) - 60,
-        grain_seconds=10,
-        member="a",
-        name="a",
-        is_up=True,
-        revision=old,
-    )
-    key = prefix.decode() + "a"
-    answer = ask(as_viewer, f"/c/one/key?key={key}&sep=:", stamp(ago))
-    assert answer.headers["Location"] == f"/c/one/key?key={key}&sep=:&rev={old}"
-    shown = as_viewer.get(answer.headers["Location"])
-    assert ">before<" in shown.text
-    assert old in numbers(toast(shown, "info"))
+def test_time_is_exact_on_keydeck_without_samples(as_viewer, store: Store, prefix) -> None:
+    old = store.put(prefix, b"before")
+    between = int(time())
+    wait_until(lambda: int(time()) > between, 60, "the next second")
+    store.put(prefix, b"after")
+    typed = datetime.fromtimestamp(between, ZoneInfo("Asia/Tokyo")).strftime("%Y-%m-%d %H:%M:%S")
+    as_viewer.cookies["keydeck_zone"] = "Asia%2FTokyo"
+    shown = as_viewer.get("/c/one/key", {"key": prefix.decode(), "rev": typed}, follow=True)
     assert fact(shown, "viewed-revision") == str(old)
-    assert "UTC" in fact(shown, "reached")
-    answer = ask(as_viewer, "/c/one/keys?prefix=/t/&after=x&seen=100&pin=9", stamp(ago))
-    assert answer.headers["Location"] == f"/c/one/keys?prefix=/t/&rev={old}"
-    answer = ask(as_viewer, "/c/one/history", stamp(ago))
-    assert answer.headers["Location"] == f"/c/one/history?at={old}"
+    assert old in numbers(toast(shown, "info"))
+    assert "JST" in fact(shown, "reached")
 
 
 @pytest.mark.parametrize(
-    "page", ["", "/audit", "/c/two/keys", "//evil.example/c/one/keys", "http://x/c/one/keys", "//["]
+    ("cookies", "zone"),
+    [
+        ({"keydeck_zone": "Asia/Tokyo"}, "JST"),
+        ({"keydeck_zone": "Asia/Tokyo", "keydeck_utc": "1"}, "UTC"),
+        ({"keydeck_zone": "../../etc/passwd"}, "UTC"),
+    ],
 )
-def test_time_form_only_leads_to_pages_of_this_cluster(as_viewer, page: str) -> None:
-    assert ask(as_viewer, page, "2026-11-29T12:00").status_code == 400
+def test_times_are_shown_in_the_chosen_zone(as_viewer, store, prefix, cookies, zone) -> None:
+    store.put(prefix, b"v")
+    as_viewer.cookies.load(cookies)
+    [changed] = select(as_viewer.get("/c/one/key", {"key": prefix.decode()}), ".changed")
+    assert f" {zone}," in changed["title"]
 
 
-@pytest.mark.parametrize(
-    "time", ["", "yesterday", "9999-12-31T23:59", "0001-01-01T00:00+23:59", "2999-01-01"]
-)
-def test_invalid_time_is_explained(as_viewer, store, time: str) -> None:
-    answer = ask(as_viewer, "/c/one/keys", time)
-    assert answer.status_code == 404
-    assert select(answer, "#error-page")
+@pytest.mark.parametrize(("text", "status"), [("2999-01-01", 422), ("soon", 400)])
+def test_unusable_time_is_explained(as_viewer, store, text: str, status: int) -> None:
+    assert as_viewer.get("/c/one/keys", {"rev": text}).status_code == status

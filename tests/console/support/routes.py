@@ -56,7 +56,10 @@ OBJECTS: dict[str, list[str]] = {
     "rename_key": ["/c/local/key/rename" + KEY],
     "duplicate_key": ["/c/local/key/duplicate" + LEASED],
     "delete_range": ["/c/local/keys/delete?prefix=/app/"],
-    "rewind": ["/c/local/keys/rewind?prefix=/app/" + more for more in ("", "&to={revision}")],
+    "rewind": [
+        "/c/local/keys/rewind?prefix=/app/" + more
+        for more in ("", "&to={revision}", "&revert={revision}")
+    ],
     "key_history": [
         "/c/local/key/history" + query
         for query in (KEY + "&a=1&b={revision}", "?key=/nothing", f"?key={SCRIPT}", f"?key={BYTES}")
@@ -105,7 +108,6 @@ OBJECTS: dict[str, list[str]] = {
     "palette": ["/go", "/go?q=/hostile/"],
 }
 REFUSED = {
-    "at_time": 400,  # no page to redirect to is given
     "disarm": 400,  # the alarm is not raised
 }
 """Routes whose sample address is answered with an error page, and its status."""

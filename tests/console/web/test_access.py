@@ -61,7 +61,6 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "key_history": (Role.VIEWER, False),
     "restore_key": (Role.EDITOR, True),
     "history": (Role.VIEWER, False),
-    "at_time": (Role.VIEWER, False),
     "revision": (Role.VIEWER, False),
     "palette": (Who.SIGNED_IN, False),
     "palette_keys": (Role.VIEWER, False),

@@ -72,7 +72,7 @@ def test_key_history_lists_versions_before_and_after_a_deletion(
         ("old", "create", ["1", "3 B"], False),
     ]
     assert revisions(text) == [again, deleted, second, first]
-    assert len(select(text, "tbody .changed")) == 4
+    assert texts(text, "[data-fact=value]") == ["three", "", "two", "one"]
 
 
 def test_key_history_starts_with_the_version_kept_by_compaction(
@@ -221,40 +221,6 @@ def range_page(browser: Browser, prefix: bytes, **params: object) -> str:
     return response.text
 
 
-def test_changes_of_a_range_are_grouped_by_key(as_viewer, store, prefix) -> None:
-    store.put(prefix + b"a", b"1\n")
-    store.put(prefix + b"b", b"22\n")
-    store.put(prefix + b"b", b"23\n")
-    store.delete(prefix + b"a")
-    text = range_page(as_viewer, prefix)
-    assert (fact(text, "changes"), fact(text, "keys")) == ("4", "2")
-    first, second = select(text, ".group")
-    assert (text_of(first, ".grow"), states(first), fact(first, "key-changes")) == (
-        "a",
-        ["deleted"],
-        "2",
-    )
-    assert fact(first, "last-size") == "2 B"
-    assert [numbers(line) for line in texts(second, ".del, .add")[:2]] == [[22], [23]]
-    assert states(second) == ["current"]
-
-
-def test_range_history_finds_old_changes_among_many_unrelated_writes(
-    as_viewer, store, prefix, monkeypatch
-):
-    """The history search ends early, so older changes come from the keys' mod_revision."""
-    store.put(prefix + b"old", b"v")
-    for number in range(5):
-        store.put(b"/elsewhere", b"%d" % number)
-    store.put(prefix + b"new", b"v")
-    monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 2)
-    monkeypatch.setattr("console.cluster_api.recent_changes.SEARCH_SECONDS", 0.0)
-    text = range_page(as_viewer, prefix)
-    new, old = select(text, ".group")
-    assert (states(new), states(old)) == (["current"], [])
-    assert "last-changes-only" in states(text)
-
-
 def test_values_of_secrets_stay_hidden_in_the_history(as_viewer, store, prefix) -> None:
     secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"}}
     revision = store.put(prefix + b"db", encode(secret | {"data": {"password": "aHVudGVyMg=="}}))
@@ -266,32 +232,6 @@ def test_values_of_secrets_stay_hidden_in_the_history(as_viewer, store, prefix) 
         assert "kind: Secret" in page
         assert "hunter2" not in page
         assert "68 75 6e 74" not in page
-
-
-def test_range_history_falls_back_to_mod_revisions_after_a_timeout(
-    as_viewer, store, prefix, monkeypatch
-) -> None:
-    monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
-    store.put(prefix + b"a", b"v")
-    text = range_page(as_viewer, prefix)
-    assert len(select(text, ".group")) == 1
-    assert "Earlier changes" not in text
-
-
-def test_range_history_pages_through_all_earlier_changes(
-    as_viewer, store, prefix, monkeypatch
-) -> None:
-    monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 3)
-    monkeypatch.setattr("console.cluster_api.recent_changes.CHANGES_WANTED", 3)
-    written = [store.put(prefix + b"%d" % number, b"v") for number in range(7)]
-    seen: list[int] = []
-    text = range_page(as_viewer, prefix)
-    seen += dict.fromkeys(revisions(text))
-    while len(seen) < len(written):
-        url = html.unescape(re.search(r'href="([^"]*)" rel="next"', text)[1])
-        text = as_viewer.get(url).text
-        seen += dict.fromkeys(revisions(text))
-    assert seen == written[::-1]
 
 
 def test_list_of_deleted_keys_omits_recreated_keys(as_editor, store, prefix) -> None:

@@ -195,7 +195,7 @@ def test_range_deletion_shows_bounds_count_and_sample(as_editor, store: Store, p
     assert (row.action, row.outcome, row.detail) == ("delete range", "done", "30 keys deleted")
     undo = html.unescape(re.search(r'href="([^"]*/keys/rewind[^"]*)"', done.text)[1])
     plan = as_editor.get(undo)
-    assert "30 come back" in plain(plan.text)
+    assert "30 restored" in plain(plan.text)
     as_editor.post(url("rewind"), {**hidden(plan.text), "step": "start"})
     assert store.get(prefix + b"29").value == b"v"
     store.delete(outside)

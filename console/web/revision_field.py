@@ -1,0 +1,72 @@
+"""Lets every field for a revision take a time too (templates/history/_revision_field.html).
+
+A time in a URL is redirected to its revision, so that views, links and guards only see numbers.
+"""
+
+from __future__ import annotations
+
+from django.contrib import messages
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.utils.timezone import localtime
+
+from console.cluster_api import ClusterError, Reader
+from console.domain.history.times import parse_time
+from console.domain.paging import EVERYTHING
+from console.monitoring.time_lookup import NoRevisionAtTime, RevisionAtTime, revision_at_time
+from console.web.errors import plain
+from console.web.key_urls import number_of
+
+PARAMETERS = {
+    **dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev"),
+    "rewind": "to",
+    "compact": "revision",
+}
+"""The query parameter for a revision, by route."""
+
+
+def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
+    """Redirect to the same page with a revision instead of a time. Returns None if the URL has no
+    time."""
+    route = request.resolver_match.url_name if request.resolver_match else None
+    name = PARAMETERS.get(route or "")
+    if name is None or request.method != "GET":
+        return None
+    query = request.GET.copy()
+    try:
+        found = _look_up(request.reader, query.get(name, ""))  # type: ignore[attr-defined]
+    except NoRevisionAtTime as error:
+        del query[name]
+        back = f"{request.path}?{query.urlencode(safe='/:')}"
+        return plain(request, "No revision is known for this time", str(error), 422, back=back)
+    if found is None:
+        return None
+    messages.add_message(
+        request, messages.INFO if found.is_exact else messages.WARNING, found.description
+    )
+    # A watch starts with the first change after that time.
+    query[name] = str(found.revision + (route == "watch"))
+    return redirect(f"{request.path}?{query.urlencode(safe='/:')}")
+
+
+def revision_of(request: HttpRequest, reader: Reader, text: str) -> int:
+    """Convert the field of a posted form to a revision; 0 if it is empty. Raises BadAddress and
+    NoRevisionAtTime."""
+    found = _look_up(reader, text)
+    if found is None:
+        return number_of(text.strip())
+    if not found.is_exact:
+        messages.warning(request, found.description)
+    return found.revision
+
+
+def _look_up(reader: Reader, text: str) -> RevisionAtTime | None:
+    now = localtime()
+    requested = parse_time(text, now)
+    if requested is None:
+        return None
+    try:
+        newest, compacted = reader.retained(EVERYTHING)
+    except ClusterError:
+        newest = compacted = 0  # the page itself reports what it can't read
+    return revision_at_time(reader.cluster, requested, now, newest=newest, compacted=compacted)

@@ -1,0 +1,172 @@
+"""The timeline, its filters, and reverting a revision."""
+
+from __future__ import annotations
+
+import pytest
+
+from console.cluster_api import events, timeline
+from console.domain.byte_text import show
+from console.jobs import runner
+from console.models import AuditRow
+from kvserver.client.key_ranges import prefix_end
+from kvserver.client.txn import Delete, Put, Txn, txn_request
+from tests.console.support.pages import (
+    counts,
+    errors,
+    fact,
+    revisions,
+    select,
+    states,
+    texts,
+)
+from tests.console.support.store import CALL_SECONDS_MAX, Store
+
+pytestmark = pytest.mark.also_on_etcd
+
+
+@pytest.fixture(autouse=True)
+def jobs_run_in_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
+
+
+def history(browser, prefix: bytes, **params: object) -> str:
+    response = browser.get("/c/one/history", {"prefix": show(prefix), **params})
+    assert response.status_code == 200
+    return response.text
+
+
+def send(store: Store, *operations: Put | Delete) -> int:
+    request = txn_request(Txn((), operations))
+    return store.client.write(lambda s: s.kv.Txn, request, CALL_SECONDS_MAX).header.revision
+
+
+def revert_links(page) -> list[str]:
+    return [str(link["href"]) for link in select(page, "a[href*='revert=']")]
+
+
+def confirm(browser, preview):
+    form = {field["name"]: field["value"] for field in select(preview, ".confirm [type=hidden]")}
+    return browser.post("/c/one/keys/rewind", form | {"step": "start"}, follow=True)
+
+
+def values(store: Store, prefix: bytes, names: bytes) -> list[bytes | None]:
+    found = (store.get(prefix + bytes([name])) for name in names)
+    return [kv.value if kv else None for kv in found]
+
+
+def test_timeline_has_one_row_for_each_request(as_viewer, store, prefix) -> None:
+    created = store.put_all({prefix + b"dir/%d" % number: b"v" for number in range(23)})
+    store.put(prefix + b"a", b"22\n")
+    changed = store.put(prefix + b"a", b"23\n")
+    deleted = send(store, Delete(prefix + b"dir/", prefix_end(prefix + b"dir/")))
+    page = history(as_viewer, prefix)
+    rows = select(page, ".timeline > li")
+    assert revisions(page) == [deleted, changed, changed - 1, created]
+    assert [row["data-state"] for row in rows] == ["deleted", "changed", "created", "created"]
+    assert (fact(rows[0], "keys"), texts(rows[0], "a .mono")) == ("23", [f"{show(prefix)}dir/"])
+    assert texts(rows[1], ".del, .add") == ["− 22", "+ 23"]
+    assert not revert_links(page)
+
+
+@pytest.mark.parametrize(
+    "limit", ["pages.history.timeline.ROWS_MAX", "cluster_api.timeline.WINDOW_ENTRIES_MAX"]
+)
+def test_pages_list_every_revision_once(as_viewer, store, prefix, monkeypatch, limit) -> None:
+    monkeypatch.setattr(f"console.{limit}", 3)
+    written = [store.put(prefix + b"%d" % number, b"v") for number in range(7)]
+    page = history(as_viewer, prefix, since=written[0])
+    seen = revisions(page)
+    while earlier := select(page, "a[rel=next]"):
+        page = as_viewer.get(earlier[0]["href"]).text
+        seen += revisions(page)
+    assert seen == written[::-1]
+
+
+def test_search_that_runs_out_of_time_says_so(as_viewer, store, prefix, monkeypatch) -> None:
+    old = store.put(prefix, b"v")
+    store.put(b"/elsewhere", b"v")
+    monkeypatch.setattr(timeline, "FIRST_WINDOW_REVISIONS", 1)
+    monkeypatch.setattr(timeline, "SEARCH_SECONDS", -1)
+    page = history(as_viewer, prefix)
+    assert {"no-changes", "cut-short"} <= set(states(page))
+    assert revisions(as_viewer.get(select(page, "a[rel=next]")[0]["href"]).text) == [old]
+    monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
+    assert "cut-short" in states(history(as_viewer, prefix))
+
+
+def test_timeline_is_filtered_by_author_and_time(as_editor, store, prefix) -> None:
+    first = store.put(prefix + b"a", b"v")
+    as_editor.post("/c/one/keys/new", {"key": show(prefix + b"b"), "value": "v"})
+    last = store.put(prefix + b"c", b"v")
+    assert revisions(history(as_editor, prefix, author="Eddie")) == [first + 1]
+    assert revisions(history(as_editor, prefix, since=last)) == [last]
+    assert revisions(history(as_editor, prefix, until=first)) == [first]
+    assert len(revisions(history(as_editor, prefix, since="1 day ago"))) == 3
+    assert not revisions(history(as_editor, prefix, since="2999-01-01"))
+    assert errors(as_editor.get("/c/one/history", {"until": "soon"})) == {"until"}
+
+
+def test_period_without_records_is_marked_as_approximate(as_viewer, store, prefix, monkeypatch):
+    monkeypatch.setattr("console.monitoring.time_lookup.recorded_bounds", lambda *_: (0, 0))
+    store.put(prefix, b"v")
+    assert "approximate-period" in states(history(as_viewer, prefix, until="1 day ago"))
+
+
+def test_revert_undoes_one_request_and_can_be_undone(as_editor, store, prefix) -> None:
+    store.put_all({prefix + b"a": b"old", prefix + b"d": b""})
+    send(store, Put(prefix + b"a", b"new"), Put(prefix + b"c", b"made"), Delete(prefix + b"d"))
+    store.put(prefix + b"b", b"later")
+    preview = as_editor.get(revert_links(history(as_editor, prefix))[1])
+    assert [counts(preview)[name] for name in ("created", "changed", "deleted")] == [1, 1, 1]
+    done = confirm(as_editor, preview)
+    assert values(store, prefix, b"abcd") == [b"old", b"later", None, b""]
+    assert AuditRow.objects.latest("id").outcome == "done"
+    assert fact(select(history(as_editor, prefix), ".timeline > li")[0], "author") == "eddie"
+    store.put(prefix + b"b", b"latest")
+    confirm(as_editor, as_editor.get(revert_links(done)[0]))
+    assert values(store, prefix, b"abcd") == [b"new", b"latest", b"made", None]
+
+
+def test_revert_skips_keys_that_changed_again_unless_included(as_editor, store, prefix) -> None:
+    store.put_all({prefix + b"a": b"1", prefix + b"b": b"1"})
+    store.put_all({prefix + b"a": b"2", prefix + b"b": b"2"})
+    store.put(prefix + b"b", b"3")
+    preview = as_editor.get(revert_links(history(as_editor, prefix))[1])
+    assert (fact(preview, "changes"), fact(preview, "skipped")) == ("1", "1")
+    confirm(as_editor, preview)
+    assert values(store, prefix, b"ab") == [b"1", b"3"]
+    confirm(as_editor, as_editor.get(revert_links(preview)[0]))
+    assert values(store, prefix, b"ab") == [b"1", b"1"]
+
+
+def test_revert_writes_nothing_after_a_concurrent_change(as_editor, store, prefix) -> None:
+    store.put(prefix + b"a", b"1")
+    preview = as_editor.get(revert_links(history(as_editor, prefix))[0])
+    store.put(prefix + b"a", b"2")
+    assert "has-conflicts" in states(confirm(as_editor, preview))
+    assert values(store, prefix, b"a") == [b"2"]
+
+
+def test_revert_of_an_unavailable_revision_is_refused(as_editor, store, prefix) -> None:
+    newest = store.put(prefix, b"1")
+    store.compact(newest)
+    for revision, status in ((newest, 410), (newest + 1, 502), (1, 400), ("x", 400)):
+        response = as_editor.get("/c/one/keys/rewind", {"prefix": show(prefix), "revert": revision})
+        assert response.status_code == status
+
+
+@pytest.mark.parametrize("page", ["folder", "deleted keys", "revision"])
+def test_deleted_prefix_is_restored_in_one_step(as_editor, store, prefix, page) -> None:
+    store.put_all({prefix + b"a": b"1", prefix + b"b": b"2"})
+    deleted = send(store, Delete(prefix, prefix_end(prefix)))
+    if page == "folder":
+        [lazy] = select(as_editor.get("/c/one/keys", {"prefix": show(prefix)}), "#last-deletions")
+        offer = as_editor.get(lazy["hx-get"], headers={"HX-Target": lazy["id"]})
+    elif page == "revision":
+        offer = as_editor.get(f"/c/one/revision/{deleted}")
+    else:
+        offer = history(as_editor, prefix, show="deleted")
+    assert fact(offer, "keys") == "2"
+    [link] = revert_links(offer)
+    confirm(as_editor, as_editor.get(link))
+    assert values(store, prefix, b"ab") == [b"1", b"2"]
