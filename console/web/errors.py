@@ -26,7 +26,7 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Unreachable: (
         "The cluster does not respond",
         503,
-        "No endpoint of this connection answered in time. Nothing was changed.",
+        "No endpoint could be reached in time; the overview shows why. Nothing was changed.",
     ),
     NoLeader: (
         "The cluster has no leader",

@@ -1,7 +1,8 @@
 """Judges the health of a cluster for `kvctl doctor`, the console and the operator. No I/O.
 
 A failure to connect is no evidence against a member: it is down only if other members or its
-supervisor confirm that. Advice that can lose data is given only on such evidence.
+supervisor confirm that. Advice that can lose data needs such evidence, or a member that reports no
+leader; it then says what to check first.
 """
 
 from __future__ import annotations
@@ -144,7 +145,9 @@ class Health:
     revision: int
     voters: int
     survives: int
-    """How many more voters may fail before writes stop; -1 without a confirmed quorum."""
+    """How many more voters may fail before writes stop; -1 if the quorum or the size is unknown."""
+    has_member_list: bool
+    """If not, `rows` are only the endpoints, and their number says nothing about the cluster."""
 
     @property
     def quorum(self) -> int:
@@ -189,7 +192,8 @@ def diagnose(observation: Observation) -> Health:
     rows = tuple(_member_health(member, observation, leader, alarms) for member in members)
     voters = [row for row in rows if not row.member.is_learner]
     spare = max(0, sum(row.is_running for row in voters) - quorum(len(voters)))
-    quorum_finding = _check_quorum(observation, voters, spare)
+    has_list = all(member.peer_urls for member in members)
+    quorum_finding = _check_quorum(observation, voters, spare, has_list)
     findings = [
         quorum_finding,
         *_check_alarms(alarms, statuses),
@@ -201,8 +205,10 @@ def diagnose(observation: Observation) -> Health:
         *_check_clocks(members),
         *_check_versions(members),
     ]
+    # The other findings explain why the quorum is unknown.
+    findings.sort(key=lambda finding: (-finding.severity, finding.id == "quorum-unknown"))
     return Health(
-        findings=tuple(sorted(findings, key=lambda finding: -finding.severity)),
+        findings=tuple(findings),
         quorum_finding=quorum_finding,
         rows=rows,
         alarms=alarms,
@@ -211,7 +217,8 @@ def diagnose(observation: Observation) -> Health:
         term=max((status.raft_term for status in statuses), default=0),
         revision=max((status.revision for status in statuses), default=0),
         voters=len(voters),
-        survives=spare if observation.has_quorum else -1,
+        survives=spare if observation.has_quorum and has_list else -1,
+        has_member_list=has_list,
     )
 
 
@@ -243,26 +250,28 @@ def _member_health(
 ) -> MemberHealth:
     status, is_leader = member.status, member is leader
     if status is None:
-        return MemberHealth(member, _silent_state(member, observation, is_leader), is_leader)
+        return MemberHealth(member, _silent_state(member, observation, leader), is_leader)
     newest = max(other.status.raft_index for other in observation.members if other.status)
     raft_lag = newest - status.raft_index
     own_alarms = {alarm.kind for alarm in alarms if alarm.member_id == member.id}
     notes = _other_errors(status)
-    if _is_near_quota(status):
-        notes.append(f"database at {_quota_percent(status)} % of its quota")
+    is_near_quota = _is_near_quota(status.db_size_bytes, status.db_quota_bytes)
+    if is_near_quota:
+        percent = 100 * status.db_size_bytes // status.db_quota_bytes
+        notes.append(f"database at {percent} % of its quota")
     states = {
         State.CORRUPT: "CORRUPT" in own_alarms,
         State.NOSPACE: "NOSPACE" in own_alarms,
         State.NO_LEADER: not status.leader_id,
         State.BEHIND: _is_behind(status, raft_lag),
-        State.NEAR_QUOTA: _is_near_quota(status),
+        State.NEAR_QUOTA: is_near_quota,
         State.ERRORS: bool(notes),
     }
     state = next((state for state, applies in states.items() if applies), State.HEALTHY)
     return MemberHealth(member, state, is_leader, raft_lag, tuple(notes))
 
 
-def _silent_state(member: Member, observation: Observation, is_leader: bool) -> State:
+def _silent_state(member: Member, observation: Observation, leader: Member | None) -> State:
     """Determine the state of a member that has returned no status."""
     peers, has_quorum = observation.peers, observation.has_quorum
     if member.cause is Cause.NO_LEADER:
@@ -274,11 +283,14 @@ def _silent_state(member: Member, observation: Observation, is_leader: bool) -> 
     if member.peer_urls and not member.is_started:
         return State.NOT_STARTED
     voters = [other for other in observation.members if not other.is_learner]
-    connected = sum(peers.get(other.id, False) for other in voters)
-    # A minority that has no connection to a member may itself be the part that is cut off.
-    if member.cause is Cause.NOT_READY or (member.id and connected >= quorum(len(voters))):
+    # A minority that has no connection to a member may itself be the part that is cut off, and a
+    # follower may have lost only its own connection.
+    witnesses = [other for other in voters if other.status]
+    is_witnessed = leader in witnesses or len(witnesses) >= quorum(len(voters))
+    is_majority = sum(peers.get(other.id, False) for other in voters) >= quorum(len(voters))
+    if member.cause is Cause.NOT_READY or (member.id and is_witnessed and is_majority):
         return State.DOWN
-    if has_quorum and (is_leader or (member in voters and len(voters) <= 2 and member.id)):
+    if has_quorum and (member is leader or (member in voters and len(voters) <= 2 and member.id)):
         return State.UNREACHABLE  # the read wouldn't have been confirmed without it
     return State.UNKNOWN
 
@@ -287,12 +299,8 @@ def _is_behind(status: MemberStatus, raft_lag: int) -> bool:
     return status.applied_lag > APPLIED_LAG_MAX or raft_lag > RAFT_LAG_MAX
 
 
-def _is_near_quota(status: MemberStatus) -> bool:
-    return 0 < QUOTA_SHARE_MAX * status.db_quota_bytes < status.db_size_bytes
-
-
-def _quota_percent(status: MemberStatus) -> int:
-    return 100 * status.db_size_bytes // status.db_quota_bytes
+def _is_near_quota(size_bytes: int, quota_bytes: int) -> bool:
+    return 0 < QUOTA_SHARE_MAX * quota_bytes < size_bytes
 
 
 def _other_errors(status: MemberStatus) -> list[str]:
@@ -304,9 +312,10 @@ def _other_errors(status: MemberStatus) -> list[str]:
 # Findings
 
 
-def _check_quorum(observation: Observation, voters: Sequence[MemberHealth], spare: int) -> Finding:
+def _check_quorum(
+    observation: Observation, voters: Sequence[MemberHealth], spare: int, has_list: bool
+) -> Finding:
     total, running = len(voters), sum(row.is_running for row in voters)
-    has_list = all(row.member.peer_urls for row in voters)
     if observation.has_quorum:
         tolerance = f" {_tolerance(total, running, spare)}" if has_list else ""
         return Finding("quorum", Severity.OK, "Healthy", f"The cluster has a quorum.{tolerance}")
@@ -323,16 +332,17 @@ def _check_quorum(observation: Observation, voters: Sequence[MemberHealth], spar
     if (voters and is_majority_down) or (has_no_leader and is_lasting and running < quorum(total)):
         missing = _names(row for row in voters if not row.is_running) or "the other members"
         cause = f"There is no leader at {_names(leaderless)} and no" if leaderless else "No"
-        return Finding(
-            "quorum-lost",
-            Severity.DANGER,
-            "No quorum",
-            f"{cause} response from {missing}. Writes fail until a majority of the members runs.",
-            f"Check {missing} on their machines: start them if they are stopped, and repair the "
-            "network if they run. Only if they are lost for good, continue with the data of a "
-            "remaining member or restore a backup.",
-            "kvserver --force-new-cluster, or kvutl snapshot restore",
+        title, effect = "No quorum", "Writes fail until a majority of the members runs."
+        if not has_list or sum(row.state is State.UNKNOWN for row in voters) >= quorum(total):
+            title = "No quorum reachable"
+            effect = "The quorum is lost, or the others work and only this part is cut off."
+        summary = f"{cause} response from {missing}. {effect}"
+        advice = (
+            f"Check {missing}: start stopped members, and repair the network to running ones. "
+            "Only if a majority is lost for good, continue with the data of a remaining member or "
+            "restore a backup."
         )
+        return Finding("quorum-lost", Severity.DANGER, title, summary, advice)
     if has_no_leader and is_lasting:
         summary = "A majority of the members runs, but they don't elect a leader. Writes fail."
         advice = "Look in their logs for the reason why they don't reach each other."
@@ -340,12 +350,13 @@ def _check_quorum(observation: Observation, voters: Sequence[MemberHealth], spar
     if has_no_leader:
         summary = "There is no leader at the moment. Writes wait until one is elected."
         return Finding("election", Severity.WARN, "Electing a leader", summary)
-    if any(row.is_running for row in voters):
+    has_running_voter = any(row.is_running for row in voters)
+    if has_running_voter or any(member.status for member in observation.members):
         summary = "No member confirmed a linearizable read, so the quorum is unknown."
         if not is_lasting and any(row.member.status for row in voters):
             return Finding("election", Severity.WARN, "Waiting for the leader", summary)
         advice = "If the members accept our connections, check their logs, disks and network."
-        severity = Severity.DANGER if is_lasting else Severity.WARN
+        severity = Severity.DANGER if is_lasting and has_running_voter else Severity.WARN
         return Finding("quorum-unknown", severity, "Quorum unknown", summary, advice)
     summary = "No voting member responds. The cluster is down or not reachable from here."
     advice = "Check the endpoints, http or https, the network, and whether the members run."
@@ -373,8 +384,9 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
                 Severity.DANGER,
                 "Data corrupt",
                 f"CORRUPT on {alarm.member}: the members' data differs, and writes are rejected.",
-                "Remove the damaged member, then add it with an empty data directory.",
-                f"kvctl member remove {alarm.hex_id}" if alarm.member_id else "",
+                "Compare the hashes to find the member that differs from the others. Remove it, "
+                "then add it with an empty data directory.",
+                "kvctl endpoint hashkv --cluster",
             )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
         yield Finding(
@@ -382,7 +394,7 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
             Severity.DANGER,
             "Database full",
             f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work.",
-            "Free up space and disarm the alarm.",
+            "Compact up to the oldest revision that you need, defragment, and disarm the alarm.",
             f"{FREE_SPACE_COMMAND} && kvctl alarm disarm",
         )
     if statuses and not alarms:
@@ -409,17 +421,17 @@ SILENT_FINDINGS: dict[State | Cause, tuple[str, str, str, str]] = {
         "Member {names} was added and has not started",
         "Start {them}.",
     ),
-    State.UNREACHABLE: (
-        "member-unreachable",
-        "Can't reach {names}",
-        "{names} {be} running, but not reachable from here",
-        "This is expected behind a tunnel. Otherwise check --advertise-client-urls and firewalls.",
-    ),
     State.UNKNOWN: (
         "member-unknown",
         "No response from {names}",
         "{names} {be} down or not reachable from here",
         "Check {them} from another machine.",
+    ),
+    State.UNREACHABLE: (
+        "member-unreachable",
+        "Can't reach {names}",
+        "{names} {be} running, but not reachable from here",
+        "This is expected behind a tunnel. Otherwise check --advertise-client-urls and firewalls.",
     ),
 }
 """ID, title, summary and advice for members without a status."""
@@ -465,27 +477,31 @@ def _check_certificates(observation: Observation) -> Iterator[Finding]:
             yield Finding("certificate", Severity.OK, "Certificate valid", summary)
 
 
+def check_database(
+    name: str, size_bytes: int, in_use_bytes: int, quota_bytes: int, endpoint: str = ""
+) -> Iterator[Finding]:
+    """Report a member's database file if it is almost full or fragmented."""
+    free_bytes = size_bytes - in_use_bytes
+    free = f"{_megabytes(free_bytes)} of it can be reclaimed"
+    advice, command = "Defragment it.", f"kvctl defrag --endpoints={shlex.quote(endpoint)}"
+    is_fragmented = free_bytes > FREE_SHARE_MAX * size_bytes
+    if _is_near_quota(size_bytes, quota_bytes):
+        summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
+        if not is_fragmented:
+            advice = "Compact and defragment, or raise --quota-backend-bytes."
+            command = FREE_SPACE_COMMAND
+        yield Finding("near-quota", Severity.WARN, "Database almost full", summary, advice, command)
+    elif is_fragmented and free_bytes > FREE_BYTES_MIN:
+        summary = f"The database of {name} is fragmented; {free}."
+        yield Finding("fragmented", Severity.WARN, "Database fragmented", summary, advice, command)
+
+
 def _check_space(rows: Sequence[MemberHealth]) -> list[Finding]:
-    findings = []
+    findings: list[Finding] = []
     statuses = [(row.member, row.member.status) for row in rows if row.member.status]
     for member, status in statuses:
-        free_bytes = status.db_size_bytes - status.db_in_use_bytes
-        free = f"{_megabytes(free_bytes)} of it can be reclaimed"
-        advice = "Defragment it."
-        command = f"kvctl defrag --endpoints={shlex.quote(member.reached_at)}"
-        is_fragmented = free_bytes > FREE_SHARE_MAX * status.db_size_bytes
-        if _is_near_quota(status):
-            id_, title = "near-quota", "Database almost full"
-            summary = f"{member.label} has used {_quota_percent(status)} % of its quota; {free}."
-            if not is_fragmented:
-                advice = "Compact and defragment, or raise --quota-backend-bytes."
-                command = FREE_SPACE_COMMAND
-        elif is_fragmented and free_bytes > FREE_BYTES_MIN:
-            id_, title = "fragmented", "Database fragmented"
-            summary = f"The database of {member.label} is fragmented; {free}."
-        else:
-            continue
-        findings.append(Finding(id_, Severity.WARN, title, summary, advice, command))
+        sizes = status.db_size_bytes, status.db_in_use_bytes, status.db_quota_bytes
+        findings += check_database(member.label, *sizes, member.reached_at)
     if statuses and not findings:
         largest = _megabytes(max(status.db_size_bytes for _, status in statuses))
         return [Finding("space", Severity.OK, "Space", f"The largest database has {largest}.")]

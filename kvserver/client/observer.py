@@ -141,6 +141,7 @@ class Observer:
                 response = call.result(
                     max(0, short_deadline - monotonic()) if is_unresponsive else None
                 )
+                self._reached_at[response.header.member_id] = endpoint
             except grpc.FutureTimeoutError:
                 failure = CallFailed(Code.DEADLINE_EXCEEDED, "", str(endpoint), was_sent=True)
             except grpc.RpcError as error:
@@ -227,7 +228,6 @@ class Observer:
             is_ours = self._is_member(result) or not self._cluster_id
             is_same = is_ours and response.header.member_id == member.id
             if is_same or (not member.id and result.endpoint in endpoints):
-                self._reached_at[response.header.member_id] = result.endpoint
                 return replace(
                     member,
                     id=response.header.member_id,
@@ -283,6 +283,8 @@ def failure_reason(failure: CallFailed) -> str:
     """A short reason for a failed call, without the text that gRPC puts around it."""
     if failure.code is Code.DEADLINE_EXCEEDED:
         return "timed out"
+    if failure.code is Code.UNIMPLEMENTED or "failed parsing http/2" in failure.message.lower():
+        return "this is not a client port of Keydeck or etcd"
     if "TSI_DATA_CORRUPTED" in failure.message:
         return "the client certificate is missing or was rejected"
     parts = [part for part in failure.message.split(": ") if part.lower() not in ("ok", "")]

@@ -42,11 +42,26 @@ AVAILABILITY = {
     "tunnel without metrics": (confirmed(M1, silent(2), silent(3)), ["member-unknown"], False),
     "tunnel to a follower without metrics": (
         confirmed(silent(1), M2, silent(3)),
-        ["member-unreachable", "member-unknown"],
+        ["member-unknown", "member-unreachable"],
         False,
     ),
     "both voters are needed": (confirmed(M1, silent(2)), ["member-unreachable"], False),
     "one down": (confirmed(M1, M2, silent(3), peers=ALL | {3: False}), ["member-down"], True),
+    "tunnel to a follower that has no connection to the other follower": (
+        confirmed(silent(1), M2, silent(3), peers=ALL | {3: False}),
+        ["member-unknown", "member-unreachable"],
+        False,
+    ),
+    "tunnel to the leader, one down": (
+        confirmed(M1, silent(2), silent(3), peers=ALL | {3: False}),
+        ["member-down", "member-unreachable"],
+        True,
+    ),
+    "only a learner responds": (
+        unconfirmed(responding(2, is_learner=True), list_failure="learner", peers=ALL),
+        ["member-list-failed", "quorum-unknown"],
+        False,
+    ),
     "never connected": (
         confirmed(M1, M2, silent(3), peers={1: True, 2: True}),
         ["member-down"],
@@ -74,7 +89,7 @@ AVAILABILITY = {
     ),
     "certificate rejected": (
         unconfirmed(*(silent(number, Cause.CERTIFICATE) for number in ALL), seconds=0),
-        ["quorum-unknown", "certificate-rejected"],
+        ["certificate-rejected", "quorum-unknown"],
         False,
     ),
     "nothing responds": (
@@ -127,6 +142,27 @@ def test_diagnosis_gives_expected_findings_and_only_justified_advice(case: str) 
     assert (problems(health), is_destructive(health)) == (expected, may_be_destructive)
 
 
+@pytest.mark.parametrize(
+    ("observation", "may_be_cut_off"),
+    [
+        (unconfirmed(LEADERLESS, silent(2), silent(3), peers=ALONE), True),
+        (unconfirmed(ENDPOINT), True),
+        (unconfirmed(LEADERLESS, silent(2)), False),
+        (unconfirmed(LEADERLESS, silent(2, Cause.NOT_READY), silent(3, Cause.NOT_READY)), False),
+    ],
+)
+def test_lost_quorum_is_certain_only_if_the_unseen_members_cannot_have_one(
+    observation: Observation, may_be_cut_off: bool
+) -> None:
+    finding = diagnose(observation).quorum_finding
+    assert (finding.id, finding.command) == ("quorum-lost", "")
+    assert ("cut off" in finding.summary) == may_be_cut_off
+
+
+def test_tolerated_failures_are_unknown_without_a_member_list() -> None:
+    assert diagnose(confirmed(replace(ENDPOINT, cause=Cause.CREDENTIALS))).survives == -1
+
+
 def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
     causes = (None, Cause.NO_RESPONSE, Cause.CREDENTIALS, Cause.CERTIFICATE)
     for *chosen, has_quorum in itertools.product(causes, causes, causes, (False, True)):
@@ -164,7 +200,7 @@ def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
             responding(2, errors=("memberID:2 alarm:CORRUPT",)),
             "data-corrupt",
             State.CORRUPT,
-            "kvctl member remove 2",
+            "kvctl endpoint hashkv",
         ),
     ],
 )

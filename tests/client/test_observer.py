@@ -9,8 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.client import Client, ClientConfig, Endpoint
+from kvserver.client.observation import Cause
 from kvserver.client.observer import Observer
+from kvserver.proto import rpc_pb2
 from tests.support.clusters import running_cluster
+from tests.support.ports import free_port
 from tests.support.servers import ETCD, wait_until
 
 pytestmark = pytest.mark.processes
@@ -33,6 +37,28 @@ def test_observer_waits_only_once_for_a_paused_member_and_notices_its_return(
 
         os.kill(server.pid, signal.SIGCONT)
         wait_until(lambda: observer.observe(SECONDS_MAX).has_quorum, SECONDS_MAX, "it is back")
+
+
+def test_wrong_password_is_reported_behind_a_tunnel_to_etcd_3_4(tmp_path: Path) -> None:
+    """This release returns Status and MemberList without a token."""
+    flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", "--bcrypt-cost=4"]
+    with running_cluster("etcd-3.4", tmp_path, flags=flags) as [server]:
+        config = ClientConfig((server.client_endpoint,), user="root", password="wrong")
+        with closing(Client(config)) as client:
+            auth = client.stubs(server.client_endpoint).auth
+            auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="right"))
+            auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
+            auth.AuthEnable(rpc_pb2.AuthEnableRequest())
+            [member] = Observer(client).observe(SECONDS_MAX).members
+    assert member.cause is Cause.CREDENTIALS
+
+
+def test_peer_port_is_reported_as_not_serving_clients(tmp_path: Path) -> None:
+    with running_cluster(ETCD, tmp_path) as [server]:
+        config = ClientConfig((Endpoint.parse(server.peer_url),))
+        with closing(Client(config)) as client:
+            [member] = Observer(client).observe(SECONDS_MAX).members
+    assert member.failure == "this is not a client port of Keydeck or etcd"
 
 
 def test_other_cluster_at_an_advertised_url_does_not_confirm_the_quorum(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Turns samples into series for charts, and evaluates the official alert rules.
+"""Turns samples into series for charts, and finds problems that show only over time.
 
 A point is (second, value); None is a gap without an answer or a sample (spec/observability.md
 §2.8).
@@ -7,26 +7,19 @@ A point is (second, value); None is a gap without an answer or a sample (spec/ob
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from statistics import linear_regression
 
+from kvserver.client.diagnosis import Finding, Severity
+
 Point = tuple[int, float | None]
 
-QUOTA_SHARE = 0.95
-"""The share of the quota above which etcdDatabaseQuotaLowSpace fires."""
-FRAGMENTED_SHARE = 0.5
-FRAGMENTED_BYTES_MIN = 100 * 1024 * 1024
-"""The minimum size in use for etcdDatabaseHighFragmentationRatio to fire."""
 LEADER_CHANGES_MAX = 4
 LEADER_CHANGES_SECONDS = 15 * 60
-"""The window in which etcdHighNumberOfLeaderChanges counts leader changes."""
-SLOW_MS = 150.0
-"""The threshold of etcdMemberCommunicationSlow, applied to the console's round trip to a member."""
-SLOW_FSYNC_MS, SLOW_COMMIT_MS = 500.0, 250.0
-"""The thresholds of etcdHighFsyncDurations and etcdHighCommitDurations."""
+"""The window in which leader changes are counted."""
 GROWTH_WINDOW_SECONDS = 4 * 3600
-"""How far etcdExcessiveDatabaseGrowth looks back, and how far it extrapolates."""
+"""How far the forecast of the size looks back, and how far it extrapolates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,79 +147,11 @@ def predicted(line: Line, seconds_on: int) -> float | None:
     return intercept + slope * seconds_on
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """An alert that fires. `rule` is its name in etcd's official alerts."""
-
-    rule: str
-    text: str
-    page: str = ""
-    """The URL name of the page where the problem can be fixed."""
-
-
-def findings(
-    samples: Sequence[SlotSample], span: Span, leader_changes: Sequence[int]
-) -> list[Finding]:
-    """Return the alerts that fire at the end of the span."""
-    newest = _newest(samples)
-    found = [*_down(samples), *_full(newest), *_fragmented(newest)]
-    size = over_members("size", samples, span, lambda sample: sample.db_size_bytes)
-    quota = max((sample.db_quota_bytes for sample in newest), default=0)
-    ahead = predicted(size, GROWTH_WINDOW_SECONDS)
-    if quota > 0 and ahead is not None and ahead > quota and not _full(newest):
+def trend_findings(size: Line, quota_bytes: int, change_ages: Iterable[int]) -> Iterator[Finding]:
+    """Problems that one observation can't show. `change_ages`: seconds since each leader change."""
+    if 0 < quota_bytes < (predicted(size, GROWTH_WINDOW_SECONDS) or 0):
         text = "At the growth of the last hours the database reaches its quota within 4 hours."
-        found.append(Finding("etcdExcessiveDatabaseGrowth", text, "maintenance"))
-    end = span.until
-    recent = [second for second in leader_changes if second > end - LEADER_CHANGES_SECONDS]
-    if len(recent) >= LEADER_CHANGES_MAX:
-        text = f"The leader changed {len(recent)} times within 15 minutes."
-        found.append(Finding("etcdHighNumberOfLeaderChanges", text, "members"))
-    return found
-
-
-def _down(samples: Sequence[SlotSample]) -> list[Finding]:
-    """Evaluate etcdMembersDown on the newest samples."""
-    last = max((sample.second for sample in samples), default=0)
-    names = [sample.name for sample in samples if sample.second == last and not sample.is_up]
-    if not names:
-        return []
-    verb = "does" if len(names) == 1 else "do"
-    text = f"{', '.join(names)} {verb} not respond."
-    return [Finding("etcdMembersDown", text, "members")]
-
-
-def _newest(samples: Iterable[SlotSample]) -> list[SlotSample]:
-    last: dict[str, SlotSample] = {}
-    for sample in samples:
-        if sample.is_up and (
-            sample.member not in last or last[sample.member].second < sample.second
-        ):
-            last[sample.member] = sample
-    return list(last.values())
-
-
-def _full(newest: Iterable[SlotSample]) -> list[Finding]:
-    return [
-        Finding(
-            "etcdDatabaseQuotaLowSpace",
-            f"{sample.name}: the database is at "
-            f"{100 * sample.db_size_bytes // sample.db_quota_bytes} % of "
-            "its quota.",
-            "maintenance",
-        )
-        for sample in newest
-        if sample.db_quota_bytes > 0 and sample.db_size_bytes > QUOTA_SHARE * sample.db_quota_bytes
-    ]
-
-
-def _fragmented(newest: Iterable[SlotSample]) -> list[Finding]:
-    return [
-        Finding(
-            "etcdDatabaseHighFragmentationRatio",
-            f"{sample.name}: less than half of the database file is in use.",
-            "defragment_all",
-        )
-        for sample in newest
-        if sample.db_in_use_bytes > FRAGMENTED_BYTES_MIN
-        and sample.db_in_use_bytes < FRAGMENTED_SHARE * sample.db_size_bytes
-    ]
+        yield Finding("database-growing", Severity.WARN, "Database growing", text)
+    if (count := sum(age < LEADER_CHANGES_SECONDS for age in change_ages)) >= LEADER_CHANGES_MAX:
+        text = f"The leader changed {count} times within 15 minutes."
+        yield Finding("leader-changes", Severity.WARN, "Frequent leader changes", text)

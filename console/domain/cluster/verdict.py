@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from kvserver.client.diagnosis import Health, Severity
 
 FREE_SPACE = ("Free up space…", "free_space")
+MEMBERS = ("View members", "members")
 LINKS = {
     "quorum": ("", ""),
     "quorum-lost": ("View recovery steps", "recovery"),
@@ -15,6 +16,7 @@ LINKS = {
     "database-full": FREE_SPACE,
     "near-quota": FREE_SPACE,
     "fragmented": FREE_SPACE,
+    "database-growing": FREE_SPACE,
 }
 """The text of the link and the URL name, by the finding's ID. Others link to the members."""
 
@@ -53,5 +55,5 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
         member = next(row.member for row in health.rows if row.member.id == finding.member_id)
         link = (f"Replace {member.label}…", "replace_member", member.hex_id)
         return Verdict(finding.severity, finding.title, text, *link)
-    repair, page = LINKS.get(finding.id, ("View members", "members"))
+    repair, page = LINKS.get(finding.id, MEMBERS)
     return Verdict(finding.severity, finding.title, text, repair, page)

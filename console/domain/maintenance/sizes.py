@@ -10,13 +10,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from console.domain.maintenance.plan import FRAGMENTED_PERCENT, Sizes
+from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.reclaim import record_bytes
 from console.domain.records import Event, Key
-from kvserver.client.diagnosis import QUOTA_SHARE_MAX
+from kvserver.client.diagnosis import check_database
 
-FRAGMENTED_BYTES_MIN = 16 * 1024 * 1024
-"""The minimum free space for which a defragmentation is recommended."""
 HISTORY_SHARE = 0.3
 """The share of history in all records above which a compaction is recommended."""
 CHURN_MIN = 10
@@ -96,12 +94,8 @@ class FileSizes:
     quota_bytes: int
 
     @property
-    def quota_share(self) -> float:
-        return self.sizes.size_bytes / self.quota_bytes if self.quota_bytes > 0 else 0.0
-
-    @property
     def quota_percent(self) -> int:
-        return int(100 * self.quota_share)
+        return 100 * self.sizes.size_bytes // self.quota_bytes if self.quota_bytes > 0 else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,8 +118,7 @@ def findings(
     by size, the largest first."""
     found = [*_largest(groups), *_of_files(files), *_of_history(groups, window_revisions)]
     found += [finding for prefix, usage in groups for finding in _of_prefix(prefix, usage, groups)]
-    order = {"danger": 0, "warn": 1, "info": 2}
-    return sorted(found, key=lambda finding: order[finding.level])
+    return sorted(found, key=lambda finding: finding.level == "info")
 
 
 def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
@@ -142,28 +135,14 @@ def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
 
 
 def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
-    found = []
-    for file in files:
-        if file.quota_share > QUOTA_SHARE_MAX:
-            description = (
-                f"{file.label} is at {file.quota_percent} % of its quota: at 100 % writes stop."
-            )
-            found.append(Finding("danger", description, "compact"))
-    fragmented = [
-        file
+    actions = {"near-quota": "compact", "fragmented": "defragment_all"}
+    return [
+        Finding(finding.severity.label, finding.summary, actions[finding.id])
         for file in files
-        if file.sizes.free_percent >= FRAGMENTED_PERCENT
-        and file.sizes.free_bytes >= FRAGMENTED_BYTES_MIN
-    ]
-    if fragmented:
-        most = max(fragmented, key=lambda file: file.sizes.free_bytes)
-        description = (
-            f"{most.sizes.free_percent} % of the file of {most.label} is free space"
-            f"{f', and {len(fragmented) - 1} more files are loose' if len(fragmented) > 1 else ''}"
-            ": it is freed to the disk by a defragmentation only."
+        for finding in check_database(
+            file.label, file.sizes.size_bytes, file.sizes.in_use_bytes, file.quota_bytes
         )
-        found.append(Finding("warn", description, "defragment_all"))
-    return found
+    ]
 
 
 def _of_history(

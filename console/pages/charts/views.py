@@ -13,11 +13,14 @@ from django.shortcuts import render
 from console.domain.byte_size import bytesize
 from console.domain.charts import geometry, series
 from console.domain.charts.series import SlotSample, Span
+from console.domain.cluster.verdict import LINKS, MEMBERS
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster, LeaderChange, Sample
+from console.monitoring.sampler import sampler
 from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS, MAXIMA, by_slot
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
+from kvserver.client.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
 
 SPANS = {
     "1h": ("1 hour", 3600, 30),
@@ -60,12 +63,18 @@ def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
         .order_by("second")
     )
     size = series.over_members("size", slot_samples, span, lambda sample: sample.db_size_bytes)
+    quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
+    latest = sampler.latest(cluster)
+    findings = [
+        *(latest.health.problems if latest else ()),
+        *series.trend_findings(size, quota, [int(time()) - change.second for change in changes]),
+    ]
     return {
         "span": name,
         "spans": [(key, label) for key, (label, _, _) in SPANS.items()],
         "width": geometry.WIDTH,
         "height": geometry.HEIGHT,
-        "charts": draw_charts(slot_samples, span, size),
+        "charts": draw_charts(slot_samples, span, size, quota),
         "times": "|".join(time_label(second, seconds) for second in span.slots),
         "time_ticks": [
             geometry.Tick(geometry.x_of(second, span), time_label(second, seconds))
@@ -74,7 +83,7 @@ def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
         "marks": marks(cluster, span, changes),
         "changes": list(reversed(changes))[:CHANGES_SHOWN],
         "changes_count": len(changes),
-        "findings": series.findings(slot_samples, span, [change.second for change in changes]),
+        "findings": [(finding, *LINKS.get(finding.id, MEMBERS)) for finding in findings],
         "is_sampled": not cluster.asks_sign_in,
         "has_samples": bool(slot_samples),
     }
@@ -101,13 +110,18 @@ def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
 
 
 def draw_charts(
-    slot_samples: list[SlotSample], span: Span, size: series.Line
+    slot_samples: list[SlotSample], span: Span, size: series.Line, quota: int
 ) -> list[geometry.Chart]:
-    quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
+    slow = {
+        name: [(1000 * limit, f"{1000 * limit:.0f} ms: slow")] for name, limit, *_ in LATENCY_LIMITS
+    }
     limits = []
     if quota > 0:
         limits = [
-            (series.QUOTA_SHARE * quota, f"95 % of the quota of {bytesize(quota)}"),
+            (
+                QUOTA_SHARE_MAX * quota,
+                f"{100 * QUOTA_SHARE_MAX:.0f} % of the quota of {bytesize(quota)}",
+            ),
             (float(quota), f"quota {bytesize(quota)}"),
         ]
     in_use = series.over_members(
@@ -132,7 +146,7 @@ def draw_charts(
             series.by_member(slot_samples, span, lambda sample: sample.round_trip_ms),
             span,
             in_milliseconds,
-            [(series.SLOW_MS, "150 ms: slow")],
+            slow["network"],
         ),
         *(
             geometry.draw(
@@ -142,12 +156,12 @@ def draw_charts(
                 (
                     "Slowest log writes (fsync, 99th percentile)",
                     lambda sample: sample.fsync_ms,
-                    [(series.SLOW_FSYNC_MS, "500 ms: etcdHighFsyncDurations")],
+                    slow["fsync"],
                 ),
                 (
                     "Slowest database commits (99th percentile)",
                     lambda sample: sample.commit_ms,
-                    [(series.SLOW_COMMIT_MS, "250 ms: etcdHighCommitDurations")],
+                    slow["commit"],
                 ),
                 (
                     "Slowest requests while applied (99th percentile)",
@@ -161,14 +175,14 @@ def draw_charts(
             series.by_member(slot_samples, span, series.free_percent),
             span,
             in_percent,
-            [(100 * (1 - series.FRAGMENTED_SHARE), "50 %: fragmented")],
+            [(100 * FREE_SHARE_MAX, f"{100 * FREE_SHARE_MAX:.0f} %: fragmented")],
         ),
         geometry.draw(
-            "Members that answer",
-            [series.answering("answer", slot_samples, span)],
+            "Members that the console reaches",
+            [series.answering("reached", slot_samples, span)],
             span,
             plain_number,
-            [(float(members), f"all {members}: below it etcdMembersDown")],
+            [(float(members), f"all {members}")],
         ),
     ]
 

@@ -1,4 +1,4 @@
-"""`kvctl doctor`: what is wrong with a cluster, and the command that fixes it."""
+"""`kvctl doctor`: what is wrong with a cluster, and what to do about it."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ PREFIX_SHARE_MAX = 0.5
     cls=CtlCommand,
     arguments=" ",
     help="Look for problems: quorum, alarms, space, slow disks and networks, clocks, versions, "
-    "certificates and prefixes with very many keys. Each problem comes with the command that fixes "
-    "it. The exit code is 1 if there is one.",
+    "certificates and prefixes with very many keys. Each problem comes with advice. The exit code "
+    "is 1 if there is a problem.",
 )
 def doctor(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings, signs_in=False)

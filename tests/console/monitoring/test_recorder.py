@@ -110,7 +110,7 @@ def test_charts_show_samples_and_leader_changes(as_viewer, cluster: Cluster) -> 
     AuditRow.objects.create(account_name="olga", cluster=cluster, action="compact", target="at 9")
     answer = as_viewer.get(reverse("over_time", args=["one"]), {"span": "1h"})
     text = plain(answer.text)
-    assert "Largest database" in text and 95 in numbers(texts(answer, ".limit")[0])
+    assert "Largest database" in text and 80 in numbers(texts(answer, ".limit")[0])
     assert "m1 → m2" in text
     assert any("olga" in mark and "compact at 9" in mark for mark in texts(answer, ".marks li"))
     assert answer.text.count('<path class="line') >= 4

@@ -13,11 +13,11 @@ from console.domain.charts.series import (
     Span,
     answering,
     by_member,
-    findings,
     free_percent,
     over_members,
     predicted,
     rate,
+    trend_findings,
 )
 
 MIB = 1024 * 1024
@@ -112,30 +112,20 @@ def test_database_growth_is_extrapolated_linearly() -> None:
     assert predicted(Line("x", ()), 1000) is None
 
 
-def rules(rows: list[SlotSample], changes: list[int] | None = None, span: Span = SPAN) -> list[str]:
-    return [finding.rule for finding in findings(rows, span, changes or [])]
+def trends(size: Line, change_ages: list[int]) -> list[str]:
+    return [finding.id for finding in trend_findings(size, 20_000, change_ages)]
 
 
-def test_alert_rules_match_the_official_ones() -> None:
-    assert rules([sample(0)]) == []
-    assert rules([sample(0, db_size_bytes=96, db_quota_bytes=100)]) == ["etcdDatabaseQuotaLowSpace"]
-    assert rules([sample(0, db_size_bytes=94, db_quota_bytes=100)]) == []
-    fragmented = sample(0, db_size_bytes=300 * MIB, db_in_use_bytes=120 * MIB)
-    assert rules([fragmented]) == ["etcdDatabaseHighFragmentationRatio"]
-    small = sample(0, db_size_bytes=30 * MIB, db_in_use_bytes=12 * MIB)
-    assert rules([small]) == []
-    assert rules([sample(0)], [10, 20, 30, 40]) == ["etcdHighNumberOfLeaderChanges"]
-    assert rules([sample(0)], [10, 20, 30]) == []
+def test_four_leader_changes_within_15_minutes_are_reported() -> None:
+    assert trends(Line("size", ()), [10, 20, 30, 40]) == ["leader-changes"]
+    assert trends(Line("size", ()), [10, 20, 30, 1000]) == []
 
 
 def test_growth_towards_the_quota_is_reported() -> None:
-    span = Span(0, GROWTH_WINDOW_SECONDS, 600)
-    rows = [
-        sample(second, db_size_bytes=1000 + second, db_quota_bytes=20_000) for second in span.slots
-    ]
-    assert rules(rows, span=span) == ["etcdExcessiveDatabaseGrowth"]
-    steady = [sample(second, db_size_bytes=1000, db_quota_bytes=20_000) for second in span.slots]
-    assert rules(steady, span=span) == []
+    slots = range(0, GROWTH_WINDOW_SECONDS, 600)
+    growing = Line("size", tuple((second, 1000 + second) for second in slots))
+    assert trends(growing, []) == ["database-growing"]
+    assert trends(Line("size", tuple((second, 1000) for second in slots)), []) == []
 
 
 def test_member_that_missed_a_poll_is_not_counted_as_responding() -> None:

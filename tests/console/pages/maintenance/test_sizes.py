@@ -69,8 +69,8 @@ def test_size_findings_name_the_largest_prefix() -> None:
 def test_each_size_finding_suggests_an_action() -> None:
     assert findings([file(100, 95)], [(b"/a/", PrefixUsage(live_keys=5, live_bytes=MIB))], 9) == []
     [quota] = findings([file(90, 90, 100)], [], 0)
-    assert (quota.level, quota.action) == ("danger", "compact")
-    [loose] = findings([file(100, 50)], [], 0)
+    assert (quota.level, quota.action) == ("warn", "compact")
+    [loose] = findings([file(300, 100)], [], 0)
     assert (loose.level, loose.action) == ("warn", "defragment_all")
     old = PrefixUsage(live_keys=500, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     [retained] = findings([], [(b"/a/", old)], 900)
@@ -87,8 +87,8 @@ def test_each_size_finding_suggests_an_action() -> None:
 
 def test_most_severe_size_finding_comes_first() -> None:
     old = PrefixUsage(live_keys=20, live_bytes=MIB, old_versions=400, old_bytes=MIB)
-    found = findings([file(100, 50), file(95, 95, 100)], [(b"/a/", old)], 900)
-    assert [finding.level for finding in found] == ["danger", "warn", "warn", "info"]
+    found = findings([file(300, 100), file(95, 95, 100)], [(b"/a/", old)], 900)
+    assert [finding.level for finding in found] == ["warn", "warn", "warn", "info"]
 
 
 def test_size_bar_widths_are_proportional_to_the_sizes() -> None:

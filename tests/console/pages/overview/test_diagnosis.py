@@ -11,6 +11,7 @@ import os
 import re
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -22,9 +23,11 @@ import pytest
 from click.testing import CliRunner
 from django.urls import reverse
 
-from console.cluster_api import client_pool as clients
+from console.cluster_api.client_pool import clients
 from console.encryption import encrypt
 from console.models import Cluster
+from console.monitoring.recorder import record
+from console.monitoring.sampler import sampler
 from kvserver.client import Client, ClientConfig
 from kvserver.proto import rpc_pb2
 from kvserver.tools.kvctl.main import run_kvctl
@@ -32,9 +35,10 @@ from kvserver.tools.operator.members import Members, diagnose_pods
 from kvserver.tools.operator.status import known_members
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
+from tests.console.support.pages import select, states
 from tests.support.certificates import Authority
+from tests.support.clusters import CALM, cluster_of, running_cluster
 from tests.support.clusters import Cluster as Servers
-from tests.support.clusters import cluster_of, running_cluster
 from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, kinds, program, wait_until
 
@@ -120,6 +124,11 @@ class Tools:
         [ids] = re.findall(r'data-findings="([^"]*)"', self.page("overview_live").text)
         return set(ids.split())
 
+    def chart_alerts(self) -> set[str]:
+        cluster = Cluster.objects.get(slug=self._slug)
+        record(cluster, sampler.snapshot(cluster).health, int(time.time()))
+        return set(states(self.page("over_time")))
+
     def operator(self) -> set[str]:
         """Return the operator's findings, with all pods ready so that Kubernetes adds no
         evidence."""
@@ -128,7 +137,7 @@ class Tools:
 
     def expect(self, *expected: str) -> None:
         is_lost = "quorum-lost" in expected
-        for tool in (self.console, self.operator, self.doctor):
+        for tool in (self.console, self.chart_alerts, self.operator, self.doctor):
             seen: list[set[str]] = []
 
             def agrees(tool: Callable[[], set[str]] = tool, seen: list[set[str]] = seen) -> bool:
@@ -193,7 +202,8 @@ def test_cluster_with_authentication_is_diagnosed_through_one_port(
     kind: str, tmp_path: Path, connect: Callable[..., Tools]
 ) -> None:
     flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", "--bcrypt-cost=4"]
-    with cluster_of(tmp_path, *[program(kind)] * 3, flags=flags) as cluster:
+    with cluster_of(tmp_path, *[program(kind)] * 3, flags=[*flags, *CALM]) as cluster:
+        cluster.lead(cluster[0])  # a follower can't confirm that another follower is down
         first, second, third = servers = processes(cluster)
         through_tunnel = partial(connect, servers, [first])
         tools = through_tunnel(password="old")
@@ -209,7 +219,9 @@ def test_cluster_with_authentication_is_diagnosed_through_one_port(
         ) as root:
             root.write(lambda stubs: stubs.auth.UserChangePassword, change, SECONDS_MAX)
         for password in ("old", ""):
-            through_tunnel(password=password).expect("credentials-rejected")
+            rejected = through_tunnel(password=password)
+            rejected.expect("credentials-rejected")
+            assert not select(rejected.page("members"), "[data-fact=voters]")
         wait_until(lambda: "credentials-rejected" in tools.console(), SECONDS_MAX, "the old token")
 
         tools = through_tunnel(password="new")
@@ -219,6 +231,17 @@ def test_cluster_with_authentication_is_diagnosed_through_one_port(
         second.kill()
         tools.expect("quorum-lost")
         through_tunnel(password="new").expect("quorum-lost")  # without a token or a member list
+
+
+def test_running_members_without_a_usable_client_url_count_for_the_quorum(
+    kind: str, tmp_path: Path, connect: Callable[..., Tools]
+) -> None:
+    """Neither server starts without a client URL, so the members advertise a Unix socket."""
+    flags = ["--advertise-client-urls=unix://member:2379"]
+    with running_cluster(kind, tmp_path, 3, flags) as servers:
+        tools = connect(servers, servers[:1])
+        tools.expect("member-unreachable")
+        assert "no usable client URL" in tools.page("members").text
 
 
 def test_rejected_certificates_are_diagnosed(
