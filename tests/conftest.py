@@ -37,7 +37,7 @@ settings.register_profile("random", HOWEVER_SLOW, derandomize=False)
 settings.load_profile("same")
 
 PROCESS_FIXTURES = {
-    "asker",
+    "rpc_client",
     "chromium",
     "make_member",
     "member",

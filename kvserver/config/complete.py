@@ -19,7 +19,7 @@ DEFAULT_NAME = "default"
 
 
 def complete(given: Mapping[str, Any], default_host: Callable[[], str] = str) -> Config:
-    """`given` has the values that were set, by flag name. Raises `ConfigError`.
+    """Build a `Config` from the `given` values, by flag name. Raises `ConfigError`.
 
     `default_host` returns the address of this machine's default route, or "".
     """
@@ -45,18 +45,18 @@ def _advertise_default_host(
 ) -> None:
     """Advertise the address of the default route instead of localhost if the server listens on
     all addresses (spec/config.md §4)."""
-    for advertised, listened in (
+    for advertised, listen_flag in (
         ("initial-advertise-peer-urls", "listen-peer-urls"),
         ("advertise-client-urls", "listen-client-urls"),
     ):
-        unspecified = [url for url in values[listened] if urlsplit(url).hostname in ANY_HOSTS]
+        unspecified = [url for url in values[listen_flag] if urlsplit(url).hostname in ANY_HOSTS]
         if advertised in given or not unspecified:
             continue
         host = default_host()
         if host:
-            shown = f"[{host}]" if ":" in host else host
+            url_host = f"[{host}]" if ":" in host else host
             parts = urlsplit(unspecified[0])
-            values[advertised] = (f"{parts.scheme}://{shown}:{parts.port}",)
+            values[advertised] = (f"{parts.scheme}://{url_host}:{parts.port}",)
 
 
 def _initial_cluster(
@@ -83,7 +83,7 @@ def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
 
 
 def _compaction(mode: str, retention: str) -> tuple[float, int]:
-    """(seconds, revisions) that automatic compaction keeps (spec/config.md §2.7)."""
+    """Return the (seconds, revisions) that automatic compaction keeps (spec/config.md §2.7)."""
     if mode not in ("periodic", "revision"):
         raise ConfigError(
             f'unknown auto-compaction-mode "{mode}"' if mode else "undefined auto-compaction-mode"

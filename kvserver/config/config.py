@@ -14,8 +14,8 @@ from kvserver.limits import QUOTA_BYTES_DEFAULT
 
 
 class Config(NamedTuple):
-    """A complete and valid configuration, created by `complete`. A tuple, because a dataclass of so
-    many fields takes 10 ms of every start."""
+    """A complete and valid configuration, created by `complete`. It is a tuple, because a dataclass
+    of this size adds 10 ms to startup."""
 
     # Member
     name: str
@@ -156,7 +156,7 @@ class Config(NamedTuple):
     """Names of the flags that were set by any source."""
 
     def __repr__(self) -> str:
-        """Without the values, because some are secret."""
+        """Hide the values, because some are secret."""
         return f"Config({self.name!r})"
 
     @property

@@ -81,7 +81,7 @@ def _group(group: str, *rows: tuple[str, Kind, str, str] | tuple[str, Kind, str,
 
 
 def _gates(default: bool) -> str:
-    return ", ".join(name for name, usual in GATES.items() if usual is default)
+    return ", ".join(name for name, gate_default in GATES.items() if gate_default is default)
 
 
 FLAGS: dict[str, Flag] = {}
@@ -317,8 +317,7 @@ ALIASES = {f"experimental-{name}": name for name in _SAME} | {
     "experimental-distributed-tracing-sampling-rate": "distributed-tracing-sampling-rate",
     "experimental-max-learners": "max-learners",
 }
-"""Older names of flags. If both names are set, the newer one takes precedence
-(spec/config.md §2.8)."""
+"""Older names of flags. If both names are set, the newer one wins (spec/config.md §2.8)."""
 
 GATE_FLAGS = {
     "experimental-initial-corrupt-check": "InitialCorruptCheck",
@@ -352,12 +351,12 @@ REMOVED = dict.fromkeys(_IGNORED, IGNORED) | {
     "proxy-refresh-interval": UINT,
     "proxy-write-timeout": UINT,
 }
-"""Flags of older releases that no longer have a function. They are accepted on the command line
-with a value that doesn't enable a removed function (spec/config.md §1)."""
+"""Obsolete flags of older releases. They are accepted on the command line unless their value
+enables a removed feature (spec/config.md §1)."""
 
 
 def lookup(name: str) -> Flag | None:
-    """Find a current or older flag. The older name of a flag is kept in the result."""
+    """Find a flag by its current or older name. The result has the name that was given."""
     if name in FLAGS:
         return FLAGS[name]
     if name in ALIASES:

@@ -14,7 +14,7 @@ STREAMS = {"default": 2, "stderr": 2, "stdout": 1}
 NOTHING = "/dev/null"
 JOURNAL = "systemd/journal"
 MEGABYTES_MAX = 100
-"""The default of `maxsize`."""
+"""The default of `maxsize`, the log file size that triggers rotation."""
 _MEGABYTE = 1 << 20
 _ROTATION_TYPES = {
     "maxsize": int,
@@ -26,7 +26,7 @@ _ROTATION_TYPES = {
 
 
 def make_logger(config: Config) -> Logger:
-    """Raises `ConfigError` if an output can't be opened or the rotation settings are invalid."""
+    """Create the logger. Raises `ConfigError` for invalid outputs or rotation settings."""
     rotation = _rotation(config)
     sinks: tuple[Sink, ...] = ()
     if NOTHING not in config.log_outputs:
@@ -62,12 +62,12 @@ def _rotation(config: Config) -> Rotation:
     if not isinstance(found, dict):
         _reject_json(found, "value of type embed.logRotationConfig")
     for name, value in found.items():
-        wanted = _ROTATION_TYPES.get(name)
-        if wanted and (
-            not isinstance(value, wanted) or isinstance(value, bool) is not (wanted is bool)
+        expected = _ROTATION_TYPES.get(name)
+        if expected and (
+            not isinstance(value, expected) or isinstance(value, bool) is not (expected is bool)
         ):
             _reject_json(
-                value, f"struct field logRotationConfig.Logger.{name} of type {wanted.__name__}"
+                value, f"struct field logRotationConfig.Logger.{name} of type {expected.__name__}"
             )
     return Rotation(
         bytes_max=(found.get("maxsize") or MEGABYTES_MAX) * _MEGABYTE,
@@ -78,8 +78,10 @@ def _rotation(config: Config) -> Rotation:
     )
 
 
-def _reject_json(value: object, place: str) -> NoReturn:
+def _reject_json(value: object, location: str) -> NoReturn:
     """Raise Go's error for a value of the wrong type."""
     kinds = {str: "string", bool: "bool", list: "array", dict: "object", int: "number"}
     kind = kinds.get(type(value), f"number {value}")
-    raise ConfigError(f"invalid log rotation config: json: cannot unmarshal {kind} into Go {place}")
+    raise ConfigError(
+        f"invalid log rotation config: json: cannot unmarshal {kind} into Go {location}"
+    )

@@ -35,7 +35,7 @@ class Options:
 
     values: dict[str, Any] = field(default_factory=dict)
     log_lines: list[tuple[str, str, dict[str, Any]]] = field(default_factory=list)
-    """(level, message, fields). The logger is created after the options have been read."""
+    """Pending (level, message, fields) lines. The logger is created after the options are read."""
     wants_help: bool = False
 
     def log(self, level: str, message: str, **fields: Any) -> None:
@@ -119,28 +119,31 @@ def add_environment(options: Options, environment: Mapping[str, str]) -> None:
             reason = f'invalid value "{text}" for {variable}: {error}'
             options.reject_value(name, reason)
             continue
-        shown = "***" if "password" in name else text
+        redacted = "***" if "password" in name else text
         options.log(
             "info",
             "recognized and used environment variable",
             variable_name=variable,
-            variable_value=shown,
+            variable_value=redacted,
         )
 
 
 def redacted_arguments(arguments: Sequence[str]) -> list[str]:
     """A command line without the values of password flags."""
-    shown: list[str] = []
+    redacted: list[str] = []
     for text in arguments:
         name, equals, _ = text.partition("=")
         if name.startswith("-") and "password" in name and equals:
             text = f"{name}=***"
         elif (
-            shown and shown[-1].startswith("-") and "password" in shown[-1] and "=" not in shown[-1]
+            redacted
+            and redacted[-1].startswith("-")
+            and "password" in redacted[-1]
+            and "=" not in redacted[-1]
         ):
             text = "***"
-        shown.append(text)
-    return shown
+        redacted.append(text)
+    return redacted
 
 
 def read_file(path: str) -> Options:
@@ -156,9 +159,9 @@ def read_file(path: str) -> Options:
         raise ConfigError(f"open {path}: {(error.strerror or str(error)).lower()}") from None
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        where = f"line {mark.line + 1}: " if mark is not None else ""
+        location = f"line {mark.line + 1}: " if mark is not None else ""
         problem = getattr(error, "problem", None) or str(error)
-        raise ConfigError(f"error converting YAML to JSON: yaml: {where}{problem}") from None
+        raise ConfigError(f"error converting YAML to JSON: yaml: {location}{problem}") from None
     except UnicodeDecodeError as error:
         raise ConfigError(f"error parsing {path}: {error}") from None
     if document is None:

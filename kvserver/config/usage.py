@@ -15,8 +15,8 @@ INDENT = " " * 8
 
 
 def version_text() -> str:
-    """The first line is the same as etcd's, because installers search for it (spec/config.md §1
-    rule 10)."""
+    """Return the `--version` text. Its first line is etcd's, because installers search for it
+    (spec/config.md §1 rule 10)."""
     return (
         f"etcd Version: {SERVER_VERSION}\n"
         f"Keydeck Version: {KEYDECK_VERSION}\n"
@@ -46,9 +46,9 @@ def _entry(flag: Flag) -> str:
     text = flag.help or flag.name.replace("-", " ").capitalize() + "."
     value = f" {flag.kind.name}" if flag.kind.name else ""
     default = "" if flag.kind is BOOL and flag.default == "false" else flag.default
-    shown = f" [{default}]" if default and not text.endswith("]") else ""
+    default_text = f" [{default}]" if default and not text.endswith("]") else ""
     body = textwrap.fill(
-        text + shown, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT,
+        text + default_text, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT,
         break_on_hyphens=False, break_long_words=False,
     )  # fmt: skip
     return f"  --{flag.name}{value}\n{body}\n"

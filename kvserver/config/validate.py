@@ -20,7 +20,7 @@ TLS_VERSIONS = ("TLS1.2", "TLS1.3")
 
 
 def validate(config: Config) -> None:
-    """Raises `ConfigError` with the first error."""
+    """Check the configuration. Raises `ConfigError` for the first error."""
     _check_removed(config)
     _check_urls(config)
     _check_bootstrap(config)
@@ -93,13 +93,13 @@ def _empty_host(url: str) -> str:
 
 
 def _check_bootstrap(config: Config) -> None:
-    ways = [
+    bootstrap_modes = [
         config.is_explicit("initial-cluster") and bool(config.initial_cluster),
         bool(config.discovery_srv),
         bool(config.discovery_endpoints),
     ]
     _reject_if(
-        sum(ways) > 1,
+        sum(bootstrap_modes) > 1,
         'multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", '
         '"discovery-endpoints" or "discovery-srv"',
     )
@@ -127,25 +127,28 @@ def _check_timing(config: Config) -> None:
         f"--election-timeout[{election}ms] is too long, and should be set less than "
         f"{ELECTION_MILLISECONDS_MAX}ms",
     )
-    shown = format_duration(config.compact_hash_check_time)
+    formatted = format_duration(config.compact_hash_check_time)
     _reject_if(
         config.compact_hash_check_time <= 0,
-        f"--compact-hash-check-time must be >0 (set to {shown})",
+        f"--compact-hash-check-time must be >0 (set to {formatted})",
     )
 
 
 def _check_tls(config: Config) -> None:
-    least, most = config.tls_min_version, config.tls_max_version
-    for version in filter(None, (least, most)):
+    version_min, version_max = config.tls_min_version, config.tls_max_version
+    for version in filter(None, (version_min, version_max)):
         _reject_if(
             version not in TLS_VERSIONS,
             f'unexpected TLS version "{version}" (must be one of: {", ".join(TLS_VERSIONS)})',
         )
-    _reject_if(most and least > most, f"min version ({least}) is greater than max version ({most})")
+    _reject_if(
+        version_max and version_min > version_max,
+        f"min version ({version_min}) is greater than max version ({version_max})",
+    )
     for suite in config.cipher_suites:
         _reject_if(suite not in CIPHER_SUITES, f'unexpected TLS cipher suite "{suite}"')
     _reject_if(
-        config.cipher_suites and least == "TLS1.3",
+        config.cipher_suites and version_min == "TLS1.3",
         "cipher suites cannot be configured when only TLS1.3 is enabled",
     )
     _reject_if(
@@ -213,10 +216,10 @@ def _check_logging(config: Config) -> None:
         "default" in outputs and len(outputs) > 1,
         'multi logoutput for "default" is not supported yet',
     )
-    shown = " ".join(f'"{output}"' for output in sorted(outputs))
+    formatted = " ".join(f'"{output}"' for output in sorted(outputs))
     _reject_if(
         "systemd/journal" in outputs and len(outputs) > 1,
-        f"running with systemd/journal but other '--log-outputs' values ([{shown}]) are "
+        f"running with systemd/journal but other '--log-outputs' values ([{formatted}]) are "
         "configured with 'default'; override 'default' value with something else",
     )
 

@@ -28,11 +28,11 @@ GATES = {
 }
 """Feature gates and their defaults: alpha off, beta on (spec/config.md §2.8)."""
 META_GATES = {"AllAlpha": False, "AllBeta": True}
-"""Each sets all gates with this default that are not set themselves."""
+"""Meta gates. Each sets all gates with this default that aren't set explicitly."""
 
 
 class Kind(NamedTuple):
-    """One type. `name` is shown by `--help`."""
+    """The type of a flag's value. `name` is shown by `--help`."""
 
     name: str
     parse: Callable[[str], Any]
@@ -51,10 +51,10 @@ def _bool(text: str) -> bool:
 _INTEGER = re.compile(r"(?P<sign>[+-]?)(?:(?P<octal>0_?[0-7][0-7_]*)|(?P<other>\w+))", re.ASCII)
 
 
-def _integer(text: str, least: int, limit: int) -> int:
+def _integer(text: str, minimum: int, limit: int) -> int:
     """Parse a number like Go: a leading 0 means octal, 0x hexadecimal."""
     match = _INTEGER.fullmatch(text)
-    if match is None or (match["sign"] and not least):
+    if match is None or (match["sign"] and not minimum):
         raise ValueError("parse error")
     try:
         value = int(match["octal"], 8) if match["octal"] else int(match["other"], 0)
@@ -62,7 +62,7 @@ def _integer(text: str, least: int, limit: int) -> int:
         raise ValueError("parse error") from None
     if match["sign"] == "-":
         value = -value
-    if not least <= value < limit:
+    if not minimum <= value < limit:
         raise ValueError("value out of range")
     return value
 
@@ -155,7 +155,7 @@ def resolve_gates(given: dict[str, bool]) -> dict[str, bool]:
     gates = dict(GATES)
     for meta, default in META_GATES.items():
         if meta in given:
-            gates.update({name: given[meta] for name, usual in GATES.items() if usual is default})
+            gates.update({name: given[meta] for name, state in GATES.items() if state is default})
     gates.update({name: value for name, value in given.items() if name in GATES})
     return gates
 
@@ -170,7 +170,7 @@ def one_of(*choices: str) -> Kind:
 
 
 def list_of(*choices: str) -> Kind:
-    """A comma-separated list of these values."""
+    """Build the type of a comma-separated list of `choices`."""
 
     def parse(text: str) -> str:
         for part in text.split(","):
@@ -182,7 +182,7 @@ def list_of(*choices: str) -> Kind:
 
 
 def removed(disabled: str, reason: str, *, is_switch: bool = False) -> Kind:
-    """A removed function. Only the value that disables it is accepted."""
+    """Build the type of a removed feature's flag, which accepts only the value `disabled`."""
 
     def parse(text: str) -> str:
         value = str(_bool(text)).lower() if is_switch else text
@@ -205,4 +205,4 @@ OPTIONAL_URLS = Kind("urls", _optional_urls, ())
 ORIGINS = Kind("urls", _origins, ())
 FEATURE_GATES = Kind("gates", _gates, ())
 IGNORED = Kind("", lambda text: None, (), is_switch=True)
-"""A removed flag that is ignored, with or without a value."""
+"""The type of a removed flag that is ignored, with or without a value."""

@@ -19,8 +19,8 @@ _CORS_HEADERS = {
 
 
 class HttpAccessControl:
-    """`origins` and `hosts` are the values of --cors and --host-whitelist; an empty list allows
-    everything."""
+    """Checks the origin and host of requests against --cors and --host-whitelist. An empty list
+    allows everything."""
 
     def __init__(self, access: Access, origins: Collection[str], hosts: Collection[str]) -> None:
         self._access = access
@@ -28,8 +28,7 @@ class HttpAccessControl:
         self._hosts = None if not hosts or ANY in hosts else frozenset(hosts)
 
     def refuse_host(self, request: HttpRequest) -> HttpResponse | None:
-        """Only without TLS: a page of another site could read responses if its host name were
-        changed to point to this server."""
+        """Reject a request without TLS whose host isn't allowed. This prevents DNS rebinding."""
         if self._hosts is None or request.remote.is_tls:
             return None
         host = _hostname(request.headers.get("host", ""))
@@ -47,8 +46,8 @@ class HttpAccessControl:
         return {"Vary": "Origin"}
 
     def refuse_caller(self, request: HttpRequest) -> HttpResponse | None:
-        """For the gateway's paths: rejects a client certificate whose name would be ignored, and
-        pages of other origins."""
+        """Reject a gateway request from a disallowed origin, or with a client certificate whose
+        name would be ignored."""
         text = self._access.gateway_refusal(request.remote.common_name)
         if text is not None:
             return text_response(400, text)
@@ -56,8 +55,8 @@ class HttpAccessControl:
         origin = headers.get("origin")
         if origin is None and headers.get("sec-fetch-site", "none") == "none":
             return None  # not sent by a web page
-        is_own = origin is not None and origin.partition("://")[2] == headers.get("host")
-        if not is_own and self._origins is not None and origin not in self._origins:
+        is_same_origin = origin is not None and origin.partition("://")[2] == headers.get("host")
+        if not is_same_origin and self._origins is not None and origin not in self._origins:
             text = f"origin {origin or 'unknown'} is not in --cors of this member"
             return responses.refusal(Code.PERMISSION_DENIED, text)
         content_type = headers.get("content-type", "").partition(";")[0].strip().lower()
@@ -68,7 +67,7 @@ class HttpAccessControl:
 
 
 def _hostname(host: str) -> str:
-    """Without the port; a bracketed IPv6 address without its brackets."""
+    """Return the host without its port and IPv6 brackets."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     name, colon, port = host.rpartition(":")

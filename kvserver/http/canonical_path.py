@@ -13,7 +13,7 @@ _UNQUOTED = "/%:@!$&'()*+,;=~"
 
 
 def canonical_path(path: str) -> str:
-    """Without empty, `.` and `..` segments; a slash at the end stays."""
+    """Remove empty, `.` and `..` segments from a path, keeping a trailing slash."""
     if "//" not in path and "/." not in path:
         return path
     clean = posixpath.normpath("/" + path.lstrip("/"))
@@ -21,7 +21,7 @@ def canonical_path(path: str) -> str:
 
 
 def redirect_to_canonical_path(request: HttpRequest) -> HttpResponse | None:
-    """None if the path is canonical. Clients repeat the method and the body for status 307."""
+    """Return a 307 redirect, which keeps method and body, or None if the path is canonical."""
     path = canonical_path(request.path)
     if path == request.path:
         return None

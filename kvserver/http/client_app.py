@@ -1,5 +1,4 @@
-"""HTTP requests on the client port: access control, then the JSON gateway or the plain
-endpoints."""
+"""HTTP on the client port: access control, then the JSON gateway or the plain endpoints."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ OLD_PREFIX = "/v3beta/"
 
 
 class ClientApp:
-    """`gateway` is None if --enable-grpc-gateway is off."""
+    """Routes the client port's HTTP requests. `gateway` is None if --enable-grpc-gateway is off."""
 
     def __init__(
         self,
@@ -31,15 +30,15 @@ class ClientApp:
         self._plain = plain
 
     def wants_body_stream(self, method: str, path: str) -> bool:
-        """Also of a path that is redirected: its body may have no end."""
+        """Whether the body is streamed. Also true for redirects, whose body may be endless."""
         gateway = self._gateway
         if gateway is None or method != "POST":
             return False
         return gateway.wants_body_stream(_path(canonical_path(path)))
 
     def websocket_refusal(self, request: HttpRequest) -> HttpResponse | None:
-        """The error for a WebSocket handshake that isn't accepted, else None. Access control treats
-        it like the request that it stands for. Only the gateway's paths accept WebSockets."""
+        """Return the response that rejects a WebSocket handshake, or None. Only gateway paths
+        accept WebSockets, with the access control of the equivalent POST."""
         path = _path(request.path)
         if self._gateway is None or not path.startswith(PREFIX):
             return HttpResponse(404, body=b"404 page not found\n")

@@ -1,4 +1,4 @@
-"""The failpoint endpoint of tests: HTTP around `failpoints.handle_request`."""
+"""The HTTP endpoint through which tests set failpoints."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Plain HTTP on the client port: /version, /health, /livez, /readyz, /metrics, /debug/vars, and
-/debug/pprof/ where it is asked for (spec/wire-api.md §6, spec/observability.md §3-§5).
+/debug/pprof/ if enabled (spec/wire-api.md §6, spec/observability.md §3-§5).
 
-None of these asks for a token; all are GET only.
+These endpoints need no token and accept only GET.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class HealthCounters:
 
 
 class ScrapeCounters:
-    """Requests for the metrics page, for the page itself."""
+    """Counts the requests for /metrics, which reports them."""
 
     def __init__(self) -> None:
         self.in_flight = 0
@@ -61,8 +61,6 @@ class ScrapeCounters:
 
 
 class MonitoringApp:
-    """Routes the plain HTTP requests of the client port."""
-
     def __init__(
         self,
         member: MemberLoop,
@@ -111,10 +109,10 @@ class MonitoringApp:
     def _handler(self, path: str) -> Handler | None:
         for root, names in (("/livez", LIVEZ), ("/readyz", READYZ)):
             if path == root or path.startswith(root + "/"):
-                wanted = path[len(root) + 1 :]
-                if wanted and wanted not in names:
+                check_name = path[len(root) + 1 :]
+                if check_name and check_name not in names:
                     return None
-                selected = (wanted,) if wanted else names
+                selected = (check_name,) if check_name else names
                 return functools.partial(self._probe, root=root[1:], names=selected)
         if self._pprof is not None and f"{path}/".startswith(f"{PPROF_ROOT}/"):
             return self._pprof.answer

@@ -21,7 +21,7 @@ from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.server import RaftHttp
 from kvserver.rpc.peers.member_changes import MemberChanges
-from kvserver.rpc.peers.peer_hashes import hash_here
+from kvserver.rpc.peers.peer_hashes import local_store_hash
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, text_response
@@ -140,22 +140,22 @@ class PeerApp:
         if refusal is not None:
             return refusal
         await failpoints.wait("beforeLookupWhenForwardLeaseTimeToLive")
-        lessor, asked = self._member.lessor, wrapped.LeaseTimeToLiveRequest
+        lessor, ttl_request = self._member.lessor, wrapped.LeaseTimeToLiveRequest
         if not lessor.is_primary:
             return text_response(400, "not a primary lessor")
-        if not lessor.exists(asked.ID):
+        if not lessor.exists(ttl_request.ID):
             return text_response(404, "lease not found")
-        ttl, granted = lessor.time_to_live(asked.ID, self._member.clock.monotonic())
+        ttl, granted = lessor.time_to_live(ttl_request.ID, self._member.clock.monotonic())
         answer = lease_pb2.LeaseInternalResponse()
         found = answer.LeaseTimeToLiveResponse
         found.header.SetInParent()
-        found.ID, found.TTL, found.grantedTTL = asked.ID, ttl, granted
-        if asked.keys:
-            found.keys.extend(self._member.state.lease_keys(asked.ID))
+        found.ID, found.TTL, found.grantedTTL = ttl_request.ID, ttl, granted
+        if ttl_request.keys:
+            found.keys.extend(self._member.state.lease_keys(ttl_request.ID))
         return HttpResponse(200, PROTOBUF, answer.SerializeToString())
 
     async def _wait_applied(self) -> HttpResponse | None:
-        """The lease may be in an entry that is committed but not applied here: wait for it."""
+        """Wait until committed entries are applied, because one of them may grant the lease."""
         member = self._member
         observable_commit_index = member.node.observable_commit_index
         end = member.loop.time() + PEER_APPLIED_WAIT_SECONDS
@@ -180,7 +180,7 @@ class PeerApp:
         except ValueError:
             return text_response(400, "error unmarshalling request")
         try:
-            found = await hash_here(self._member, revision)
+            found = await local_store_hash(self._member, revision)
         except errors.RequestError as error:
             return text_response(400, error.message.removeprefix("etcdserver: "))
         fields = {
@@ -194,7 +194,7 @@ class PeerApp:
     # -- downgrades
 
     async def _downgrade_enabled(self, request: HttpRequest) -> HttpResponse:
-        """Asked by members that are about to join."""
+        """Tell a joining member whether a downgrade is in progress."""
         try:
             await self._member.reads.readable()
         except errors.RequestError as error:

@@ -1,5 +1,5 @@
-"""/debug/pprof/ on the client port, with `--enable-pprof` or at log level debug (spec/wire-api.md
-§6.1): the paths of Go's profiles, as far as Python has them.
+"""Serves Go-style profiles at /debug/pprof/ on the client port, with `--enable-pprof` or at log
+level debug (spec/wire-api.md §6.1).
 
 `go tool pprof http://…/debug/pprof/profile?seconds=5` shows processor time, `…/goroutine` the
 stacks of all threads. The paths of heap, block, mutex and execution traces return an explanation.
@@ -21,7 +21,7 @@ from kvserver.observability.profiling import (
     Sampler,
     packed_profile,
     stack_lines,
-    stacks_now,
+    thread_stacks,
 )
 from kvserver.platform.clock import Clock, thread_cpu_seconds
 from kvserver.transport import HttpError, HttpRequest, HttpResponse
@@ -45,7 +45,7 @@ Page = Callable[[dict[str, list[str]]], Awaitable[HttpResponse]]
 
 
 class Pprof:
-    """Owner: the loop."""
+    """The handler of /debug/pprof/. Owner: the loop."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -64,8 +64,8 @@ class Pprof:
         name = request.path[len(ROOT) + 1 :]
         page = self._pages.get(name)
         if page is None:
-            why = " in a Python process" if name in ABSENT else ""
-            raise HttpError(404, f"Unknown profile{why}: {name}")
+            suffix = " in a Python process" if name in ABSENT else ""
+            raise HttpError(404, f"Unknown profile{suffix}: {name}")
         return await page(parse_qs(request.query))
 
     async def _index(self, query: dict[str, list[str]]) -> HttpResponse:
@@ -80,9 +80,9 @@ class Pprof:
     async def _threads(self, query: dict[str, list[str]]) -> HttpResponse:
         detail = _number(query, "debug", 0)
         if not detail:
-            costs = [(thread.name, stack, (1,)) for thread, stack in stacks_now()]
+            costs = [(thread.name, stack, (1,)) for thread, stack in thread_stacks()]
             return _packed(packed_profile(THREAD_UNITS, costs, self._clock.wall(), 0.0))
-        parts = [f"thread {thread.name}\n{stack_lines(stack)}" for thread, stack in stacks_now()]
+        parts = [f"thread {thread.name}\n{stack_lines(stack)}" for thread, stack in thread_stacks()]
         if detail > 1:
             tasks = list(asyncio.all_tasks())
             for task in tasks[:PROFILE_TASKS_MAX]:
@@ -104,7 +104,7 @@ class Pprof:
         try:
             sampler.start()
             await asyncio.sleep(seconds)
-        finally:  # whoever asked may have gone
+        finally:  # the client may have disconnected
             sampler.stop()
             self._is_profiling = False
         costs = ((name, stack, tuple(cost)) for (name, stack), cost in sampler.costs.items())

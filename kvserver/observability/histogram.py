@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 
 def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
-    """Upper bounds `start * factor**i`, as etcd's histograms have them."""
+    """Return the bucket bounds `start * factor**i`, as etcd's histograms use them."""
     return tuple(start * factor**i for i in range(count))
 
 
@@ -27,7 +27,7 @@ class Histogram:
         self.sum += value * count
 
     def cumulative(self) -> list[tuple[float, int]]:
-        """(upper bound, observations at or below it), the last bound being infinity."""
+        """Return (upper bound, cumulative count) for each bucket. The last bound is infinity."""
         total = 0
         pairs = []
         for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
@@ -48,21 +48,21 @@ def merged(bounds: Sequence[float], histograms: Iterable[Histogram]) -> Histogra
 class LabelledHistograms:
     """Histograms with common bounds, one for each combination of label values. Owner: the loop."""
 
-    __slots__ = ("_bounds", "_found", "_names")
+    __slots__ = ("_bounds", "_histograms", "_names")
 
     def __init__(self, bounds: Sequence[float], *names: str) -> None:
         self._bounds = tuple(bounds)
         self._names = names
-        self._found: dict[tuple[str, ...], Histogram] = {}
+        self._histograms: dict[tuple[str, ...], Histogram] = {}
 
     def of(self, *values: str) -> Histogram:
-        """The histogram with these label values; it appears on the page from now on."""
-        found = self._found.get(values)
+        """Return the histogram for these label values, creating it if needed."""
+        found = self._histograms.get(values)
         if found is None:
             assert len(values) == len(self._names)
-            found = self._found[values] = Histogram(self._bounds)
+            found = self._histograms[values] = Histogram(self._bounds)
         return found
 
     def samples(self) -> Iterator[tuple[Mapping[str, str], Histogram]]:
-        for values, histogram in self._found.items():
+        for values, histogram in self._histograms.items():
             yield dict(zip(self._names, values, strict=True)), histogram

@@ -24,7 +24,7 @@ GZIP_SUFFIX = ".gz"
 
 
 class Rotation(NamedTuple):
-    """When to rotate and what to keep; 0 is for ever, and never by size."""
+    """The rotation settings of a log file. 0 disables a limit."""
 
     bytes_max: int = 0
     days_max: int = 0
@@ -34,12 +34,12 @@ class Rotation(NamedTuple):
 
 
 class FileSink:
-    """One log file, for its owner only. Safe from any thread."""
+    """A thread-safe log file that only its owner can read."""
 
     def __init__(
         self, path: str, rotation: Rotation | None = None, clock: Clock | None = None
     ) -> None:
-        """Raises OSError for a file that cannot be opened."""
+        """Open the file. Raises OSError."""
         self._clock = clock or SystemClock()
         self._path = path
         self._rotation = rotation or Rotation()
@@ -56,13 +56,13 @@ class FileSink:
     def write(self, line: str) -> None:
         data = line.encode("utf-8", "backslashreplace")
         with self._lock:
-            most = self._rotation.bytes_max
-            if most and self._size and self._size + len(data) > most:
+            size_max = self._rotation.bytes_max
+            if size_max and self._size and self._size + len(data) > size_max:
                 self._rotate()
             try:
                 self._size += os.write(self._descriptor, data)
             except OSError:
-                # A full disk must not end the server by way of its log.
+                # A full disk must not stop the server.
                 return
 
     def close(self) -> None:
@@ -82,7 +82,7 @@ class FileSink:
             os.rename(self._path, os.path.join(self._directory, backup))
             self._open()
         except OSError:
-            # Wherever the open file is called now: lines go on into it.
+            # Keep writing to the open file, whatever its name is now.
             self._size = 0
             return
         os.close(former)
@@ -101,7 +101,7 @@ class FileSink:
         return date.strftime(_STAMP_FORMAT)
 
     def _backups(self) -> list[tuple[str, str]]:
-        """(time, path), the oldest first; other files of that directory are not ours."""
+        """Return (time, path) of this log's rotated files, oldest first."""
         found = []
         for name in os.listdir(self._directory):
             match = self._backup.fullmatch(name)
@@ -120,8 +120,8 @@ class FileSink:
                 os.unlink(backup[1])
 
     def _compress(self) -> None:
-        """In its own thread, because a hundred megabytes take seconds. A file that was interrupted
-        is compressed again after the next rotation."""
+        """Compress rotated files. Runs in a thread, because 100 MB take seconds. An interrupted
+        file is compressed again after the next rotation."""
         for _, path in self._backups():
             if path.endswith(GZIP_SUFFIX):
                 continue

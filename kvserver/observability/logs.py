@@ -28,7 +28,7 @@ from kvserver.platform.clock import Clock, SystemClock, utc
 
 PACKAGE_DIRECTORY = os.path.dirname(os.path.abspath(__file__)) + os.sep
 LINES_PER_SECOND_FIRST = 100
-"""Sampling: of one message per second the first so many lines, then every hundredth."""
+"""How often a message is logged per second before only every hundredth line is kept."""
 LINES_PER_SECOND_THEN = 100
 
 
@@ -45,8 +45,6 @@ LEVELS = {level.name.lower(): level for level in Level}
 
 
 class Sink(Protocol):
-    """The interface of log outputs."""
-
     def write(self, line: str) -> None:
         """Write one whole line, including the newline. It must survive the end of the process."""
 
@@ -80,7 +78,7 @@ def _plain(value: object) -> object:
 
 
 class Logger:
-    """Lines of at least `level` to the sinks."""
+    """Writes log lines of at least `level` to its sinks."""
 
     def __init__(
         self,
@@ -130,7 +128,7 @@ class Logger:
 
 
 def _field_name(name: str) -> str:
-    """Keyword arguments cannot hold dashes; etcd's field names do. Two underscores are one."""
+    """Convert a keyword to etcd's field name: `_` becomes `-`, and `__` becomes `_`."""
     return name.replace("__", "\0").replace("_", "-").replace("\0", "_")
 
 
@@ -147,8 +145,8 @@ class _Sampler:
             self._counts.clear()
         count = self._counts.get((level, msg), 0) + 1
         self._counts[level, msg] = count
-        over = count - LINES_PER_SECOND_FIRST
-        return over <= 0 or over % LINES_PER_SECOND_THEN == 0
+        excess = count - LINES_PER_SECOND_FIRST
+        return excess <= 0 or excess % LINES_PER_SECOND_THEN == 0
 
 
 def timestamp(wall_seconds: float) -> str:
@@ -156,8 +154,7 @@ def timestamp(wall_seconds: float) -> str:
 
 
 def seconds_of(text: str) -> float:
-    """The opposite of `timestamp`, for its form and for Go's with nanoseconds and an offset.
-    Raises ValueError."""
+    """Parse a log timestamp, also in Go's form with nanoseconds and offset. Raises ValueError."""
     return datetime.fromisoformat(text).timestamp()
 
 
@@ -167,8 +164,7 @@ def _caller(depth: int) -> str:
 
 
 def _stack(depth: int) -> str:
-    """The place where the current exception was raised, or else where the line is logged; innermost
-    call first, as in Go."""
+    """Format the stack of the current exception or log call, innermost first as in Go."""
     error = sys.exception()
     if error is None:
         calls = list(traceback.walk_stack(sys._getframe(depth)))
@@ -189,7 +185,7 @@ def _place(frame: FrameType, line: int) -> str:
 
 
 class StreamSink:
-    """An already open file descriptor: standard output or standard error."""
+    """A sink that writes to standard output or standard error."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -208,7 +204,7 @@ class StreamSink:
 
 
 class JournalSink:
-    """systemd's journal, by its own datagram protocol; silent where there is no journal."""
+    """A sink that writes to systemd's journal, and does nothing if there is none."""
 
     ADDRESS = "/run/systemd/journal/socket"
 
@@ -230,4 +226,3 @@ class JournalSink:
 
 
 NULL_LOGGER = Logger(())
-"""Logs nothing."""

@@ -15,7 +15,7 @@ Samples = Iterable[tuple[Labels, Value]]
 
 
 class Family(NamedTuple):
-    """One metric: its samples are read when the page is asked for."""
+    """A metric whose samples are read at each scrape."""
 
     kind: Kind
     help: str
@@ -23,7 +23,7 @@ class Family(NamedTuple):
 
 
 class Registry:
-    """The families of this process, in the order of their names."""
+    """The metrics of this process, rendered in the order of their names."""
 
     def __init__(self) -> None:
         self._families: dict[str, Family] = {}

@@ -26,7 +26,7 @@ NANOSECONDS = 1_000_000_000
 Location = tuple[CodeType, int]
 """A function, and the number of the current line in it."""
 Stack = tuple[Location, ...]
-"""Innermost first."""
+"""A call stack, innermost call first."""
 Cost = tuple[int, ...]
 Unit = tuple[str, str]
 """The measured quantity and its unit: ("cpu", "nanoseconds")."""
@@ -42,7 +42,7 @@ def stack_of(frame: FrameType | None) -> Stack:
     return tuple(locations)
 
 
-def stacks_now() -> Iterable[tuple[threading.Thread, Stack]]:
+def thread_stacks() -> Iterable[tuple[threading.Thread, Stack]]:
     """The stacks of all Python threads, including the calling one."""
     frames = sys._current_frames()
     for thread in threading.enumerate():
@@ -51,14 +51,15 @@ def stacks_now() -> Iterable[tuple[threading.Thread, Stack]]:
 
 
 class Sampler:
-    """Owner: the loop, in the main thread, which is where Python runs handlers of signals."""
+    """Samples the CPU time of all threads. Owner: the loop in the main thread, where Python runs
+    signal handlers."""
 
     _current: Sampler | None = None
     """The profiler that receives interrupts. The handler stays installed, because a late signal
     without one would end the process."""
 
     def __init__(self, cpu_seconds: Callable[[int], float]) -> None:
-        """`cpu_seconds`: what a thread, by its native id, has used so far."""
+        """Create a sampler. `cpu_seconds` returns a thread's CPU time by its native ID."""
         self._cpu_seconds = cpu_seconds
         self._used = {
             thread.native_id: cpu_seconds(thread.native_id)
@@ -66,10 +67,10 @@ class Sampler:
             if thread.native_id is not None
         }
         self.costs: dict[tuple[str, Stack], list[int]] = {}
-        """(name of the thread, stack) -> samples, nanoseconds."""
+        """[samples, nanoseconds] by (thread name, stack)."""
 
     def start(self) -> None:
-        """ValueError outside the main thread."""
+        """Start sampling. Raises ValueError outside the main thread."""
         signal.signal(signal.SIGPROF, _interrupted)
         signal.siginterrupt(signal.SIGPROF, False)
         Sampler._current = self
@@ -83,7 +84,7 @@ class Sampler:
     def sample(self, frame: FrameType | None) -> None:
         """Charge each thread with its processor time since the last call. `frame` is the position
         at which the calling thread was interrupted."""
-        own = threading.get_ident()
+        current_id = threading.get_ident()
         frames = sys._current_frames()
         for thread in threading.enumerate():
             if thread.native_id is None or thread.ident not in frames:
@@ -92,8 +93,8 @@ class Sampler:
             spent = used - self._used.get(thread.native_id, 0.0)
             self._used[thread.native_id] = used
             if spent > 0:
-                place = frame if thread.ident == own else frames[thread.ident]
-                self._charge(thread.name, stack_of(place), spent)
+                thread_frame = frame if thread.ident == current_id else frames[thread.ident]
+                self._charge(thread.name, stack_of(thread_frame), spent)
 
     def _charge(self, thread: str, stack: Stack, spent_seconds: float) -> None:
         if (thread, stack) not in self.costs and len(self.costs) >= PROFILE_STACKS_MAX:
@@ -114,7 +115,8 @@ def packed_profile(
     started_seconds: float,
     took_seconds: float,
 ) -> bytes:
-    """`costs`: (name of the thread, stack, one value for each unit). Wall-clock seconds."""
+    """Encode a pprof profile. `costs` are (thread name, stack, one value per unit); times are
+    wall-clock seconds."""
     profile = profile_pb2.Profile(
         time_nanos=round(started_seconds * NANOSECONDS),
         duration_nanos=round(took_seconds * NANOSECONDS),
@@ -128,7 +130,7 @@ def packed_profile(
     locations: _Numbers[Location] = _Numbers(1)
     functions: _Numbers[CodeType] = _Numbers(1)
     for thread, stack, cost in costs:
-        sample = profile.sample.add(location_id=[locations[each] for each in stack], value=cost)
+        sample = profile.sample.add(location_id=[locations[item] for item in stack], value=cost)
         sample.label.add(key=texts["thread"], str=texts[thread])
     for (code, line), location in locations.items():
         profile.location.add(id=location).line.add(function_id=functions[code], line=line)
@@ -146,7 +148,7 @@ def packed_profile(
 
 
 def _module(code: CodeType) -> str:
-    """As much of the path as is needed to distinguish functions with the same name."""
+    """Return the part of a function's file path that distinguishes it from others of that name."""
     return code.co_filename.rpartition(".")[0].rpartition("/")[2] or "?"
 
 
@@ -158,12 +160,12 @@ def stack_lines(stack: Stack) -> str:
 
 
 class _Numbers(dict[T, int]):
-    """Numbers objects from `first` on, in the order in which they are first requested."""
+    """Assigns consecutive numbers to keys, starting at `first`."""
 
     def __init__(self, first: int) -> None:
         super().__init__()
         self._first = first
 
-    def __missing__(self, thing: T) -> int:
-        number = self[thing] = self._first + len(self)
+    def __missing__(self, key: T) -> int:
+        number = self[key] = self._first + len(self)
         return number

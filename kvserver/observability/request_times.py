@@ -9,24 +9,24 @@ from kvserver.observability.histogram import Histogram, LabelledHistograms, expo
 APPLY_BOUNDS: Final = exponential(0.0001, 2, 20)
 REQUEST_BOUNDS: Final = exponential(0.001, 2, 14)
 QUICK_SECONDS: Final = min(APPLY_BOUNDS[0], REQUEST_BOUNDS[0])
-"""Shorter durations belong to the first bucket of all histograms here."""
+"""The upper bound of the first bucket of all histograms here."""
 SUCCESS: Final = ("false", "true")
 """Label values, by outcome."""
 
 
 class RequestTimes:
-    """Owner: the loop."""
+    """Histograms of request, apply and range durations. Owner: the loop."""
 
     def __init__(self) -> None:
         self.applies = LabelledHistograms(APPLY_BOUNDS, "version", "op", "success")
-        """Applying one entry."""
+        """Time to apply one entry."""
         self.requests = LabelledHistograms(REQUEST_BOUNDS, "type", "success")
-        """From a request's arrival to its answer, the wait for other members included."""
+        """Time from a request's arrival to its response, including the wait for other members."""
         self.ranges = LabelledHistograms(APPLY_BOUNDS, "success")
-        """Reading one range, without any wait."""
+        """Time to read one range, without waiting."""
         self.quick_reads = 0
-        """Ranges that took less than QUICK_SECONDS: nearly all, and too many to be sorted one by
-        one. `settle` adds them to the histograms."""
+        """Number of ranges faster than QUICK_SECONDS (nearly all). `settle` adds them to the
+        histograms in one step."""
         self.quick_read_seconds = 0.0
 
     def settle(self) -> None:

@@ -10,18 +10,18 @@ SEND_BOUNDS = exponential(0.001, 2, 14)
 
 
 class WatchTimes:
-    """Owner: the loop."""
+    """Histograms of the time to send watch responses. Owner: the loop."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self.now = monotonic
         self.responses = Histogram(SEND_BOUNDS)
         self.events = Histogram(SEND_BOUNDS)
         self.control = Histogram(SEND_BOUNDS)
-        """Answers to requests for a new watch and to cancellations."""
+        """Time to respond to watch creations and cancellations."""
         self.progress = Histogram(SEND_BOUNDS)
 
     def sent(self, began: float, responses: int, events: int) -> None:
-        """Note responses that were sent together, and the events in all of them."""
+        """Record the time to send a batch of responses with `events` events in total."""
         if responses:
             took = self.now() - began
             self.responses.observe(took / responses, responses)

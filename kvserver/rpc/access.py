@@ -1,5 +1,4 @@
-"""Authentication and authorization of calls, as far as the serving member does it (spec/auth.md §3,
-§6).
+"""Authenticates and authorizes calls on the member that receives them (spec/auth.md §3, §6).
 
 The identity comes from the call's token or from the certificate of its connection, never from both.
 Rules that only depend on the caller are enforced here, before the handler; rules that depend on the
@@ -33,7 +32,7 @@ from kvserver.transport import Method
 
 BEARER: Final = "Bearer "
 UNKNOWN_CALLER_BYTES_MAX: Final = 64 * 1024
-"""A longer request is not even parsed for a caller without a name while auth is enabled."""
+"""Maximum request size for anonymous callers while auth is enabled. Longer ones aren't parsed."""
 CHECKED_BY_HANDLER: Final = frozenset(
     {MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER}
 )
@@ -42,8 +41,7 @@ GATEWAY_REFUSAL: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as "
     "expected"
 )
-"""Returns HTTP 400 for a gateway request over TLS whose certificate contains a user name
-(spec/auth.md §6)."""
+"""The error for a gateway request whose TLS certificate has a user name (spec/auth.md §6)."""
 
 
 class AppliedState(Protocol):
@@ -57,7 +55,7 @@ class AppliedState(Protocol):
 
 
 class Access:
-    """Owner: the loop."""
+    """Identifies callers and checks their permissions. Owner: the loop."""
 
     def __init__(
         self, checker: Checker, member: AppliedState, client_cert_auth: bool, log: Logger | None
@@ -72,7 +70,7 @@ class Access:
     # -- identity
 
     def identity(self, call: AnyCall | AnyStream) -> Identity:
-        """Raises `InvalidAuthToken` for an invalid token, even if there is a certificate."""
+        """Identify the caller. A bad token raises `InvalidAuthToken`, even with a certificate."""
         if not self.store.is_enabled:
             return NOBODY
         metadata = call.metadata
@@ -114,14 +112,14 @@ class Access:
     # -- the rules of methods
 
     def require_rules(self, methods: Iterable[Method]) -> None:
-        """Default deny: a method without a declared rule cannot be registered."""
+        """Check that every method has an access rule; one without a rule can't be registered."""
         missing = [method.path for method in methods if method.path not in METHOD_ACCESS]
         if missing:
             raise errors.FatalError(f"methods without an auth rule: {', '.join(missing)}")
 
     def admit(self, call: AnyCall | AnyStream) -> None:
-        """Enforce the rule of the method, as far as it only depends on the caller. An internal call
-        has no method: the handler that it reaches enforces the rule."""
+        """Enforce the part of the method's rule that depends only on the caller. For an internal
+        call, which has no method, the handler does that."""
         method = call.method
         if method is None:
             return
@@ -142,7 +140,7 @@ class Access:
         try:
             return self._run_now(handler, call, body)
         except TokenAhead:
-            if call.method is not None and call.method.is_task:  # which awaits the result
+            if call.method is not None and call.method.is_task:  # the task awaits the result
                 return self._run_later(handler, call, body)
             self._tasks.start(call, self._run_later, handler, call, body)
             return None
@@ -167,13 +165,13 @@ class Access:
         return reply
 
     async def wait_for_token(self, stream: AnyStream) -> None:
-        """Return when the token of the stream is known here, if it is valid."""
+        """Wait until the entry that created the stream's token is applied here."""
         if not self.store.is_enabled:
             return
         try:
             self.identity(stream)
         except TokenAhead:
-            with suppress(errors.RequestError):  # what stays unknown is refused where it is used
+            with suppress(errors.RequestError):  # an unknown token is rejected when it is used
                 await self._member.reads.readable()
         except errors.InvalidAuthToken:
             return
@@ -189,14 +187,13 @@ class Access:
             self.checker.permit_admin(self.identity(call))
 
     def permit_watch(self, stream: AnyStream, key: bytes, range_end: bytes) -> None:
-        """Used by the watch service (spec/watch.md A1)."""
+        """Check that the caller may watch this range (spec/watch.md A1)."""
         self.permit(stream, rpc_pb2.WatchCreateRequest(key=key, range_end=range_end))
 
     def permit_lease_keys(
         self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]
     ) -> None:
-        """Used by the lease service: the caller must be a known user with permission for these keys
-        of the lease, which are ascending."""
+        """Check that the caller is a known user who may access a lease's sorted `keys`."""
         if self.store.is_enabled:
             self.checker.permit_keys(self.identity(call), access == "write", keys)
 

@@ -32,8 +32,7 @@ class MemberState(Protocol):
 
 API_VERSIONS: Final = frozenset(f"3.{minor}" for minor in range(10))
 UNKNOWN: Final = "unknown"
-"""Version of clients that send none or an unknown one, because clients must not be able to create
-any number of metrics."""
+"""The metrics label for a missing or unknown client version; it limits the number of series."""
 
 
 class RequestMetadata:
@@ -50,7 +49,7 @@ class Interceptor:
     """Wraps handlers. Counts client requests by API version for the metrics."""
 
     def __init__(self, member: MemberState, access: Access | None = None) -> None:
-        """Without `access` there is no authentication: for tests of single services."""
+        """Create an interceptor. Tests omit `access` to run without authentication."""
         self._member = member
         self._access = access
         self._parsed: dict[tuple[str, str, bool], RequestMetadata] = {}
@@ -68,8 +67,7 @@ class Interceptor:
             yield Method(prefix + name, "unary", wrapped, request_bytes_max)
 
     def unary(self, handler: UnaryHandler, *, learner_ok: bool = False) -> UnaryHandler:
-        """Wraps a handler: first checks the metadata and whether this member can serve the
-        request."""
+        """Wrap a handler with checks of the metadata and of this member's state."""
         member = self._member
         access = self._access
 
@@ -92,7 +90,7 @@ class Interceptor:
         return intercepted
 
     def open_stream(self, stream: AnyStream, *, learner_ok: bool = False) -> None:
-        """The same checks at the opening of a stream."""
+        """Check the metadata of a new stream, and whether this member can serve it."""
         metadata = self._parse_metadata("stream", stream.metadata)
         metadata.requests += 1
         if self._member.is_learner and not learner_ok:
@@ -103,11 +101,11 @@ class Interceptor:
             self._access.admit(stream)
 
     def _parse_metadata(self, kind: str, metadata: Mapping[str, str | bytes]) -> RequestMetadata:
-        """Parse these fields. Raises `InvalidClientAPIVersion`."""
+        """Parse a call's metadata. Raises `InvalidClientAPIVersion`."""
         version = str(metadata.get("client-api-version", UNKNOWN))
         try:
             version.encode()
-        except UnicodeEncodeError:  # the transport keeps what is no UTF-8 as lone surrogates
+        except UnicodeEncodeError:  # the transport keeps invalid UTF-8 as lone surrogates
             raise errors.InvalidClientAPIVersion from None
         if version not in API_VERSIONS:
             version = UNKNOWN
@@ -118,7 +116,7 @@ class Interceptor:
         return found
 
     def client_requests(self) -> Iterator[tuple[str, str, int]]:
-        """(kind, client API version, requests), for the metrics."""
+        """Yield (kind, client API version, request count) for the metrics."""
         for kind, version in sorted({key[:2] for key in self._parsed}):
             both = (self._parsed.get((kind, version, needs)) for needs in (False, True))
             yield kind, version, sum(found.requests for found in both if found is not None)
@@ -128,7 +126,7 @@ class Interceptor:
         return self._access is not None and not self._access.store.is_enabled
 
     def identity(self, call: AnyCall | AnyStream) -> Identity:
-        """In whose name a command is proposed. Raises `InvalidAuthToken`."""
+        """Return the identity for the caller's proposals. Raises `InvalidAuthToken`."""
         return NOBODY if self._access is None else self._access.identity(call)
 
     async def wait_for_token(self, stream: AnyStream) -> None:
@@ -138,14 +136,14 @@ class Interceptor:
 
 
 def error_status(error: BaseException) -> tuple[int, str] | None:
-    """The gRPC status of one of our own errors, for the transport; None for other exceptions."""
+    """Return the gRPC status of a Keydeck error, or None for other exceptions."""
     if isinstance(error, errors.RequestError):
         return error.code, error.message
     return None
 
 
 def parse(message: type[M], body: bytes) -> M:
-    """Decode a request; an invalid one returns gRPC's own status code."""
+    """Decode a request. An invalid one raises an error with the code that gRPC uses."""
     try:
         return decode_request(message, body)
     except DecodeError as error:

@@ -1,4 +1,4 @@
-"""Streams opened with `hasleader: true` end when there is no leader for long (spec/watch.md M2).
+"""Ends streams opened with `hasleader: true` when the leader is lost for long (spec/watch.md M2).
 
 The state of the member is checked once per election timeout, and only while such streams are open.
 After three checks in a row without a leader, all of them end with the error that a new stream would
@@ -22,8 +22,6 @@ class LeaderState(Protocol):
 
 
 class GuardedStream(Protocol):
-    """The part of a stream that the guard uses."""
-
     def fail(self, code: int, message: str) -> None: ...
 
 
@@ -41,7 +39,7 @@ class LeaderGuard:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, stream: GuardedStream, ended: Callable[[], object] = lambda: None) -> None:
-        """`ended` is called after the guard has ended the stream."""
+        """Guard a stream. `ended` is called if the guard ends it."""
         self._streams[stream] = ended
         if self._timer is None:
             self._leaderless = 0

@@ -18,10 +18,10 @@ from kvserver.transport import Method, Remote, RpcError, StreamingCall, UnaryCal
 Metadata = Mapping[str, str | bytes]
 Handler = Callable[[Any, bytes], Any]
 Log = Callable[[str, str, dict[str, Any]], None]
-"""(level, message, fields)"""
+"""A log function: (level, message, fields)."""
 
 HIGH_WATER_BYTES = 256 * 1024
-"""Queued for a slow reader before `writable` turns false; the transport's own mark."""
+"""Queued bytes at which `writable` turns false, as in the transport."""
 DEADLINE_TEXT = "context deadline exceeded"
 LOW_WATER_BYTES = HIGH_WATER_BYTES // 2
 
@@ -47,8 +47,7 @@ class FutureWaiter:
 
 
 class LocalCall(FutureWaiter):
-    """A unary call whose response is awaited. `method` is None if the handler itself checks
-    permissions."""
+    """An awaitable unary call. `method` is None if the handler itself checks permissions."""
 
     __slots__ = ("cancelled", "deadline", "metadata", "method", "on_cancel", "remote")
 
@@ -66,7 +65,7 @@ class LocalCall(FutureWaiter):
         return self.future.done()
 
     def cancel(self) -> None:
-        """The caller no longer waits for the response."""
+        """Cancel the call, because the caller no longer waits for the response."""
         self.cancelled = True
         self.future.cancel()
         on_cancel, self.on_cancel = self.on_cancel, None
@@ -74,8 +73,8 @@ class LocalCall(FutureWaiter):
             on_cancel()
 
     async def run(self, body: bytes) -> bytes:
-        """The reply of the call's method, within its deadline and counted as the transport counts
-        calls. Raises what the handler raises."""
+        """Run the method within its deadline, count the call and return the reply. Raises the
+        handler's errors."""
         assert self.method is not None
         counters, on_handled = self.method.counters, self.method.on_handled
         counters.started += 1
@@ -99,7 +98,7 @@ class LocalCall(FutureWaiter):
                 on_handled(loop.time() - started_at)
 
     async def call_handler(self, handler: Handler, body: bytes) -> bytes:
-        """The handler's answer. Raises what it raises, or `RequestError` for what it fails with."""
+        """Return the handler's reply. Raises its exception, or `RequestError` for `fail`."""
         reply = handler(self, body)
         if asyncio.iscoroutine(reply):
             return bytes(await reply)
@@ -183,7 +182,7 @@ class LocalStream:
             self.send(body)
 
     def send_headers(self) -> None:
-        """There are none to send."""
+        """Do nothing: a local stream has no headers."""
 
     async def drain(self) -> None:
         while self._is_full and not self.done:
@@ -208,7 +207,7 @@ class LocalStream:
         self._task.add_done_callback(self._handler_done)
 
     async def take(self) -> bytes | None:
-        """The next reply, or None at the end; raises what ended the stream."""
+        """Return the next reply, or None at the end. Raises the error that ended the stream."""
         while not self._replies:
             if self.done:
                 if self.failure is not None:
@@ -226,7 +225,7 @@ class LocalStream:
         return body
 
     def close(self) -> None:
-        """The caller no longer reads."""
+        """End the stream, because the caller no longer reads it."""
         self._cancel(RequestError("context canceled", Code.CANCELLED))
 
     def _expire(self) -> None:
@@ -275,8 +274,7 @@ def code_of(error: BaseException) -> int:
 
 
 def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
-    """The gRPC status for an exception. An unexpected exception is logged, and the client doesn't
-    get its text."""
+    """Return an exception's gRPC status. An unexpected one is logged, and its text isn't sent."""
     if isinstance(error, (RequestError, RpcError)):
         return int(error.code), error.message
     log("error", "handler failed", {"method": path, "error": repr(error), "exc": error})
@@ -285,5 +283,5 @@ def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
 
 AnyCall = UnaryCall | LocalCall
 AnyStream = StreamingCall | LocalStream
-"""What handlers accept. Compiled modules check the types of arguments at run time, so a handler for
-a mere `UnaryCall` would refuse internal calls."""
+"""The argument types of handlers. Compiled modules check types at run time, so a handler annotated
+with `UnaryCall` would reject internal calls."""

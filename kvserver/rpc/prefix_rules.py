@@ -1,4 +1,4 @@
-"""Rules for prefixes: what clients may store there, how much, and how often they may ask.
+"""Enforces rules that limit the format, size and request rate of the keys under a prefix.
 
 A rule is an ordinary key under `keydeck/rules/` whose value is YAML or JSON, for example:
 
@@ -38,7 +38,7 @@ from kvserver.rpc.rule_limits import (
     KeyAccess,
     RuleLimits,
     branches_of,
-    shown,
+    display_key,
 )
 from kvserver.rules import RULES_MAX, RULES_PREFIX
 from kvserver.wire.key_value import decode_kv
@@ -48,19 +48,18 @@ if TYPE_CHECKING:
     from kvserver.rules.checker import RuleChecker
 
 RELOAD_SECONDS: Final = 1.0
-"""A rule is enforced so long after it was written, at the latest. The member that a rule is written
-through enforces it at once."""
+"""Maximum delay until other members enforce a new rule. The receiving member does so at once."""
 COMPARISONS_MAX: Final = 100_000
-"""Operations of a request times rules. Enough for 128 compares and operations per branch, with all
-rules."""
+"""Limit on a request's operations times the number of rules. It allows 128 compares and operations
+per branch with all rules."""
 INLINE_BYTES_MAX: Final = 2048
-"""The format of so many bytes of a request is checked on the event loop."""
+"""Maximum bytes of a request whose format is checked on the event loop."""
 
 Branches = list[list[KeyAccess]]
 Concerned = list[tuple[RuleLimits, Branches]]
 """The rules for a request, each with the accesses to its keys."""
 ValueCheck = tuple[RuleLimits | None, bytes, bytes]
-"""A rule, a key and its value. Without a rule, the value has to be one."""
+"""A rule, a key and its value. If the rule is None, the value is checked as a new rule."""
 
 
 class PrefixRules:
@@ -77,9 +76,9 @@ class PrefixRules:
         self._log = log
         self._rules: dict[bytes, RuleLimits] = {}
         self._revisions: dict[bytes, bytes] = {}
-        """Of the rules' keys, as they were read."""
+        """The revision at which each rule's key was loaded."""
         self._changing_until = 0.0
-        """A proposal of this member may change rules: they are loaded for each request."""
+        """Time until which rules are reloaded per request, because a proposal may change them."""
         self._reloading = Job(member.scheduler.maintenance, self._reload)
         self._tasks: set[asyncio.Task[None]] = set()
         self._checker: RuleChecker | None = None
@@ -105,11 +104,11 @@ class PrefixRules:
         return not is_complete
 
     def _load(self) -> bool:
-        """Read changed rules from the store for one slice. True if none is left."""
+        """Load changed rules for one time slice. Return whether all are loaded."""
         now, index = self._now(), self._member.store.index
         limit = RULES_MAX + index.pending_count(RULES_PREFIX, RULES_END)
-        revisions, following = index.page(RULES_PREFIX, RULES_END, limit)
-        keys = index.keys(RULES_PREFIX, following or RULES_END)
+        revisions, next_key = index.page(RULES_PREFIX, RULES_END, limit)
+        keys = index.keys(RULES_PREFIX, next_key or RULES_END)
         found = dict(zip(keys[:RULES_MAX], revisions, strict=False))
         for key in self._revisions.keys() - found.keys():
             del self._revisions[key]
@@ -128,7 +127,7 @@ class PrefixRules:
         return self._revisions == found
 
     def _load_rule(self, key: bytes, revision: bytes) -> None:
-        """The value may be anything, because etcd and older releases store rules unchecked."""
+        """Load one rule. It may be invalid, because etcd and older releases don't check it."""
         from kvserver.rules.rule import parse_rule
 
         self._rules.pop(key, None)
@@ -155,7 +154,7 @@ class PrefixRules:
 
     def _ignore(self, limits: RuleLimits, error: Exception) -> None:
         if limits in self._rules.values():
-            self._rules = {key: each for key, each in self._rules.items() if each is not limits}
+            self._rules = {key: item for key, item in self._rules.items() if item is not limits}
             self._log.warn("ignoring an invalid rule", rule=limits.rule.name, error=str(error))
 
     # -- requests
@@ -165,8 +164,8 @@ class PrefixRules:
         self._take_rates(self._concerned(self._branches(request), user))
 
     def propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
-        """`ProposalQueue.propose` for a request that the rules allow. Every request of a client
-        that changes keys passes here, also those of locks, elections and leases."""
+        """Propose a request if the rules allow it. All client writes pass through here, including
+        those of locks, elections and leases."""
         is_exempt = not self._is_active or isinstance(call, CleanUpCall)
         if is_exempt and not self._may_change_rules(request):  # hot
             self._proposals.propose(kind, request, call, identity)
@@ -190,7 +189,7 @@ class PrefixRules:
         identity: Identity,
         checks: list[ValueCheck] | None,
     ) -> None:
-        """`checks` is None if the request is not authorized yet."""
+        """Run the slow checks, then propose. `checks` is None if not yet authorized."""
         user = identity.username
         try:
             if checks is None:
@@ -210,7 +209,7 @@ class PrefixRules:
     def _propose_checked(
         self, kind: Kind, request: Any, call: AnyCall, identity: Identity, concerned: Concerned
     ) -> None:
-        """The limits on counts come last, so that no other proposal gets in between."""
+        """Check key counts and propose in one step, with no other proposal in between."""
         index, queue = self._member.store.index, self._proposals
         for limits, branches in concerned:
             limits.check_deletes(branches, index)
@@ -225,8 +224,8 @@ class PrefixRules:
     # -- authorization
 
     def _is_authorized(self, request: Any, identity: Identity) -> bool:
-        """False also if that is not certain: this member may lag behind the cluster. A permission
-        that has been revoked meanwhile is refused when the entry is applied."""
+        """Whether the request is authorized by this member's state, which may lag behind. A
+        permission that was revoked meanwhile is checked again when the entry is applied."""
         if not self._auth.is_enabled:
             return True
         try:
@@ -238,7 +237,7 @@ class PrefixRules:
         )
 
     def _authorize(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Raise the error that applying the request would. Only root may change rules."""
+        """Check permissions as applying the request would. Only root may change rules."""
         self._member.applier.check_allowed(kind, request, identity)
         if self._auth.is_enabled and not self._auth.is_admin(identity.username):
             index = self._member.store.index
@@ -256,13 +255,12 @@ class PrefixRules:
 
     def _writes_to_rules(self, request: Any) -> list[KeyAccess]:
         accesses = chain.from_iterable(self._branches(request))
-        return [each for each in accesses if each.kind != READ and each.concerns(RULES)]
+        return [item for item in accesses if item.kind != READ and item.concerns(RULES)]
 
     # -- checks
 
     def _check_request(self, branches: Branches, concerned: Concerned) -> list[ValueCheck]:
-        """Check rates, sizes and the format of short values. Returns the checks for the child
-        process."""
+        """Check rates, sizes and short values. Return the checks for the child process."""
         self._take_rates(concerned)
         checks: list[ValueCheck] = [
             (None, key, value) for key, value in _values(branches) if key.startswith(RULES_PREFIX)
@@ -288,20 +286,22 @@ class PrefixRules:
                 raise not_a_rule(_name(key), str(error)) from None
             return
         try:
-            await self._child().run(user, len(value), check_value, limits.rule, shown(key), value)
+            await self._child().run(
+                user, len(value), check_value, limits.rule, display_key(key), value
+            )
         except CheckAborted as error:
-            raise limits.rule.refuse(f"{shown(key)} can't be checked: {error}") from None
+            raise limits.rule.refuse(f"{display_key(key)} can't be checked: {error}") from None
         except BadRule as invalid:
             self._ignore(limits, invalid)
 
     def _concerned(self, branches: Branches, user: str) -> Concerned:
         if self._now() < self._changing_until:
             self._load()
-        rules = [each for each in self._rules.values() if each.rule.user in (None, user)]
+        rules = [item for item in self._rules.values() if item.rule.user in (None, user)]
         if len(rules) * sum(map(len, branches)) > COMPARISONS_MAX:
             raise errors.TooManyOps
         selected = [(limits, limits.select(branches)) for limits in rules]
-        return [each for each in selected if each[1]]
+        return [item for item in selected if item[1]]
 
     def _take_rates(self, concerned: Concerned) -> None:
         now = self._now()
@@ -332,14 +332,14 @@ class PrefixRules:
 
 
 def _check_inline(check: ValueCheck) -> bool:
-    """False if the check involves a schema, and is left to the child process."""
+    """Check a value on the event loop. Return False if its schema needs the child process."""
     from kvserver.rules.rule import check_rule, check_value
 
     limits, key, value = check
     if limits is None:
         return check_rule(_name(key), value, skips_schema=True).schema is None
     if limits.rule.schema is None:
-        check_value(limits.rule, shown(key), value)
+        check_value(limits.rule, display_key(key), value)
     return limits.rule.schema is None
 
 
@@ -350,4 +350,4 @@ def _values(branches: Branches) -> list[tuple[bytes, bytes]]:
 
 
 def _name(key: bytes) -> str:
-    return shown(key.removeprefix(RULES_PREFIX))
+    return display_key(key.removeprefix(RULES_PREFIX))

@@ -1,4 +1,5 @@
-"""Answers after which clients repeat a request, and how writes avoid them (spec/wire-api.md §5.5).
+"""The errors after which clients retry a request, and how writes avoid them
+(spec/wire-api.md §5.5).
 
 etcd's Go client repeats every call, writes included, that ends with DEADLINE_EXCEEDED or CANCELLED
 while its own context is alive, or with one of `REPEATED_TEXTS`. Such an answer may only be given to
@@ -16,7 +17,7 @@ from kvserver.transport import Method
 REPEATED_TEXTS: Final = frozenset(
     {errors.InvalidAuthToken.message, errors.AuthOldRevision.message, errors.UserEmpty.message}
 )
-"""The client signs in again and repeats the call, whatever the status code is."""
+"""Error texts after which the client logs in again and retries, whatever the status code."""
 
 READS: Final = frozenset(
     {
@@ -29,7 +30,7 @@ READS: Final = frozenset(
 
 
 def mark_writes(methods: Iterable[Method]) -> None:
-    """Let writes end with etcd's timeout error after their deadline.
+    """Make writes end with etcd's timeout error after their deadline.
 
     The server can't know that the client's deadline has passed: the client's timer may be late, and
     its clock slower.

@@ -33,9 +33,9 @@ class KeyAccess(NamedTuple):
     key: bytes
     end: bytes | None
     value: bytes | None = None
-    """Of a put, unless it keeps the value."""
+    """The value of a put; None if the put keeps the old value."""
     lease_keys: Sequence[bytes] | None = None
-    """Of a revocation, ascending. It deletes only these keys of the interval."""
+    """The sorted keys of a revoked lease. Only these keys of the interval are deleted."""
 
     def concerns(self, interval: Interval) -> bool:
         start, end = interval
@@ -44,7 +44,7 @@ class KeyAccess(NamedTuple):
         return self.lease_keys is None or _count_in(self.lease_keys, interval) > 0
 
     def count_keys(self, index: Index, interval: Interval) -> int:
-        """The number of live keys that it accesses in the interval."""
+        """Count the existing keys in `interval` that this access affects."""
         if self.lease_keys is not None:
             return _count_in(self.lease_keys, interval)
         start, end = interval
@@ -59,8 +59,8 @@ def _count_in(keys: Sequence[bytes], interval: Interval) -> int:
 
 
 def branches_of(request: Any, lease_keys: LeaseKeys) -> list[list[KeyAccess]]:
-    """The accesses of a request, for each way that it can go. A nested transaction counts with both
-    of its branches."""
+    """Return the key accesses of each branch of a request. A nested transaction counts with both of
+    its branches."""
     if isinstance(request, PlainTxn):
         request = request.message()
     if isinstance(request, rpc_pb2.TxnRequest):
@@ -73,37 +73,37 @@ def branches_of(request: Any, lease_keys: LeaseKeys) -> list[list[KeyAccess]]:
 
 def _accesses(messages: Iterable[Any]) -> Iterator[KeyAccess]:
     waiting = list(messages)
-    for each in waiting:  # grows meanwhile
-        if isinstance(each, PlainPut | rpc_pb2.PutRequest):
-            value = None if getattr(each, "ignore_value", False) else each.value
-            yield KeyAccess(PUT, each.key, each.key + b"\0", value)
-        elif isinstance(each, rpc_pb2.RangeRequest | rpc_pb2.Compare):
-            yield KeyAccess(READ, each.key, interval_end(each.key, each.range_end))
-        elif isinstance(each, rpc_pb2.DeleteRangeRequest):
-            yield KeyAccess(DELETE, each.key, interval_end(each.key, each.range_end))
-        elif isinstance(each, rpc_pb2.TxnRequest):
-            waiting += [*each.compare, *each.success, *each.failure]
-        elif isinstance(each, rpc_pb2.RequestOp) and (name := each.WhichOneof("request")):
-            waiting.append(getattr(each, name))
+    for item in waiting:  # the list grows in the loop
+        if isinstance(item, PlainPut | rpc_pb2.PutRequest):
+            value = None if getattr(item, "ignore_value", False) else item.value
+            yield KeyAccess(PUT, item.key, item.key + b"\0", value)
+        elif isinstance(item, rpc_pb2.RangeRequest | rpc_pb2.Compare):
+            yield KeyAccess(READ, item.key, interval_end(item.key, item.range_end))
+        elif isinstance(item, rpc_pb2.DeleteRangeRequest):
+            yield KeyAccess(DELETE, item.key, interval_end(item.key, item.range_end))
+        elif isinstance(item, rpc_pb2.TxnRequest):
+            waiting += [*item.compare, *item.success, *item.failure]
+        elif isinstance(item, rpc_pb2.RequestOp) and (name := item.WhichOneof("request")):
+            waiting.append(getattr(item, name))
 
 
 class Budget:
-    """Allows a number of requests per second, and those of one second at once."""
+    """A token bucket: allows `per_second` requests per second, and a burst of the same size."""
 
-    __slots__ = ("_at", "_left", "per_second")
+    __slots__ = ("_refilled_at", "_tokens", "per_second")
 
     def __init__(self, per_second: int, now: float) -> None:
         self.per_second = per_second
-        self._left = float(per_second)
-        self._at = now
+        self._tokens = float(per_second)
+        self._refilled_at = now
 
     def has(self, count: int, now: float) -> bool:
-        earned = (now - self._at) * self.per_second
-        self._left, self._at = min(self._left + earned, self.per_second), now
-        return count <= self._left
+        refill = (now - self._refilled_at) * self.per_second
+        self._tokens, self._refilled_at = min(self._tokens + refill, self.per_second), now
+        return count <= self._tokens
 
     def take(self, count: int) -> None:
-        self._left -= count
+        self._tokens -= count
 
 
 class RuleLimits:
@@ -116,24 +116,23 @@ class RuleLimits:
     def __init__(self, rule: Rule, now: float) -> None:
         self.rule = rule
         self._intervals = _intervals_of(rule.prefix.encode())
-        self._place = rule.prefix or "the cluster"
+        self._scope = rule.prefix or "the cluster"
         rates = {"reads": rule.max_reads_per_second, "writes": rule.max_writes_per_second}
         self._budgets = {name: Budget(n, now) for name, n in rates.items() if n is not None}
         self._unapplied_max = rule.max_keys or 0
-        """An upper bound of the keys that proposed puts may still create. At first it is so high
-        that they are counted."""
+        """An upper bound on the keys that pending puts may create. Starts high to force a count."""
 
     def select(self, branches: list[list[KeyAccess]]) -> list[list[KeyAccess]]:
-        """The accesses to keys of this rule, without branches that have none."""
-        selected = ([a for a in each if any(map(a.concerns, self._intervals))] for each in branches)
-        return [each for each in selected if each]
+        """Return the accesses that this rule covers, omitting branches without any."""
+        selected = ([a for a in item if any(map(a.concerns, self._intervals))] for item in branches)
+        return [item for item in selected if item]
 
     def check_rates(self, branches: list[list[KeyAccess]], now: float) -> list[tuple[Budget, int]]:
-        """Returns how much to take from which budget if no other rule refuses the request."""
+        """Check the rate limits. Return the amounts to take from the budgets if all rules pass."""
         costs = []
         for name, budget in self._budgets.items():
             is_read = name == "reads"
-            count = max(sum((a.kind == READ) == is_read for a in each) for each in branches)
+            count = max(sum((a.kind == READ) == is_read for a in item) for item in branches)
             if not budget.has(count, now):
                 refusal = self.rule.refuse(f"more than {budget.per_second} {name} per second")
                 refusal.code = errors.Code.RESOURCE_EXHAUSTED
@@ -144,7 +143,9 @@ class RuleLimits:
     def check_size(self, key: bytes, size: int) -> None:
         limit = self.rule.max_value_bytes
         if limit is not None and size > limit:
-            raise self.rule.refuse(f"the value of {shown(key)} has {size} bytes, more than {limit}")
+            raise self.rule.refuse(
+                f"the value of {display_key(key)} has {size} bytes, more than {limit}"
+            )
 
     def check_deletes(self, branches: list[list[KeyAccess]], index: Index) -> None:
         limit = self.rule.max_deletes
@@ -153,11 +154,11 @@ class RuleLimits:
         for branch in branches:
             deletes = [access for access in branch if access.kind == DELETE]
             count = sum(
-                each.count_keys(index, part) for each in deletes for part in self._intervals
+                item.count_keys(index, part) for item in deletes for part in self._intervals
             )
             if count > limit:
                 raise self.rule.refuse(
-                    f"{count} keys under {self._place} would be deleted at once, more than {limit}"
+                    f"{count} keys under {self._scope} would be deleted at once, more than {limit}"
                 )
 
     def reserve_keys(
@@ -168,7 +169,7 @@ class RuleLimits:
         limit = self.rule.max_keys
         if limit is None:
             return
-        puts = [{access.key for access in each if access.kind == PUT} for each in branches]
+        puts = [{access.key for access in item if access.kind == PUT} for item in branches]
         if all(index.is_live(key) for keys in puts for key in keys):
             self._unapplied_max += sum(map(len, puts))
             return
@@ -181,12 +182,12 @@ class RuleLimits:
         else:
             earlier = set()
         if count + max(sum(not index.is_live(k) for k in keys - earlier) for keys in puts) > limit:
-            raise self.rule.refuse(f"{self._place} may hold {limit} keys and has {count}")
+            raise self.rule.refuse(f"{self._scope} may hold {limit} keys and has {count}")
         self._unapplied_max += sum(map(len, puts))
 
 
 def _intervals_of(prefix: bytes) -> list[Interval]:
-    """The keys of a prefix that are not rules. The last byte of UTF-8 is never 0xff."""
+    """Return the key intervals of a prefix, excluding the rules. UTF-8 never ends with 0xff."""
     end = prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
     if prefix.startswith(RULES_PREFIX):
         return []
@@ -195,5 +196,5 @@ def _intervals_of(prefix: bytes) -> list[Interval]:
     return [(prefix, end)]
 
 
-def shown(key: bytes) -> str:
+def display_key(key: bytes) -> str:
     return key.decode(errors="backslashreplace")

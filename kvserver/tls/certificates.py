@@ -1,7 +1,7 @@
 """Checks the certificates of a finished handshake (spec/config.md §5 rules 5-7).
 
-A leaf comes as `SSLObject.getpeercert()` gives it; a chain as DER. Only functions that need
-`cryptography` import it, because it takes a while and most members start without TLS.
+A leaf certificate has the form of `SSLObject.getpeercert()`; a chain is DER. `cryptography` is
+imported on demand, because that is slow and most members start without TLS.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ def addresses(leaf: Leaf) -> list[str]:
 
 def is_for(leaf: Leaf, host: str) -> bool:
     """Whether the certificate is valid for this name or address; the common name isn't used."""
-    wanted = parse_address(host)
-    if wanted is not None:
-        return any(parse_address(found) == wanted for found in addresses(leaf))
+    host_address = parse_address(host)
+    if host_address is not None:
+        return any(parse_address(found) == host_address for found in addresses(leaf))
     name = host.lower().rstrip(".")
     return any(_covers(pattern.lower().rstrip("."), name) for pattern in dns_names(leaf))
 
 
 def _covers(pattern: str, name: str) -> bool:
-    """A wildcard stands for exactly one label, the first (RFC 6125 §6.4.3)."""
+    """Whether `pattern` matches `name`. `*` matches only the first label (RFC 6125 §6.4.3)."""
     if not pattern.startswith("*."):
         return pattern == name
     first, _, rest = name.partition(".")
@@ -50,7 +50,7 @@ def _covers(pattern: str, name: str) -> bool:
 
 
 def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """The address without zone and brackets. An IPv4 address in IPv6 form is converted back."""
+    """Parse an IP address, ignoring zone and brackets. IPv4-mapped addresses become IPv4."""
     try:
         found = ipaddress.ip_address(text.strip("[]").partition("%")[0])
     except ValueError:
@@ -61,8 +61,8 @@ def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | 
 
 
 def presented_serials(tls: ssl.SSLObject) -> list[int]:
-    """The serial numbers of all certificates of the other side, its own first. Raises `TlsRefused`
-    for a certificate that OpenSSL accepts but that can't be parsed."""
+    """Return the serial numbers of the peer's certificate chain, leaf first. Raises `TlsRefused`
+    for a certificate that can't be parsed."""
     return [_serial(der) for der in _presented(tls)]
 
 
@@ -72,7 +72,7 @@ def _serial(der: bytes) -> int:
     from cryptography.utils import CryptographyDeprecationWarning
 
     try:
-        with warnings.catch_warnings():  # about numbers that no RFC allows; judged below
+        with warnings.catch_warnings():  # about invalid serial numbers, checked below
             warnings.simplefilter("ignore", CryptographyDeprecationWarning)
             number = x509.load_der_x509_certificate(der).serial_number
     except (ValueError, TypeError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
@@ -86,8 +86,8 @@ def _presented(tls: ssl.SSLObject) -> list[bytes]:
     public = getattr(tls, "get_unverified_chain", None)  # from Python 3.13 on
     if public is not None:
         return list(public() or ())
-    hidden = getattr(getattr(tls, "_sslobj", None), "get_unverified_chain", None)
-    chain = hidden() if hidden is not None else None
+    private = getattr(getattr(tls, "_sslobj", None), "get_unverified_chain", None)
+    chain = private() if private is not None else None
     if chain is not None:
         return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain]
     leaf = tls.getpeercert(binary_form=True)
@@ -95,7 +95,7 @@ def _presented(tls: ssl.SSLObject) -> list[bytes]:
 
 
 def serial_text(serial: int) -> str:
-    """A serial number as etcd writes it: whole bytes, so that a leading zero is not lost."""
+    """Format a serial number like etcd: in whole bytes, keeping a leading zero."""
     return serial.to_bytes((serial.bit_length() + 7) // 8).hex()
 
 
@@ -116,7 +116,7 @@ def revoked_serials(path: str) -> frozenset[int]:
 
 
 def name_is_allowed(leaf: Leaf, names: Iterable[str], hosts: Iterable[str]) -> bool:
-    """Check the lists of allowed names; if both are empty, all are allowed."""
+    """Whether the certificate has an allowed common name or host. Empty lists allow all."""
     names, hosts = tuple(names), tuple(hosts)
     if not names and not hosts:
         return True

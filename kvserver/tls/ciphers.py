@@ -1,7 +1,7 @@
-"""Cipher suites by the names that Go and etcd's flag use, and what OpenSSL calls them.
+"""Maps the cipher suite names of Go and etcd to those of OpenSSL.
 
-Only suites of TLS 1.2: those of 1.3 are always on, with etcd as with Keydeck. RC4 and 3DES are not
-here: etcd takes them with its Go, no OpenSSL of today does.
+Only TLS 1.2 suites are mapped; those of TLS 1.3 are always enabled, as in etcd. etcd also accepts
+RC4 and 3DES, which current OpenSSL doesn't support.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ CIPHER_SUITES = frozenset(TLS12_SUITES) | TLS13_SUITES
 HTTP2_REQUIRED = frozenset(
     ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
 )
-"""RFC 9113 §9.2.2: a server of HTTP/2 over TLS 1.2 has one of these; etcd refuses to start
-without."""
+"""Suites of which HTTP/2 over TLS 1.2 needs one (RFC 9113 §9.2.2). etcd doesn't start without."""
 
 
 def openssl_ciphers(suites: Iterable[str]) -> str:

@@ -14,8 +14,8 @@ class ClientTls:
     Owner: the event loop."""
 
     def __init__(self, settings: TlsSettings, warn: Warn, server_name: str = "") -> None:
-        """`server_name`, where given, is what the other side's certificate has to be for, in the
-        place of the URL's host (spec/cluster.md §8.1). Raises `TlsError`."""
+        """Load the settings; raise `TlsError`. If given, `server_name` replaces the URL's host when
+        the peer's certificate is verified (spec/cluster.md §8.1)."""
         self.server_name = server_name
         self._settings = settings
         self._warn = warn
@@ -32,7 +32,7 @@ class ClientTls:
         return self._context.value()
 
     def is_allowed(self, tls: ssl.SSLObject | ssl.SSLSocket) -> bool:
-        """The allow-lists hold in both directions, as with etcd."""
+        """Whether the server's certificate has an allowed name, which etcd checks too."""
         settings = self._settings
         names, hosts = settings.allowed_cns, settings.allowed_hostnames
         if not names and not hosts:

@@ -1,5 +1,4 @@
-"""Error messages for failed handshakes, with the texts of Go's TLS, for which operators may have
-rules."""
+"""Error messages for failed handshakes. They use Go's texts, which operators' alerts may match."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ _VERIFY = {
     21: "certificate signed by unknown authority",
     26: "certificate specifies an incompatible key usage",
 }
-"""By OpenSSL's X509_V_ERR numbers."""
+"""Go's messages by OpenSSL's X509_V_ERR number."""
 _ALERT = "_ALERT_"
 
 
@@ -40,7 +39,7 @@ def explain(error: BaseException) -> str:
     if isinstance(error, ssl.SSLError) and error.reason:
         reason = error.reason
         if _ALERT in reason:
-            words = reason.partition(_ALERT)[2].replace("_", " ").lower()
-            return f"remote error: tls: {words}"
+            alert = reason.partition(_ALERT)[2].replace("_", " ").lower()
+            return f"remote error: tls: {alert}"
         return _REASONS.get(reason, f"tls: {reason.replace('_', ' ').lower()}")
     return str(error) or type(error).__name__

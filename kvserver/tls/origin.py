@@ -22,7 +22,7 @@ class Resolver(Protocol):
 
 
 class SystemResolver:
-    """The machine's own, outside the loop's thread; what it cannot find is an empty list."""
+    """The system's DNS resolver, run in a thread. A failed lookup returns an empty list."""
 
     async def addresses_of(self, name: str) -> list[str]:
         loop = asyncio.get_running_loop()
@@ -42,7 +42,8 @@ class SystemResolver:
 
 
 async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
-    """Raises `TlsRefused`. `remote` is an IP address; "" is a Unix socket, which has none."""
+    """Raise `TlsRefused` unless the certificate matches the IP address `remote`. A Unix socket ("")
+    is always accepted."""
     names, listed = dns_names(leaf), addresses(leaf)
     if not remote or (not names and not listed):
         return
@@ -51,16 +52,18 @@ async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
     if not names:
         raise TlsRefused(f"x509: certificate is valid for {', '.join(listed)}, not {remote}")
     if not await _resolves_to(remote, names, resolver):
-        shown = " ".join(json.dumps(name) for name in names)
-        raise TlsRefused(f"tls: {json.dumps(remote)} does not match any of DNSNames [{shown}]")
+        quoted_names = " ".join(json.dumps(name) for name in names)
+        raise TlsRefused(
+            f"tls: {json.dumps(remote)} does not match any of DNSNames [{quoted_names}]"
+        )
 
 
 async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> bool:
-    wanted = parse_address(remote)
+    remote_address = parse_address(remote)
     for name in names:
         if not name.startswith("*."):
             found = await resolver.addresses_of(name)
-            if wanted in map(parse_address, found):
+            if remote_address in map(parse_address, found):
                 return True
     wildcards = [name for name in names if name.startswith("*.")]
     if not wildcards:

@@ -13,23 +13,24 @@ Signature = tuple[tuple[int, int, int, int] | None, ...]
 
 
 class Reloading(Generic[T]):
-    """Each access costs one `stat` per file. If the new files are invalid, that is logged once and
-    the previous value stays, because a new certificate often arrives a moment before its key."""
+    """A value that is reloaded when its files change. Each access costs one `stat` per file.
+    Invalid files are logged once and the previous value stays, because a new certificate often
+    arrives just before its key."""
 
-    def __init__(self, paths: Iterable[str], make: Callable[[], T], warn: Warn) -> None:
-        """Raises the errors of `make`, because there is no previous value yet."""
+    def __init__(self, paths: Iterable[str], load: Callable[[], T], warn: Warn) -> None:
+        """Load the first value. Raises the errors of `load`."""
         self._paths = tuple(path for path in paths if path)
-        self._make = make
+        self._load = load
         self._warn = warn
-        self._seen = self._signature()
-        self._value = make()
+        self._last_signature = self._signature()
+        self._value = load()
 
     def value(self) -> T:
         seen = self._signature()
-        if seen != self._seen:
-            self._seen = seen
+        if seen != self._last_signature:
+            self._last_signature = seen
             try:
-                self._value = self._make()
+                self._value = self._load()
             except TlsError as error:
                 self._warn(
                     "cannot use changed TLS files; going on with the former ones",

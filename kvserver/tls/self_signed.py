@@ -1,6 +1,5 @@
-"""The certificates of `--auto-tls` and `--peer-auto-tls`, as etcd makes and keeps them: in
-`<data-dir>/fixtures/client` and `/peer`, reused while they are there (spec/config.md §5 rule 8).
-"""
+"""Creates the certificates of `--auto-tls` and `--peer-auto-tls`. As in etcd, they are kept in
+`<data-dir>/fixtures/client` and `/peer`, and reused (spec/config.md §5 rule 8)."""
 
 from __future__ import annotations
 
@@ -28,8 +27,8 @@ def self_signed_pair(
     *,
     is_for_clients_too: bool = False,
 ) -> tuple[str, str]:
-    """The paths of certificate and key; both are made if one of them is missing. `hosts` are names
-    and addresses without ports. `is_for_clients_too`: members also dial with it."""
+    """Return the paths of certificate and key, creating both if one is missing. `hosts` have no
+    ports. `is_for_clients_too` also allows client authentication."""
     if validity_years <= 0:
         raise TlsError("selfSignedCertValidity is invalid,it should be greater than 0")
     cert_path, key_path = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")
@@ -99,7 +98,7 @@ def general_name(host: str) -> x509.GeneralName:
 
 
 def _write(path: str, data: bytes, mode: int) -> None:
-    """Write the whole file or none."""
+    """Write a file atomically."""
     temporary = path + ".tmp"
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
     descriptor = os.open(temporary, flags, mode)

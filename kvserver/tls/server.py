@@ -1,4 +1,4 @@
-"""TLS of one kind of listener. Owner: the loop."""
+"""TLS for the client or peer listeners. Owner: the loop."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOT_ALLOWED = "client certificate authentication failed"
 
 
 class ServerTls:
-    """The interface that the transport uses for every connection (`transport.TlsSource`)."""
+    """A listener's TLS context and certificate checks; implements `transport.TlsSource`."""
 
     def __init__(
         self,
@@ -30,8 +30,8 @@ class ServerTls:
         checks_origin: bool = False,
         resolver: Resolver | None = None,
     ) -> None:
-        """Raises `TlsError` if the files cannot be used. `checks_origin`: a member has to come
-        from where its certificate says that it lives."""
+        """Load the files; raise `TlsError`. With `checks_origin`, a member's address must match its
+        certificate."""
         settings.require_pair()
         files = (
             settings.cert_file,
@@ -48,12 +48,10 @@ class ServerTls:
         self._checks_origin = checks_origin and settings.demands_certificates
 
     def context(self) -> ssl.SSLContext:
-        """The context for the next handshake."""
         return self._context.value()
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
-        """Raises `TlsRefused` for clients whose certificate is valid but not allowed by the
-        flags."""
+        """Raise `TlsRefused` if the flags don't allow the client's valid certificate."""
         leaf = tls.getpeercert()
         if not leaf:
             return

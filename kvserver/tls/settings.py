@@ -20,8 +20,8 @@ class TlsError(FatalError):
 
 
 class TlsSettings(NamedTuple):
-    """Paths are "" if not set. `is_self_signed`: this member has created the certificate, so others
-    can't verify it (spec/config.md §5 rule 8)."""
+    """The TLS flags for clients or for peers. Unset paths are "". `is_self_signed` means that this
+    member created the certificate, so others can't verify it (spec/config.md §5 rule 8)."""
 
     cert_file: str = ""
     key_file: str = ""
@@ -43,11 +43,11 @@ class TlsSettings(NamedTuple):
 
     @property
     def demands_certificates(self) -> bool:
-        """A trusted CA alone already demands client certificates, as etcd has it (rule 3)."""
+        """Whether clients need a certificate. As in etcd, a trusted CA implies that (rule 3)."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
     def require_pair(self) -> None:
-        """Raises `TlsError` in etcd's words unless certificate and key are both named."""
+        """Raise `TlsError` with etcd's message unless both certificate and key are set."""
         if not self.cert_file or not self.key_file:
             raise TlsError(
                 "KeyFile and CertFile must both be present"
@@ -72,13 +72,13 @@ class TlsSettings(NamedTuple):
     # -- contexts
 
     def server_context(self) -> ssl.SSLContext:
-        """Raises `TlsError` that names the invalid file."""
+        """Create a listener's context. Raises `TlsError` that names the invalid file."""
         context = self._context(ssl.PROTOCOL_TLS_SERVER)
         context.set_alpn_protocols(ALPN_PROTOCOLS)
         load_pair(context, self.cert_file, self.key_file)
         if self.is_self_signed and not self.version_max and self.version_min == "TLS1.2":
-            # Made as etcd makes them, on P-521, and gRPC's own clients do not take signatures of
-            # that curve. TLS 1.3 ties the hash to the curve, TLS 1.2 leaves them SHA-256.
+            # Like etcd's, the certificate uses P-521, whose TLS 1.3 signatures gRPC clients reject.
+            # TLS 1.2 allows SHA-256 with that curve.
             context.maximum_version = ssl.TLSVersion.TLSv1_2
         if self.client_cert_file:
             load_pair(self._context(ssl.PROTOCOL_TLS_CLIENT), *self.client_pair)
@@ -91,8 +91,8 @@ class TlsSettings(NamedTuple):
         return context
 
     def client_context(self) -> ssl.SSLContext:
-        """For dialling members. Offers no ALPN: an etcd member that is offered h2 takes it, and
-        speaks HTTP/1.1 all the same (spec/peer.md §8)."""
+        """Create the context for connections to members. It offers no ALPN, because etcd would
+        accept h2 but still use HTTP/1.1 (spec/peer.md §8)."""
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         if self.is_self_signed:
             context.check_hostname = False
@@ -121,7 +121,7 @@ class TlsSettings(NamedTuple):
         return context
 
     def _load_authorities(self, context: ssl.SSLContext) -> None:
-        """The trusted CAs; without any, those of this machine."""
+        """Load the trusted CAs, or the system's if none are configured."""
         path = self.trusted_ca_file
         if not path:
             context.load_default_certs()
@@ -134,8 +134,8 @@ class TlsSettings(NamedTuple):
 
 
 def client_context(cafile: str = "") -> ssl.SSLContext:
-    """For connections to servers whose certificates the CAs in `cafile` have signed, or those of
-    this machine. Raises `OSError`, which includes `ssl.SSLError`.
+    """Create a client context that trusts the CAs in `cafile`, or the system's. Raises `OSError`,
+    which includes `ssl.SSLError`.
 
     Unlike `ssl.create_default_context` from Python 3.13 on, it accepts certificates without an
     Authority Key Identifier, as Go does.
@@ -149,10 +149,10 @@ def client_context(cafile: str = "") -> ssl.SSLContext:
 
 
 def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
-    """Raises `TlsError`, in Go's words where it has any."""
-    for path, what in ((cert_file, "certificate"), (key_file, "key")):
+    """Load a certificate and its key. Raises `TlsError`, with Go's message if there is one."""
+    for path, description in ((cert_file, "certificate"), (key_file, "key")):
         if _PEM_BEGIN not in read_file(path):
-            raise TlsError(f"tls: failed to find any PEM data in {what} input ({path})")
+            raise TlsError(f"tls: failed to find any PEM data in {description} input ({path})")
 
     def no_password() -> str:
         raise TlsError(f"the key {key_file!r} is encrypted; a server cannot ask for its password")
@@ -172,7 +172,7 @@ def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
 
 
 def read_file(path: str) -> bytes:
-    """Raises `TlsError` as Go words it."""
+    """Read a file. Raises `TlsError` with Go's message."""
     try:
         return Path(path).read_bytes()
     except OSError as error:
@@ -180,4 +180,4 @@ def read_file(path: str) -> bytes:
 
 
 Warn = Callable[..., None]
-"""Logger.warn: a message and fields."""
+"""The type of `Logger.warn`."""

@@ -1,10 +1,10 @@
-"""A connection whose protocol isn't known yet: TLS handshake, then the first bytes.
+"""Accepts connections, runs their TLS handshake and detects their protocol.
 
-Without TLS it is the HTTP/2 preface or something else (spec/wire-api.md §3.4). With TLS, ALPN names
-the protocol; if the client sent none, the first bytes decide. A listener that accepts both
-recognises TLS by the first byte. Handshake and preface have deadlines. If there are too many
-connections or handshakes, an older one makes room (`admission.py`). Handshakes take turns, so that
-a burst doesn't block the event loop.
+Without TLS, the HTTP/2 preface selects HTTP/2 (spec/wire-api.md §3.4). With TLS, ALPN names the
+protocol; without ALPN, the first bytes decide. A listener that accepts both recognises TLS by the
+first byte. Handshake and preface have deadlines. If there are too many connections or handshakes,
+an older one is closed (`admission.py`). Handshakes take turns, so that a burst doesn't block the
+event loop.
 
 TLS starts after the first bytes have arrived, and they are then passed to the loop's TLS layer:
 uvloop can't pause reading in `connection_made`, so bytes of the handshake may arrive before
@@ -42,7 +42,7 @@ class Acceptor:
         serve_http: bool = True,
         accept_plain: bool = False,
     ) -> None:
-        """With `tls`, connections without TLS are accepted only if `accept_plain` is set."""
+        """Create the factory. With `tls`, plain connections are accepted only if `accept_plain`."""
         self.context = context
         self.tls = tls
         self.serve_grpc = serve_grpc
@@ -53,7 +53,7 @@ class Acceptor:
         self.starts = Turns(context.turns.scheduler)
         """Handshakes that wait to begin. Their time limit doesn't run yet."""
         self.steps = Turns(context.turns.scheduler)
-        """Input of handshakes in progress, which doesn't wait for those."""
+        """Input of handshakes in progress. It doesn't wait behind `starts`."""
 
     def __call__(self) -> ProtocolDetector:
         return ProtocolDetector(self)
@@ -75,8 +75,8 @@ class ProtocolDetector(asyncio.Protocol):
         self._tls: ssl.SSLObject | None = None
         """The result of a finished handshake."""
         self._server_name = ""
-        self._is_readable = acceptor.tls is None
-        """The first bytes are HTTP, not a TLS handshake."""
+        self._expects_http = acceptor.tls is None
+        """Whether the next input is HTTP, not a TLS handshake."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]
@@ -101,15 +101,15 @@ class ProtocolDetector(asyncio.Protocol):
             return
         self._data += data
         acceptor = self._acceptor
-        if not self._is_readable and not self._has_hello and self._transport is not None:
+        if not self._expects_http and not self._has_hello and self._transport is not None:
             if data[0] == _TLS_HANDSHAKE:
                 self._begin_handshake(data)
             elif acceptor.accept_plain:
-                self._is_readable = True
+                self._expects_http = True
             else:
                 self._transport.pause_reading()
                 self._reject("tls: first record does not look like a TLS handshake")
-        if self._is_readable:
+        if self._expects_http:
             self._sniff()
 
     def _begin_handshake(self, hello: bytes) -> None:
@@ -144,13 +144,13 @@ class ProtocolDetector(asyncio.Protocol):
         hello, self._data = self._data, b""
         try:
             seconds = limits.handshake_seconds
-            secured = await start_tls(transport, self, tls.context(), hello, seconds, turns)
-            if secured is None or secured.is_closing() or self._rejected:
+            tls_transport = await start_tls(transport, self, tls.context(), hello, seconds, turns)
+            if tls_transport is None or tls_transport.is_closing() or self._rejected:
                 self._no_longer_pending()
                 return
-            self._transport = secured
-            self._tls = secured.get_extra_info("ssl_object")
-            await self._check(tls, secured)
+            self._transport = tls_transport
+            self._tls = tls_transport.get_extra_info("ssl_object")
+            await self._check(tls, tls_transport)
         except TlsRefused as refusal:
             self._reject(str(refusal))
             return
@@ -158,10 +158,10 @@ class ProtocolDetector(asyncio.Protocol):
             self._reject(tls.explain(error))
             return
         handshakes.discard(self)
-        if secured.is_closing() or self._rejected:
+        if tls_transport.is_closing() or self._rejected:
             self._no_longer_pending()
             return
-        self._is_readable = True
+        self._expects_http = True
         self._await_preface()
         assert self._tls is not None
         if self._tls.selected_alpn_protocol() == "http/1.1":
@@ -169,15 +169,14 @@ class ProtocolDetector(asyncio.Protocol):
         else:
             self._sniff()
 
-    async def _check(self, tls: TlsSource, secured: asyncio.Transport) -> None:
-        """Check the client's certificate. That may need name look-ups; data that arrives meanwhile
-        stays in the socket."""
+    async def _check(self, tls: TlsSource, tls_transport: asyncio.Transport) -> None:
+        """Check the client's certificate. Input stays in the socket during DNS lookups."""
         assert self._tls is not None
-        secured.pause_reading()
+        tls_transport.pause_reading()
         async with asyncio.timeout(self._context.limits.handshake_seconds):
             await tls.check(self._tls, self._host)
-        if not secured.is_closing():
-            secured.resume_reading()
+        if not tls_transport.is_closing():
+            tls_transport.resume_reading()
 
     def _cancel_deadline(self) -> None:
         if self._deadline is not None:
@@ -249,7 +248,7 @@ class ProtocolDetector(asyncio.Protocol):
         received: bytes,
     ) -> None:
         transport.set_protocol(connection)
-        # A preface or half a request doesn't protect a connection from being replaced.
+        # The connection can be evicted until its first complete request.
         self._context.unused.add(connection, self._host, lambda reason: connection.abort())
         connection.start()
         if received:
@@ -265,7 +264,7 @@ class ProtocolDetector(asyncio.Protocol):
 
 
 def _names_of(tls: ssl.SSLObject) -> dict[str, list[str]]:
-    """The subject's alternative names in the client's certificate, for the log."""
+    """Return the subject alternative names of the client's certificate, for the log."""
     certificate: Any = tls.getpeercert() or {}
     names = certificate.get("subjectAltName", ())
     return {

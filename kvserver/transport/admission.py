@@ -1,7 +1,7 @@
 """Chooses the connection that is closed when a limit is reached.
 
-Rejecting the newest one would let a client that stalls its connections shut all others out. The
-address with the most connections loses its oldest one instead. Owner: the event loop.
+Rejecting the newest connection would let a client that stalls its connections block all others. So
+the oldest connection of the address with the most connections is closed. Owner: the event loop.
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ from collections.abc import Callable
 from itertools import islice
 
 HOSTS_COMPARED_MAX = 64
-"""Only the addresses that have been here longest are compared, so that a choice takes constant
-time."""
+"""Number of addresses that are compared (the oldest), so that a choice takes constant time."""
 
 Close = Callable[[str], None]
 """Closes a connection; the argument is the reason, for the log."""
@@ -40,7 +39,7 @@ class Evictable:
                 del self._by_host[host]
 
     def evict(self, reason: str) -> None:
-        """Close one connection. There must be one."""
+        """Close one connection. The set must not be empty."""
         connections = max(islice(self._by_host.values(), HOSTS_COMPARED_MAX), key=len)
         connection, close = next(iter(connections.items()))
         self.discard(connection)

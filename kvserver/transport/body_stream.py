@@ -8,11 +8,10 @@ from collections.abc import Callable
 
 
 class BodyStream:
-    """An async iterator over parts of the body. `taken(n)` tells the connection that n bytes were
-    read."""
+    """An async iterator over the parts of a body. Calls `on_read(n)` after n bytes were read."""
 
-    def __init__(self, taken: Callable[[int], None]) -> None:
-        self._taken = taken
+    def __init__(self, on_read: Callable[[int], None]) -> None:
+        self._on_read = on_read
         self._pieces: deque[bytes] = deque()
         self._ended = False
         self._closed = False
@@ -30,7 +29,7 @@ class BodyStream:
         self._changed.set()
 
     def fail(self) -> None:
-        """The peer went away in the middle: the reader gets ConnectionResetError."""
+        """Make the reader raise ConnectionResetError, because the client has disconnected."""
         self._closed = not self._ended
         self.end()
 
@@ -47,5 +46,5 @@ class BodyStream:
             await self._changed.wait()
         piece = self._pieces.popleft()
         self.held_bytes -= len(piece)
-        self._taken(len(piece))
+        self._on_read(len(piece))
         return piece

@@ -18,18 +18,18 @@ from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.turns import Turns
 
 Log = Callable[[str, str, dict[str, Any]], None]
-"""(level, message, fields)"""
+"""A log function: (level, message, fields)."""
 ErrorStatus = Callable[[BaseException], tuple[int, str] | None]
 """The gRPC status of an exception that is not an RpcError, or None if it has none."""
 HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 WantsBodyStream = Callable[[str, str], bool]
 """(method, path) -> whether the handler starts before the body has arrived."""
 WebSocketRefusal = Callable[[HttpRequest], HttpResponse | None]
-"""Why a handshake is refused, or None to accept it; asked before anything is answered."""
+"""Returns the response that rejects a WebSocket handshake, or None to accept it."""
 
 
 class Connection(Protocol):
-    """The interface of a connection for the server, for all protocols."""
+    """The interface that the server uses for connections of any protocol."""
 
     @property
     def open_streams(self) -> int: ...
@@ -39,7 +39,7 @@ class Connection(Protocol):
 
 @dataclass
 class ServerContext:
-    """Owner: the event loop."""
+    """The handlers, limits and connections of one server. Owner: the event loop."""
 
     loop: asyncio.AbstractEventLoop
     limits: TransportLimits
@@ -61,7 +61,7 @@ class ServerContext:
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)
     connections_accepted: int = 0
     connections_pending: int = 0
-    """Accepted, and their protocol not known yet."""
+    """Number of accepted connections whose protocol isn't known yet."""
     is_draining: bool = False
     has_websocket_module: bool = False
 
@@ -76,8 +76,8 @@ class ServerContext:
         self.connection_closed.set()
 
     def status_of(self, error: BaseException, path: str) -> tuple[int, str]:
-        """The gRPC status for a handler's exception. An unexpected one is logged, and the client
-        doesn't get its text."""
+        """Return the gRPC status for a handler's exception. An unexpected one is logged, and its
+        text isn't sent."""
         if isinstance(error, RpcError):
             return error.code, error.message
         status = self.error_status(error)

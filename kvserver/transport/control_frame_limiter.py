@@ -11,21 +11,21 @@ from __future__ import annotations
 from typing import Final
 
 BYTES_PER_FRAME: Final = 64
-"""Bytes sent to the peer that pay for one frame of it."""
+"""Number of sent bytes that allow the peer one more control frame."""
 
 FRAMES_PER_MESSAGE: Final = 2
-"""Frames that a message of a stream pays for: clients give each message's window back on the
-stream and on the connection, and keep-alives come and go one by one."""
+"""Control frames allowed per stream message: clients send a WINDOW_UPDATE for the stream and one
+for the connection."""
 
 
 class ControlFrameLimiter:
-    __slots__ = ("_burst", "_debt", "_rate", "_spent", "_then")
+    __slots__ = ("_burst", "_checked_at", "_debt", "_rate", "_spent")
 
     def __init__(self, burst: int, per_second: float, now: float) -> None:
         self._burst = burst
         self._rate = per_second
         self._debt = 0.0
-        self._then = now
+        self._checked_at = now
         self._spent = 0.0
         """The part of the connection's credit that has been used."""
 
@@ -37,11 +37,11 @@ class ControlFrameLimiter:
     def exceeded(
         self, now: float, bytes_sent: int, calls_ended: int, stream_messages: int = 0
     ) -> bool:
-        """Reduce the debt by what the connection has earned since it began, then by time."""
+        """Reduce the debt by completed work and elapsed time; return whether it is too high."""
         earned = bytes_sent / BYTES_PER_FRAME + calls_ended + stream_messages * FRAMES_PER_MESSAGE
         paid = min(self._debt, earned - self._spent)
         self._spent += paid
         self._debt -= paid
-        self._debt = max(0.0, self._debt - (now - self._then) * self._rate)
-        self._then = now
+        self._debt = max(0.0, self._debt - (now - self._checked_at) * self._rate)
+        self._checked_at = now
         return self._debt > self._burst

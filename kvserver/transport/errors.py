@@ -1,10 +1,10 @@
-"""Errors of connections: refusals, and faults of the peer."""
+"""gRPC and HTTP/2 error codes, and the exceptions that carry them."""
 
 from __future__ import annotations
 
 from typing import Final
 
-# gRPC status codes the transport itself answers with, by their numbers on the wire.
+# The gRPC status codes that the transport itself sends.
 OK: Final = 0
 CANCELLED: Final = 1
 UNKNOWN: Final = 2
@@ -28,7 +28,7 @@ ENHANCE_YOUR_CALM: Final = 0xB
 
 
 class RpcError(Exception):
-    """A call ends with this gRPC status instead of a reply."""
+    """An error that ends a call with a gRPC status."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -37,7 +37,7 @@ class RpcError(Exception):
 
 
 class ConnectionFault(Exception):
-    """The peer broke HTTP/2 in a way that ends the connection: GOAWAY with `code`."""
+    """An HTTP/2 protocol error that ends the connection with a GOAWAY frame."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)

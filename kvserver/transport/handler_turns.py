@@ -1,4 +1,4 @@
-"""Turns of the tasks that serve one connection."""
+"""Schedules the handler tasks of one connection."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from kvserver.transport.turns import TASK_SECONDS, Turns
 
 
 class HandlerTurns:
-    """One of a connection's tasks goes on at a time, so that a connection with many of them has no
-    more turns than one with a single task. Owner: the loop."""
+    """Resumes one task of a connection at a time, so that a connection with many tasks gets no more
+    turns than others. Owner: the loop."""
 
     __slots__ = ("_loop", "_turns", "_waiting")
 
@@ -20,7 +20,7 @@ class HandlerTurns:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def begin(self) -> None:
-        """Before a piece of work: waits if clients have used up this iteration of the loop."""
+        """Wait for a turn if the time budget of this loop iteration is used up."""
         if self._turns.check_clock():
             await self.next_turn()
 

@@ -14,7 +14,7 @@ BODILESS = frozenset((204, 304))
 
 
 class HttpError(Exception):
-    """The request is answered with this status and a line of text."""
+    """An error that is sent as an HTTP status and a line of text."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -25,14 +25,14 @@ class HttpError(Exception):
 class HttpRequest(NamedTuple):
     method: str
     path: str
-    """Percent-decoding is the handler's business."""
+    """The path, not percent-decoded."""
     query: str
     headers: Mapping[str, str]
-    """Lower-case names; the values of a repeated name joined with a comma."""
+    """Values by lower-case name. Repeated headers are joined with commas."""
     body: bytes
     remote: Remote
     chunks: AsyncIterator[bytes] | None = None
-    """The body as it arrives, where the server was asked to stream it; `body` is empty then."""
+    """The body of a streamed request; `body` is then empty."""
 
 
 WritePiece = Callable[[bytes], bool]
@@ -43,11 +43,11 @@ class HttpResponse:
     status: int = 200
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | AsyncIterator[bytes] = b""
-    """An iterator is sent piece by piece, and is closed when the peer goes away."""
+    """The body. An iterator is streamed, and is closed when the client disconnects."""
     on_streaming: Callable[[WritePiece], None] | None = None
-    """Called when an iterator may write, with a function that writes a part of the body directly
-    instead of taking two iterations of the loop. The function returns False if the peer doesn't
-    read at the moment; then the iterator continues. HTTP/1.1 only."""
+    """Callback that receives a function to write body parts directly, which saves two loop
+    iterations per part. The function returns False while the client isn't reading; the iterator
+    then takes over. HTTP/1.1 only."""
 
 
 def text_response(status: int, line: str, **headers: str) -> HttpResponse:
@@ -58,7 +58,7 @@ NOT_FOUND = text_response(404, "404 page not found")
 
 
 def response_headers(response: HttpResponse, head_only: bool) -> list[tuple[str, str]]:
-    """Name-value pairs in lower case, with date and content-length where they belong."""
+    """Return the headers with lower-case names, adding date and content-length if needed."""
     headers = [(name.lower(), str(value)) for name, value in response.headers.items()]
     names = {name for name, _ in headers}
     if "date" not in names:
@@ -77,8 +77,7 @@ def response_headers(response: HttpResponse, head_only: bool) -> list[tuple[str,
 
 
 def _one_line(value: str) -> str:
-    """Removes line breaks, because a header value with text from a request could otherwise add
-    headers to the response."""
+    """Remove line breaks from a header value, to prevent header injection."""
     return value.replace("\r", " ").replace("\n", " ")
 
 

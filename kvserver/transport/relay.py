@@ -6,7 +6,7 @@ import asyncio
 
 
 class Relay(asyncio.Protocol):
-    """One of the two connections. It isn't read while the other one accepts no more data."""
+    """One side of a relay. It isn't read while the other side's write buffer is full."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None

@@ -12,7 +12,8 @@ _IPV4_IN_IPV6 = "::ffff:"
 
 @dataclass(slots=True)
 class Remote:
-    """`common_name` is that of a client certificate this connection's own handshake verified."""
+    """A client's address and TLS identity. `common_name` is from the certificate that was verified
+    in this connection's handshake."""
 
     address: str
     is_tls: bool = False
@@ -20,11 +21,11 @@ class Remote:
     certificate: Any = None
     """The verified certificate as `SSLSocket.getpeercert` gives it, or None."""
     author: Any = field(default=None, compare=False, repr=False)
-    """Its place in the author log (storage/author_log.py)."""
+    """The client's record in the author log (storage/author_log.py)."""
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
-    """host:port, as etcd writes it; empty for a Unix socket."""
+    """Return the remote host:port in etcd's format; empty for a Unix socket."""
     name = transport.get_extra_info("peername")
     if isinstance(name, tuple) and len(name) >= 2:
         return host_and_port(_host(name), name[1])
@@ -42,7 +43,7 @@ def host_and_port(host: str, port: int) -> str:
 
 
 def _host(name: tuple[Any, ...]) -> str:
-    """Without the prefix that a socket for both families puts before an IPv4 address."""
+    """Return the host of a socket address, without the prefix of an IPv4-mapped address."""
     return str(name[0]).removeprefix(_IPV4_IN_IPV6)
 
 

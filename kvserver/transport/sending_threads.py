@@ -19,12 +19,12 @@ Done = Callable[[list[Part]], None]
 
 PARTS_MAX: Final = os.sysconf("SC_IOV_MAX")
 QUEUED_MAX: Final = 16
-"""Each queued send holds a descriptor, from those that are reserved for the server."""
+"""Maximum number of queued sends. Each holds one of the server's reserved file descriptors."""
 
 
 class SendingThreads:
-    """They start when they are needed. A ThreadPoolExecutor would take 0.3 ms more for 5 MB.
-    Owner: the event loop."""
+    """A pool of sending threads, started on demand. A ThreadPoolExecutor would take 0.3 ms more for
+    5 MB. Owner: the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads_max: int) -> None:
         self._loop = loop
@@ -33,9 +33,9 @@ class SendingThreads:
         self._queue: SimpleQueue[tuple[int, list[Part], Done] | None] = SimpleQueue()
 
     def send(self, transport: asyncio.Transport, parts: list[Part], done: Done) -> bool:
-        """Send `parts`, at most PARTS_MAX, then call `done` with the rest that the socket hasn't
-        accepted. Until then, nothing else may be sent. False if the process can't have another
-        thread or descriptor: nothing is sent."""
+        """Send up to PARTS_MAX `parts` in a thread, then call `done` with the unsent rest. Send
+        nothing else until then. Returns False, without sending, if no thread or descriptor is
+        available."""
         if self._queue.qsize() >= QUEUED_MAX:
             return False
         try:
@@ -50,7 +50,7 @@ class SendingThreads:
         return True
 
     def close(self) -> None:
-        """End the threads after what they have been given."""
+        """Stop the threads after their queued work."""
         for _ in range(self._threads):
             self._queue.put(None)
         self._threads = 0
@@ -66,11 +66,11 @@ class SendingThreads:
                 os.close(descriptor)
             with suppress(RuntimeError):  # the loop is closed: the server has ended
                 self._loop.call_soon_threadsafe(done, rest_of(parts, sent))
-            del work, parts  # while the thread waits, it keeps no response
+            del work, parts  # free the response while the thread waits
 
 
 def rest_of(parts: list[Part], sent: int) -> list[Part]:
-    """`parts` without the first `sent` bytes."""
+    """Return `parts` without the first `sent` bytes."""
     for index, part in enumerate(parts):
         if sent < len(part):
             return [memoryview(part)[sent:], *parts[index + 1 :]]

@@ -28,13 +28,13 @@ from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
 
 ALPN_PROTOCOLS = ["h2", "http/1.1"]
-"""For `SSLContext.set_alpn_protocols`."""
+"""The protocols to pass to `SSLContext.set_alpn_protocols`."""
 BACKLOG = 4096
 _CLOSE_SECONDS = 0.5
 
 
 class Server:
-    """One set of methods on any number of listeners."""
+    """Serves one set of gRPC methods on any number of listeners."""
 
     def __init__(
         self,
@@ -49,8 +49,7 @@ class Server:
         turns: Turns | None = None,
         traffic: Traffic | None = None,
     ) -> None:
-        """Without `websocket_refusal` no WebSocket is accepted. Deadlines use the clock of
-        `turns`."""
+        """Create a server. It accepts WebSockets only if `websocket_refusal` is given."""
         loop = asyncio.get_running_loop()
         limits = limits or TransportLimits()
         turns = turns or Turns(Scheduler(loop, loop.time))

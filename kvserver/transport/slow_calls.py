@@ -19,11 +19,10 @@ from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.http2.unary_call import UnaryCall
 
 CHECKS_PER_THRESHOLD = 2
-"""With a threshold of 100 ms and a thousand open calls the checks take half a hundredth of the
-loop's time; five times as many would be felt."""
+"""Checks per threshold. With 100 ms and 1,000 open calls, they take 0.5 % of the loop's time."""
 INTERVAL_SECONDS_MIN = 0.01
 STREAMS_CHECKED_MAX = 10_000
-"""In one check, which takes a millisecond or so then. Of more, some slow calls are not reported."""
+"""Maximum streams per check (about 1 ms). With more, some slow calls aren't reported."""
 
 
 class CompletedCall(NamedTuple):
@@ -34,11 +33,10 @@ class CompletedCall(NamedTuple):
     took_seconds: float
     request: bytes
     code: int
-    """gRPC's."""
     response_parts: Sequence[bytes]
-    """Empty unless the code is OK."""
+    """The response; empty unless the code is OK."""
     item_count: int = 0
-    """Repeated items, if the response has several parts."""
+    """Number of repeated items in a multi-part response."""
 
     @property
     def response_bytes(self) -> int:
@@ -46,13 +44,13 @@ class CompletedCall(NamedTuple):
 
     @property
     def abridged_response(self) -> bytes:
-        """Its first and last part. Decoding all of 100 MB would block the event loop."""
+        """The response's first and last part. Decoding all of 100 MB would block the event loop."""
         parts = self.response_parts
         return parts[0] + parts[-1] if len(parts) > 1 else b"".join(parts)
 
 
 class SlowCall(NamedTuple):
-    """What is remembered of a call that took long. `began` is Unix time in seconds."""
+    """The record of a slow call. `began` is Unix time in seconds."""
 
     began: float
     path: str
@@ -65,7 +63,7 @@ CallReporter = Callable[[CompletedCall], None]
 
 
 class SlowCallMonitor:
-    """Owner: the loop."""
+    """Periodically checks the open unary calls for slow ones. Owner: the loop."""
 
     def __init__(
         self,
@@ -79,8 +77,8 @@ class SlowCallMonitor:
         self._threshold_seconds = threshold_seconds
         self._interval_seconds = max(threshold_seconds / CHECKS_PER_THRESHOLD, INTERVAL_SECONDS_MIN)
         self._report = report
-        self._seen: dict[UnaryCall, float] = {}
-        """Open calls and when each was seen first; those that are reporting have left."""
+        self._first_seen: dict[UnaryCall, float] = {}
+        """When each open call was first seen, for calls that aren't slow yet."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -94,14 +92,14 @@ class SlowCallMonitor:
     def _check(self) -> None:
         self.start()
         now = self._loop.time()
-        before, self._seen = self._seen, {}
+        before, self._first_seen = self._first_seen, {}
         for call in self._open_calls():
             since = before.get(call, now)
             if now - since >= self._threshold_seconds:
                 call.is_monitored = True
                 observe_completion(call, since, self._report)
             else:
-                self._seen[call] = since
+                self._first_seen[call] = since
 
     def _open_calls(self) -> Iterable[UnaryCall]:
         for stream in islice(self._streams(), STREAMS_CHECKED_MAX):
@@ -119,7 +117,7 @@ def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
 
     def reporting(handler: Handler) -> Handler:
         def observed(call: Any, body: bytes) -> Any:
-            if isinstance(call, UnaryCall):  # those of the gateway are calls of another kind
+            if isinstance(call, UnaryCall):  # not a call of the JSON gateway
                 call.is_monitored = True
                 observe_completion(call, call.context.loop.time(), report)
             return handler(call, body)
@@ -132,7 +130,7 @@ def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
 
 
 def observe_completion(call: UnaryCall, since: float, report: CallReporter) -> None:
-    """Report the end of this call, also to earlier observers. `since` is loop time."""
+    """Call `report` when the call ends, in addition to earlier observers. `since` is loop time."""
     earlier = call.on_end
 
     def ended(code: int, parts: Sequence[bytes]) -> None:

@@ -1,4 +1,4 @@
-"""TCP sockets that listen where etcd's would for the same host and port.
+"""Creates listening TCP sockets, at the same addresses as etcd does.
 
 - A name with several addresses gets one socket, at its first IPv4 address if it has one. A host
   without IPv6 often still has `::1 localhost` in /etc/hosts, where nothing can listen.
@@ -27,7 +27,7 @@ async def address_to_listen_at(host: str) -> str:
 
 
 async def bound_socket(host: str, port: int, *, reuse_port: bool = False) -> socket.socket:
-    """A socket to listen on. Raises `OSError`."""
+    """Return a bound socket for a listener. Raises `OSError`."""
     address = await address_to_listen_at(host)
     if address != ANY_ADDRESS:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET

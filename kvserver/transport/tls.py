@@ -1,6 +1,5 @@
-"""The TLS functions that the transport needs from its owner, the start of TLS on a connection whose
-first bytes have been read, and a parser for the server name in a ClientHello, which a failed
-handshake doesn't report."""
+"""TLS for the transport: the `TlsSource` interface, the server's handshake, and a parser for the
+server name in a ClientHello, which a failed handshake doesn't report."""
 
 from __future__ import annotations
 
@@ -17,17 +16,17 @@ _VERSION_AND_RANDOM_BYTES = 2 + 32
 
 
 class TlsRefused(Exception):
-    """The client's certificate is rejected after the handshake; the text says why."""
+    """Raised when a client's certificate is rejected after the handshake."""
 
 
 class TlsSource(Protocol):
-    """TLS of a listener."""
+    """The TLS context and certificate checks of a listener."""
 
     def context(self) -> ssl.SSLContext:
         """The context for the next handshake, with ALPN_PROTOCOLS set."""
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
-        """Raises `TlsRefused`. `remote` is the address without its port, "" if it has none."""
+        """Check the client's certificate; raise `TlsRefused`. `remote` is its IP address, or ""."""
 
     def explain(self, error: BaseException) -> str:
         """Why a handshake failed, for the log."""
@@ -41,37 +40,37 @@ async def start_tls(
     seconds_max: float,
     turns: Turns,
 ) -> asyncio.Transport | None:
-    """The server's side of a handshake. `transport` is paused, `received` came before that."""
+    """Run the server's TLS handshake on a paused `transport`. `received` is input already read."""
     loop = asyncio.get_running_loop()
     paced = _PacedHandshake(transport, received, turns)
     loop.call_soon(paced.begin)  # after `start_tls` has installed the TLS layer, before any input
-    secured = await loop.start_tls(
+    tls_transport = await loop.start_tls(
         transport, protocol, context, server_side=True, ssl_handshake_timeout=seconds_max
     )
     paced.end()
-    return secured
+    return tls_transport
 
 
 class _PacedHandshake(asyncio.Protocol):
-    """Stands between a socket and the loop's TLS layer during the handshake, and passes input on
-    in turns: a step takes up to several milliseconds, and any number may arrive at once."""
+    """Passes handshake input to the loop's TLS layer in turns, because a step takes up to several
+    milliseconds and many may arrive at once."""
 
     def __init__(self, transport: asyncio.Transport, received: bytes, turns: Turns) -> None:
         self._transport = transport
         self._held = received
         self._turns = turns
-        self._layer: Any = None
-        """A BufferedProtocol, on either loop."""
+        self._tls_protocol: Any = None
+        """The loop's TLS protocol, a BufferedProtocol in both asyncio and uvloop."""
 
     def begin(self) -> None:
         if not self._transport.is_closing():
-            self._layer = self._transport.get_protocol()
+            self._tls_protocol = self._transport.get_protocol()
             self._transport.set_protocol(self)
             self._turns.add(self._take_turn)
 
     def end(self) -> None:
         if not self._transport.is_closing():
-            self._transport.set_protocol(self._layer)
+            self._transport.set_protocol(self._tls_protocol)
             self._pass_on()
 
     def data_received(self, data: bytes) -> None:
@@ -82,16 +81,16 @@ class _PacedHandshake(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._pass_on()
-        return bool(self._layer.eof_received())
+        return bool(self._tls_protocol.eof_received())
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._layer.connection_lost(error)
+        self._tls_protocol.connection_lost(error)
 
     def pause_writing(self) -> None:
-        self._layer.pause_writing()
+        self._tls_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._layer.resume_writing()
+        self._tls_protocol.resume_writing()
 
     def _take_turn(self) -> None:
         try:
@@ -104,16 +103,15 @@ class _PacedHandshake(asyncio.Protocol):
         if view and not self._transport.is_closing():
             self._transport.resume_reading()
         while view and not self._transport.is_closing():
-            buffer = self._layer.get_buffer(len(view))
+            buffer = self._tls_protocol.get_buffer(len(view))
             size = min(len(buffer), len(view))
             buffer[:size] = view[:size]
-            self._layer.buffer_updated(size)
+            self._tls_protocol.buffer_updated(size)
             view = view[size:]
 
 
 def server_name_of(hello: bytes) -> str:
-    """The name that a client requests in the first bytes of a connection (RFC 6066 §3); "" if there
-    is none or it isn't complete."""
+    """Return the server name in a ClientHello (RFC 6066 §3); "" if it is missing or incomplete."""
     try:
         return _server_name(memoryview(hello))
     except IndexError:

@@ -11,8 +11,8 @@ from kvserver.transport.slow_calls import CallReporter, SlowCall, SlowCallMonito
 
 
 class Traffic:
-    """Created before the server, because the handlers of its requests need it. Owner: the event
-    loop."""
+    """Connection state that request handlers need, and that is therefore created before the server.
+    Owner: the event loop."""
 
     def __init__(
         self,

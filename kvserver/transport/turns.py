@@ -16,14 +16,14 @@ from kvserver.platform.scheduler import STEP_SECONDS, Scheduler, WorkQueue, do_n
 SLICE_BYTES: Final = 8 * 1024
 """Input that a connection handles before others have their turn: about a hundred small requests."""
 CLOCK_CHECK_BYTES: Final = 1024
-"""Input after which the clock is checked: requests may be small and expensive."""
+"""Bytes of input between clock checks, because small requests may be expensive."""
 CLOCK_CHECK_REQUESTS: Final = 8
 TASK_SECONDS: Final = 0.0002
 """The assumed time of a request whose handler runs later, as a task."""
 
 
 class Turns(WorkQueue):
-    """Owner: the event loop."""
+    """The queue of connections that wait to process input. Owner: the event loop."""
 
     def __init__(self, scheduler: Scheduler, before_turn: Callable[[], None] = do_nothing) -> None:
         super().__init__(scheduler, STEP_SECONDS, before_turn)

@@ -38,7 +38,7 @@ def logged(
 
 
 def test_defaults_give_a_one_member_cluster_named_default() -> None:
-    """Defaults give a one member cluster named default (spec/config.md case 31 and §2)."""
+    """See spec/config.md case 31 and §2."""
     config = loaded()
     assert config.name == "default"
     assert config.data_dir == "default.etcd"
@@ -80,7 +80,7 @@ def test_flag_value_may_contain_equals_signs_and_start_with_a_dash() -> None:
 
 
 def test_variables_set_options_without_a_flag() -> None:
-    """Variables set options without a flag (spec/config.md §1 rules 2, 3)."""
+    """See spec/config.md §1 rules 2, 3."""
     env = {"ETCD_MAX_WALS": "7", "ETCD_PRE_VOTE": "f", "ETCD_GRPC_KEEPALIVE_MIN_TIME": "100ms"}
     config = loaded("--name=x", env=env)
     assert (config.max_wals, config.pre_vote, config.grpc_keepalive_min_time) == (7, False, 0.1)
@@ -106,7 +106,7 @@ def test_empty_variable_counts_as_not_set() -> None:
 
 
 def test_invalid_variable_exits_with_1(capsys: pytest.CaptureFixture[str]) -> None:
-    """Invalid variable exits with 1 (spec/config.md case 30)."""
+    """See spec/config.md case 30."""
     code, text = rejected(capsys, env={"ETCD_QUOTA_BACKEND_BYTES": "abc"})
     assert code == 1
     assert 'invalid value "abc" for ETCD_QUOTA_BACKEND_BYTES: parse error' in text
@@ -131,7 +131,7 @@ def test_passwords_are_not_logged(capfd: pytest.CaptureFixture[str]) -> None:
 
 
 def test_unknown_flag_shows_usage(capsys: pytest.CaptureFixture[str]) -> None:
-    """Case 2 (live)."""
+    """See spec/config.md case 2."""
     code, text = rejected(capsys, "--nope")
     assert code == 2
     assert "flag provided but not defined: -nope" in text
@@ -139,7 +139,7 @@ def test_unknown_flag_shows_usage(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_positional_argument_exits_with_1(capsys: pytest.CaptureFixture[str]) -> None:
-    """Case 3 (live)."""
+    """See spec/config.md case 3."""
     code, text = rejected(capsys, "foo")
     assert (code, '"foo" is not a valid flag' in text) == (1, True)
 
@@ -242,7 +242,7 @@ def test_unknown_feature_gate_is_named(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_version_and_help_exit_with_0(capsys: pytest.CaptureFixture[str]) -> None:
-    """Case 4 (live); §1 rule 10."""
+    """See spec/config.md case 4 and §1 rule 10."""
     for arguments in (["--version"], ["--help"], ["-h"], ["--name=x", "--version"]):
         with pytest.raises(SystemExit) as stop:
             load(arguments, {"ETCD_NAME": "y"})
@@ -258,7 +258,7 @@ def test_version_and_help_exit_with_0(capsys: pytest.CaptureFixture[str]) -> Non
 
 @pytest.mark.parametrize("old", ["--experimental-", "--"])
 def test_older_flag_names_set_the_current_flags(old: str) -> None:
-    """Older flag names set the current flags (spec/config.md §2.8)."""
+    """See spec/config.md §2.8."""
     config = loaded(
         f"{old}watch-progress-notify-interval=5s",
         f"{old}compaction-batch-limit=77",
@@ -292,10 +292,10 @@ def test_older_flags_set_feature_gates() -> None:
     assert not loaded(*both).has_feature("InitialCorruptCheck")
 
 
-def test_feature_gate_defaults_and_meta_gates() -> None:
+def test_feature_gates_have_defaults_that_meta_gates_override() -> None:
     """Alpha gates are off by default and beta gates on; two meta gates set all of a kind (§2.8)."""
-    usual = loaded().feature_gates
-    assert [name for name, on in usual.items() if on] == [
+    defaults = loaded().feature_gates
+    assert [name for name, is_on in defaults.items() if is_on] == [
         "TxnModeWriteWithSharedBuffer",
         "FastLeaseKeepAlive",
     ]
@@ -350,7 +350,7 @@ KUBEADM = [
     ],
 )
 def test_flags_of_kubeadm_are_accepted(spelling: list[str]) -> None:
-    """Flags of kubeadm are accepted (spec/config.md case 19)."""
+    """See spec/config.md case 19."""
     config = loaded(*KUBEADM, *spelling)
     assert config.has_feature("InitialCorruptCheck")
     assert config.watch_progress_notify_interval == 5.0
@@ -373,7 +373,7 @@ def from_file(tmp_path: Path, text: str, *arguments: str, env: Environment | Non
 
 
 def test_config_file_overrides_flags_and_variables(tmp_path: Path) -> None:
-    """Case 13 (live); §1 rule 1."""
+    """See spec/config.md case 13 and §1 rule 1."""
     config = from_file(
         tmp_path, "name: filed\nbogus-key: 3", "--data-dir=X", env={"ETCD_NAME": "from-env"}
     )
@@ -387,7 +387,7 @@ def test_config_file_can_be_set_by_a_variable(tmp_path: Path) -> None:
 
 
 def test_config_file_values_are_parsed(tmp_path: Path) -> None:
-    """Case 14 (live); §3."""
+    """See spec/config.md case 14 and §3."""
     config = from_file(
         tmp_path,
         """

@@ -208,14 +208,14 @@ def test_initial_cluster_defaults_to_the_advertised_peer_urls() -> None:
 
 
 def test_member_that_listens_on_all_addresses_advertises_its_default_route() -> None:
-    """Default-host substitution (§4)."""
-    everywhere = "--listen-peer-urls=http://0.0.0.0:2380"
-    config = checked(everywhere, default_host="10.1.2.3")
+    """See spec/config.md §4."""
+    listen_on_all = "--listen-peer-urls=http://0.0.0.0:2380"
+    config = checked(listen_on_all, default_host="10.1.2.3")
     assert config.initial_advertise_peer_urls == ("http://10.1.2.3:2380",)
     assert config.initial_cluster == {"default": ("http://10.1.2.3:2380",)}
-    assert checked(everywhere).initial_advertise_peer_urls == ("http://localhost:2380",)
+    assert checked(listen_on_all).initial_advertise_peer_urls == ("http://localhost:2380",)
     named = "--initial-advertise-peer-urls=http://h:1"
-    assert checked(everywhere, named, default_host="10.1.2.3").initial_advertise_peer_urls == (
+    assert checked(listen_on_all, named, default_host="10.1.2.3").initial_advertise_peer_urls == (
         "http://h:1",
     )
 

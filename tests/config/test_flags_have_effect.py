@@ -24,7 +24,7 @@ READ_IN_CONFIG = {
     "log-outputs", "log-level", "log-format", "enable-log-rotation", "log-rotation-config-json",
     "quota-backend-bytes", "heartbeat-interval", "election-timeout", "v2-deprecation",
 }  # fmt: skip
-"""Read by config/logging.py or by properties of `Config`."""
+"""Fields that config/logging.py or properties of `Config` read."""
 
 
 def readers(field: str, *, in_config: bool) -> list[str]:
@@ -54,8 +54,7 @@ def test_every_flag_is_used() -> None:
     assert unread == []
 
 
-def test_exceptions_are_up_to_date() -> None:
-    """No flag is listed above although other code reads it."""
+def test_flags_listed_as_exceptions_are_not_read_elsewhere() -> None:
     for name in USED_OTHERWISE:
         assert not readers(FLAGS[name].field, in_config=False), name
     for name in READ_IN_CONFIG:

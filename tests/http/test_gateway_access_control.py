@@ -64,7 +64,7 @@ async def test_client_that_is_not_a_browser_can_send_any_content_type(
     assert (await ask(app(cors=("https://good.example",)), headers)).status == 200
 
 
-async def test_pages_of_all_origins_are_allowed_by_default_but_forms_are_not() -> None:
+async def test_default_cors_allows_all_origins_but_rejects_form_posts() -> None:
     assert (await ask(app(), PAGE | JSON)).status == 200
     assert (
         await ask(app(), PAGE | {"content-type": "application/json; charset=utf-8"})
@@ -76,18 +76,18 @@ async def test_pages_of_all_origins_are_allowed_by_default_but_forms_are_not() -
 
 async def test_only_configured_origins_are_allowed() -> None:
     subject = app(cors=("https://good.example",))
-    good = await ask(subject, PAGE | JSON | {"origin": "https://good.example"})
-    assert good.status == 200
-    assert good.headers["Access-Control-Allow-Origin"] == "https://good.example"
+    allowed = await ask(subject, PAGE | JSON | {"origin": "https://good.example"})
+    assert allowed.status == 200
+    assert allowed.headers["Access-Control-Allow-Origin"] == "https://good.example"
     for headers in (PAGE, {"origin": "null"}, {"sec-fetch-site": "cross-site"}):
-        bad = await ask(subject, headers | JSON)
-        assert bad.status == 403
-        assert "Access-Control-Allow-Origin" not in bad.headers
+        rejected = await ask(subject, headers | JSON)
+        assert rejected.status == 403
+        assert "Access-Control-Allow-Origin" not in rejected.headers
 
 
-async def test_page_of_the_own_host_is_allowed() -> None:
-    own = {"origin": "http://127.0.0.1:2379", "host": "127.0.0.1:2379"}
-    assert (await ask(app(cors=("https://good.example",)), own | JSON)).status == 200
+async def test_same_origin_request_is_allowed() -> None:
+    same_origin = {"origin": "http://127.0.0.1:2379", "host": "127.0.0.1:2379"}
+    assert (await ask(app(cors=("https://good.example",)), same_origin | JSON)).status == 200
 
 
 async def test_invalid_origin_is_treated_as_foreign() -> None:
@@ -101,7 +101,7 @@ async def test_plain_endpoints_need_no_origin_check() -> None:
 
 
 async def test_every_path_answers_preflight_requests() -> None:
-    """Preflights are answered everywhere (spec/wire-api.md §4.7)."""
+    """See spec/wire-api.md §4.7."""
     for path in ("/v3/kv/put", "/what"):
         response = await ask(app(), PAGE, path, "OPTIONS")
         assert (response.status, response.body) == (200, b"")
@@ -127,8 +127,8 @@ async def test_every_path_answers_preflight_requests() -> None:
         ("::1", 200),
     ],
 )
-async def test_host_names(host: str, status: int) -> None:
-    """§3.4: in plain text only names of the whitelist; over TLS any."""
+async def test_host_whitelist_applies_only_without_tls(host: str, status: int) -> None:
+    """See spec/wire-api.md §3.4."""
     subject = app(hosts=("good", "::1"))
     assert (await ask(subject, {"host": host})).status == status
     assert (await ask(subject, {"host": host}, "/version", "GET")).status in (status, 404)
@@ -138,7 +138,7 @@ async def test_host_names(host: str, status: int) -> None:
 
 
 async def test_client_certificate_with_a_user_name_is_rejected() -> None:
-    """§4.5, only on the gateway's paths."""
+    """This applies only to the gateway's paths (§4.5)."""
     subject, remote = app(refusal="no"), Remote("1.2.3.4:5", True, "alice")
     refused = await ask(subject, remote=remote)
     assert (refused.status, refused.body) == (400, b"no\n")
@@ -146,8 +146,8 @@ async def test_client_certificate_with_a_user_name_is_rejected() -> None:
     assert (await ask(subject)).status == 200
 
 
-async def test_old_prefix_works_and_disabled_gateway_is_not_found() -> None:
-    """Old prefix works and disabled gateway is not found (spec/wire-api.md §4.6)."""
+async def test_v3beta_prefix_works_and_disabled_gateway_returns_404() -> None:
+    """See spec/wire-api.md §4.6."""
     assert (await ask(app(), path="/v3beta/kv/put")).body == b"/v3/kv/put"
     assert (await ask(app(), path="/v3alpha/kv/put")).body == b"plain"
     assert (await ask(app(gateway=None))).body == b"plain"
@@ -164,7 +164,7 @@ def request(**headers: str) -> HttpRequest:
     return HttpRequest("POST", "/v3/kv/put", "", fields, b"", Remote("[::1]:4000"))
 
 
-def test_metadata() -> None:
+def test_http_headers_are_converted_to_metadata() -> None:
     metadata = metadata_of(
         request(
             authorization="tok", grpc_metadata_hasleader="true", cookie="c", host="h:1", x_other="o"
@@ -186,7 +186,7 @@ def test_metadata() -> None:
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("5S", 5), ("300m", 0.3), ("2H", 7200), ("", None)])
-def test_timeouts(text: str, seconds: float | None) -> None:
+def test_grpc_timeout_header_is_parsed(text: str, seconds: float | None) -> None:
     assert timeout_of(request(grpc_timeout=text)) == seconds
 
 

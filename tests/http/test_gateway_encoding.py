@@ -37,7 +37,7 @@ def refused(kind: type, text: str) -> str:
 
 
 @pytest.mark.parametrize("text", ["+/8Aaw==", "-_8Aaw==", "+/8Aaw", "-_8Aaw"])
-def test_bytes_in_every_base64(text: str) -> None:
+def test_bytes_are_accepted_in_every_base64_variant(text: str) -> None:
     assert put(key=text).key == KEY
 
 
@@ -46,7 +46,7 @@ def test_invalid_base64_is_rejected(text: str) -> None:
     assert "base64" in refused(rpc_pb2.PutRequest, json.dumps({"key": text}))
 
 
-def test_field_names_are_accepted_in_both_forms() -> None:
+def test_field_names_are_accepted_in_snake_case_and_camel_case() -> None:
     assert put(prev_kv=True) == put(prevKv=True) == rpc_pb2.PutRequest(prev_kv=True)
 
 
@@ -55,7 +55,7 @@ def test_null_and_unknown_fields_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("value", [7, "7", 7.0])
-def test_numbers(value: object) -> None:
+def test_integers_are_accepted_as_numbers_and_strings(value: object) -> None:
     assert put(lease=value).lease == 7
 
 
@@ -64,7 +64,7 @@ def test_invalid_numbers_are_rejected(value: object) -> None:
     refused(rpc_pb2.PutRequest, json.dumps({"lease": value}))
 
 
-def test_enums_by_name_and_number() -> None:
+def test_enums_are_accepted_by_name_and_number() -> None:
     for value in ("DESCEND", 2):
         message = decode(rpc_pb2.RangeRequest, json.dumps({"sortOrder": value}).encode())
         assert message == rpc_pb2.RangeRequest(sort_order=rpc_pb2.RangeRequest.DESCEND)
@@ -77,15 +77,15 @@ def test_enum_name_with_a_lone_surrogate_is_ignored() -> None:
     assert decode(rpc_pb2.RangeRequest, b'{"sort_order":"\\ud800"}') == rpc_pb2.RangeRequest()
 
 
-def test_second_field_of_a_union_is_rejected() -> None:
-    one = '{"key": "Zm9v", "create_revision": "0"}'
-    compare = decode(rpc_pb2.Compare, one.encode())
+def test_second_field_of_a_oneof_is_rejected() -> None:
+    item = '{"key": "Zm9v", "create_revision": "0"}'
+    compare = decode(rpc_pb2.Compare, item.encode())
     assert isinstance(compare, rpc_pb2.Compare)
     assert compare.WhichOneof("target_union") == "create_revision"
     refused(rpc_pb2.Compare, '{"version": 1, "value": "Zm9v"}')
 
 
-def test_lists_and_inner_messages() -> None:
+def test_lists_and_nested_messages_are_decoded() -> None:
     text = '{"success": [{"request_range": {}}, {"requestPut": {"key": "Zm9v"}}], "failure": []}'
     request = decode(rpc_pb2.TxnRequest, text.encode())
     assert isinstance(request, rpc_pb2.TxnRequest)
@@ -95,7 +95,7 @@ def test_lists_and_inner_messages() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "  \n", "null", "{}", "{} {", "{}garbage"])
-def test_only_the_first_value_counts(text: str) -> None:
+def test_text_after_the_first_json_value_is_ignored(text: str) -> None:
     assert decode(rpc_pb2.PutRequest, text.encode()) == rpc_pb2.PutRequest()
 
 
@@ -106,7 +106,7 @@ def test_body_that_is_not_a_json_object_is_rejected(text: str) -> None:
     refused(rpc_pb2.PutRequest, text)
 
 
-def test_invalid_text_is_rejected() -> None:
+def test_invalid_unicode_is_rejected() -> None:
     with pytest.raises(BadJson):
         decode(rpc_pb2.PutRequest, b'{"key": "\xff"}')
     refused(rpc_pb2.AuthUserAddRequest, r'{"name": "\ud800"}')
@@ -118,7 +118,7 @@ def test_too_deep_json_is_rejected() -> None:
 
 
 def test_messages_are_written_as_json() -> None:
-    """Names as defined, 64-bit numbers as text, 32-bit ones as numbers, defaults left out."""
+    """Fields have their proto names; 64-bit numbers are strings; defaults are omitted."""
     grant = rpc_pb2.LeaseGrantResponse(
         header=rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, revision=3), ID=-7, TTL=60
     )
@@ -140,7 +140,7 @@ def test_messages_survive_a_round_trip(key: bytes, lease: int, prev_kv: bool) ->
 
 
 def messages(descriptor: Descriptor, depth: int) -> st.SearchStrategy[Message]:
-    """Messages of one type with anything in their fields."""
+    """Generate messages of one type with arbitrary field values."""
     fields = {}
     for field in descriptor.fields:
         value: st.SearchStrategy[object]
@@ -180,7 +180,7 @@ SCALARS = {
     ],
 )
 @given(data=st.data())
-def test_output_equals_that_of_the_protobuf_library(
+def test_json_output_equals_that_of_the_protobuf_library(
     kind: type[Message], data: st.DataObject
 ) -> None:
     message = data.draw(messages(kind.DESCRIPTOR, 3))
@@ -189,7 +189,7 @@ def test_output_equals_that_of_the_protobuf_library(
 
 
 async def test_large_response_is_written_in_parts() -> None:
-    """design D6"""
+    """Encoding pauses, so that it doesn't block the event loop."""
     response = rpc_pb2.RangeResponse(kvs=[{"key": b"k", "version": 1}] * MESSAGES_PER_PAUSE * 3)
     turns = 0
 
@@ -204,7 +204,7 @@ async def test_large_response_is_written_in_parts() -> None:
     assert turns >= 3
 
 
-# -- objects in a row
+# -- consecutive objects
 
 values = st.recursive(
     st.text() | st.integers() | st.booleans() | st.none(),
@@ -215,39 +215,39 @@ objects = st.lists(st.dictionaries(st.text(), values, max_size=3), max_size=4)
 
 
 @given(objects, st.sampled_from(["", " ", "\n\t"]), st.lists(st.integers(0, 200)), st.booleans())
-def test_body_can_be_split_anywhere(
-    wanted: list[object], between: str, cuts: list[int], ascii_only: bool
+def test_json_objects_split_at_any_position_are_reassembled(
+    expected: list[object], separator: str, cuts: list[int], ascii_only: bool
 ) -> None:
-    body = between.join(json.dumps(one, ensure_ascii=ascii_only) for one in wanted).encode(
+    body = separator.join(json.dumps(item, ensure_ascii=ascii_only) for item in expected).encode(
         "utf-8", "surrogatepass"
     )
-    places = sorted(cut for cut in cuts if cut < len(body))
-    cutter = JsonSplitter(10_000)
+    positions = sorted(cut for cut in cuts if cut < len(body))
+    splitter = JsonSplitter(10_000)
     found = []
-    for start, end in zip([0, *places], [*places, len(body)], strict=True):
-        found += cutter.feed(body[start:end])
-    cutter.end()
-    assert [json.loads(one.decode("utf-8", "surrogatepass")) for one in found] == wanted
+    for start, end in zip([0, *positions], [*positions, len(body)], strict=True):
+        found += splitter.feed(body[start:end])
+    splitter.end()
+    assert [json.loads(item.decode("utf-8", "surrogatepass")) for item in found] == expected
 
 
 def test_incomplete_object_is_rejected() -> None:
-    cutter = JsonSplitter(100)
-    assert cutter.feed(b'{"a": "}') == []
+    splitter = JsonSplitter(100)
+    assert splitter.feed(b'{"a": "}') == []
     with pytest.raises(BadJson):
-        cutter.end()
+        splitter.end()
 
 
 def test_too_long_object_is_rejected() -> None:
-    cutter = JsonSplitter(100)
+    splitter = JsonSplitter(100)
     with pytest.raises(BadJson):
-        cutter.feed(b'{"a": "' + b"x" * 100)
+        splitter.feed(b'{"a": "' + b"x" * 100)
 
 
 def test_consecutive_long_objects_are_accepted() -> None:
     assert len(JsonSplitter(10).feed(b'{"abcdefghijk": 1}' * 50)) == 50
 
 
-def test_json_with_more_values_than_any_request_has_is_rejected() -> None:
+def test_json_with_too_many_values_is_rejected() -> None:
     text = '{"compare":[' + "{}," * VALUES_MAX + "{}]}"
     assert "values" in refused(rpc_pb2.TxnRequest, text)
     assert "values" in refused(rpc_pb2.TxnRequest, "[" * (VALUES_MAX + 1))

@@ -20,13 +20,13 @@ def socket(member: Member, path: str, **options: Any) -> connect:
     return connect(f"ws://{member.address}{path}", proxy=None, open_timeout=60, **options)
 
 
-async def told(connection: ClientConnection) -> Any:
+async def receive_json(connection: ClientConnection) -> Any:
     async with asyncio.timeout(60):
         return json.loads(await connection.recv())
 
 
 async def enable_auth(member: Member) -> str:
-    """Auth on, with user root; root's token."""
+    """Enable auth with a root user, and return root's token."""
     auth = rpc_pb2_grpc.AuthStub(member.channel)
     await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="x"))
     await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
@@ -48,21 +48,21 @@ CREATE = json.dumps({"create_request": {"key": b64(b"k")}})
 async def test_watch_works_over_a_websocket(tmp_path: Path) -> None:
     async with running(tmp_path) as member, socket(member, "/v3/watch") as connection:
         await connection.send(CREATE)
-        assert (await told(connection))["result"]["created"]
+        assert (await receive_json(connection))["result"]["created"]
         for value in (b"1", b"2"):
             await member.kv.Put(rpc_pb2.PutRequest(key=b"k", value=value))
-            (event,) = (await told(connection))["result"]["events"]
+            (event,) = (await receive_json(connection))["result"]["events"]
             assert event["kv"]["value"] == b64(value)
         # Another watch on the same stream, in a message of several fragments.
         await connection.send(['{"create_request"', ': {"key": "', b64(b"k2"), '"}}'])
-        assert (await told(connection))["result"]["watch_id"] == "1"
+        assert (await receive_json(connection))["result"]["watch_id"] == "1"
 
 
 async def test_watch_ends_with_its_websocket(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         async with socket(member, "/v3/watch") as connection:
             await connection.send(CREATE)
-            await told(connection)
+            await receive_json(connection)
             assert await watchers(member) == 1
         async with asyncio.timeout(60):
             while await watchers(member):  # noqa: ASYNC110
@@ -73,7 +73,7 @@ async def test_flood_of_pings_ends_the_connection(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         async with socket(member, "/v3/watch") as connection:
             await connection.send(CREATE)
-            await told(connection)
+            await receive_json(connection)
             with pytest.raises(ConnectionClosed):
                 for _ in range(3 * CONTROL_FRAMES_BURST):
                     await connection.ping()
@@ -85,13 +85,13 @@ async def test_unary_call_is_one_message_each_way(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         async with socket(member, "/v3/kv/put") as connection:
             await connection.send(json.dumps({"key": b64(b"a"), "value": b64(b"b")}))
-            assert (await told(connection))["header"]["revision"] == "2"
+            assert (await receive_json(connection))["header"]["revision"] == "2"
             with pytest.raises(ConnectionClosed) as closed:
                 await connection.recv()
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 1000
         async with socket(member, "/v3/kv/put") as connection:
             await connection.send("{nonsense")
-            assert (await told(connection))["code"] == 3
+            assert (await receive_json(connection))["code"] == 3
 
 
 async def test_only_paths_of_the_gateway_accept_websockets(tmp_path: Path) -> None:
@@ -101,17 +101,17 @@ async def test_only_paths_of_the_gateway_accept_websockets(tmp_path: Path) -> No
         assert refused.value.response.status_code == 404
         async with socket(member, "/v3/nothing") as connection:
             await connection.send("{}")
-            assert (await told(connection))["message"] == "Not Found"
+            assert (await receive_json(connection))["message"] == "Not Found"
 
 
-async def test_foreign_page_is_refused_before_the_handshake(tmp_path: Path) -> None:
+async def test_websocket_from_a_disallowed_origin_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, cors=("https://console.example",)) as member:
         with pytest.raises(InvalidStatus) as refused:
             await socket(member, "/v3/watch", origin="https://evil.example")
         assert refused.value.response.status_code == 403
         async with socket(member, "/v3/watch", origin="https://console.example") as connection:
             await connection.send(CREATE)
-            assert (await told(connection))["result"]["created"]
+            assert (await receive_json(connection))["result"]["created"]
 
 
 async def test_invalid_handshake_is_rejected(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ async def test_invalid_handshake_is_rejected(tmp_path: Path) -> None:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))  # the member goes on
 
 
-async def test_garbage_and_oversize_close_the_socket(tmp_path: Path) -> None:
+async def test_invalid_or_oversized_input_closes_the_websocket(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         host, _, port = member.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -161,13 +161,15 @@ async def test_token_can_be_in_the_subprotocol_or_a_cookie(tmp_path: Path) -> No
             async with socket(member, "/v3/kv/put", **options) as connection:
                 assert connection.subprotocol == ("Bearer" if "subprotocols" in options else None)
                 await connection.send(json.dumps({"key": b64(b"a")}))
-                assert "header" in await told(connection)
+                assert "header" in await receive_json(connection)
         async with socket(member, "/v3/kv/put") as connection:
             await connection.send(json.dumps({"key": b64(b"a")}))
-            assert (await told(connection))["code"] == 3
+            assert (await receive_json(connection))["code"] == 3
 
 
-async def test_handshake_that_only_one_parser_accepts_closes_the_connection(tmp_path: Path) -> None:
+async def test_handshake_rejected_by_the_websockets_library_closes_the_connection(
+    tmp_path: Path,
+) -> None:
     head = (
         "GET /v3/watch HTTP/1.0\r\nHost: m\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
         f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {b64(bytes(16))}\r\n\r\n"
@@ -188,4 +190,4 @@ async def test_handshake_with_long_and_many_headers_is_accepted(tmp_path: Path) 
         headers = {"Cookie": cookie} | {f"X-{number}": "x" for number in range(200)}
         async with socket(member, "/v3/watch", additional_headers=headers) as connection:
             await connection.send(CREATE)
-            assert not (await told(connection))["result"].get("canceled")
+            assert not (await receive_json(connection))["result"].get("canceled")

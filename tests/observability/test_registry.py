@@ -7,7 +7,7 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.metrics import Registry
 
 
-def test_observation_on_a_bound_is_in_that_bucket() -> None:
+def test_observation_equal_to_a_bucket_bound_is_in_that_bucket() -> None:
     histogram = Histogram((1.0, 2.0))
     for value in (0.5, 1.0, 1.5, 2.0, 99.0):
         histogram.observe(value)
@@ -15,8 +15,8 @@ def test_observation_on_a_bound_is_in_that_bucket() -> None:
     assert histogram.sum == 104.0
 
 
-def test_fsync_bounds_are_etcds() -> None:
-    """spec/observability.md test case 12: 0.001, 0.002, ... 8.192, +Inf."""
+def test_fsync_histogram_has_the_buckets_of_etcd() -> None:
+    """The bounds are 0.001, 0.002, ... 8.192, +Inf (spec/observability.md case 12)."""
     registry = Registry()
     histogram = Histogram(exponential(0.001, 2, 14))
     registry.histogram("h", "help", histogram)
@@ -39,7 +39,7 @@ def test_metrics_page_can_be_parsed() -> None:
     assert families["etcd_server_proposals_committed_total"].samples[0].value == 2**40
 
 
-def test_metric_name_can_be_registered_once() -> None:
+def test_metric_name_cannot_be_registered_twice() -> None:
     registry = Registry()
     registry.gauge("x", "", lambda: 1)
     with pytest.raises(ValueError, match="exists already"):

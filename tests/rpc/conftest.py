@@ -4,14 +4,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.rpc.member import Asker
+from tests.rpc.member import RpcClient
 from tests.support.servers import keydeck_server, running
 
 
 @pytest.fixture(scope="module")
-def asker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Asker]:
-    """A member of this module's own; tests use names of their own."""
+def rpc_client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RpcClient]:
+    """A client of one member that the module's tests share; each test uses different keys."""
     with running(keydeck_server(tmp_path_factory.mktemp("member") / "data")) as server:
-        asker = Asker(server)
-        yield asker
-        asker.channel.close()
+        rpc_client = RpcClient(server)
+        yield rpc_client
+        rpc_client.channel.close()

@@ -1,4 +1,4 @@
-"""One member for the tests of a module, and what they ask of it besides the service under test."""
+"""A gRPC client and helpers for tests that share one member."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from kvserver.proto import election_pb2_grpc, kv_pb2, lock_pb2_grpc, rpc_pb2, rp
 from tests.support.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 60.0
-"""Only an upper bound for a test that hangs."""
+"""The timeout for a test that hangs."""
 
 
-class Asker:
-    """A client. Leases are granted with the ids that the spec's examples name."""
+class RpcClient:
+    """A blocking client. It grants leases with the IDs of the spec's examples."""
 
     def __init__(self, server: ServerProcess) -> None:
         self.server = server

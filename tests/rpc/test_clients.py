@@ -17,7 +17,7 @@ from tests.support.in_process import running
 
 
 async def watched(member: Any, key: bytes) -> Any:
-    """A watch of another connection, which has a name of its own."""
+    """Open a watch on a second connection with a distinct user agent."""
     options = [("grpc.primary_user_agent", "backup-job/2"), ("grpc.use_local_subchannel_pool", 1)]
     channel = grpc.aio.insecure_channel(member.address, options=options)
     await rpc_pb2_grpc.KVStub(channel).Put(rpc_pb2.PutRequest(key=b"k", value=b"v"))
@@ -30,7 +30,7 @@ async def watched(member: Any, key: bytes) -> Any:
 
 async def other_client(stub: Any) -> clients_pb2.ConnectedClient:
     listed = await stub.List(clients_pb2.ClientsRequest())
-    [found] = [one for one in listed.clients if one.agent.startswith("backup-job/2")]
+    [found] = [item for item in listed.clients if item.agent.startswith("backup-job/2")]
     return found
 
 
@@ -49,7 +49,7 @@ async def test_clients_are_listed_with_their_load_and_watches(tmp_path: Path) ->
         await channel.close()
 
 
-async def test_cancelled_watch_ends_and_its_connection_stays(tmp_path: Path) -> None:
+async def test_cancelling_a_watch_keeps_its_connection_open(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         stub = clients_pb2_grpc.ClientsStub(member.channel)
         channel, watch = await watched(member, b"/jobs")
@@ -66,7 +66,7 @@ async def test_cancelled_watch_ends_and_its_connection_stays(tmp_path: Path) -> 
         await channel.close()
 
 
-async def test_disconnected_client_loses_its_streams_and_may_return(tmp_path: Path) -> None:
+async def test_disconnected_client_loses_its_streams_and_can_reconnect(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         stub = clients_pb2_grpc.ClientsStub(member.channel)
         channel, watch = await watched(member, b"/jobs")
@@ -83,7 +83,7 @@ async def test_disconnected_client_loses_its_streams_and_may_return(tmp_path: Pa
 
 
 @pytest.mark.parametrize("address", ["", "127.0.0.1:1"])
-async def test_unknown_address_is_reported(tmp_path: Path, address: str) -> None:
+async def test_disconnecting_an_unknown_address_fails(tmp_path: Path, address: str) -> None:
     async with running(tmp_path) as member:
         stub = clients_pb2_grpc.ClientsStub(member.channel)
         with pytest.raises(grpc.aio.AioRpcError) as raised:
@@ -91,15 +91,15 @@ async def test_unknown_address_is_reported(tmp_path: Path, address: str) -> None
         assert raised.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-async def test_own_connection_is_not_ended(tmp_path: Path) -> None:
+async def test_client_cannot_disconnect_itself(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         stub = clients_pb2_grpc.ClientsStub(member.channel)
-        [own] = (await stub.List(clients_pb2.ClientsRequest())).clients
+        [caller] = (await stub.List(clients_pb2.ClientsRequest())).clients
         with pytest.raises(grpc.aio.AioRpcError, match="this is your own connection"):
-            await stub.Disconnect(clients_pb2.DisconnectRequest(address=own.address))
+            await stub.Disconnect(clients_pb2.DisconnectRequest(address=caller.address))
 
 
-async def test_slow_calls_are_remembered(tmp_path: Path) -> None:
+async def test_slow_calls_are_listed(tmp_path: Path) -> None:
     async with running(tmp_path, warning_unary_request_duration=0.05) as member:
         with slow_disk():
             await member.kv.Put(rpc_pb2.PutRequest(key=b"slow", value=b"sesame"))
@@ -110,31 +110,31 @@ async def test_slow_calls_are_remembered(tmp_path: Path) -> None:
         assert slow.content == 'key: "slow" value_size:6'
 
 
-async def test_requests_are_counted_by_key_while_somebody_asks(tmp_path: Path) -> None:
+async def test_busy_keys_counts_requests_by_key(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         stub = clients_pb2_grpc.ClientsStub(member.channel)
         await member.channel.channel_ready()
         counting = [stub.BusyKeys(clients_pb2.BusyKeysRequest(seconds=1)) for _ in range(2)]
         # A connection's requests arrive in order, so these two are waiting when the others come.
         put = rpc_pb2.PutRequest(key=b"a", value=b"1")
-        everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
+        all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
         txn = rpc_pb2.TxnRequest(
             success=[rpc_pb2.RequestOp(request_put=put)],
-            failure=[rpc_pb2.RequestOp(request_range=everything)],
+            failure=[rpc_pb2.RequestOp(request_range=all_keys)],
         )
         await member.kv.Put(put)
         await member.kv.Txn(txn)
         await member.kv.Range(rpc_pb2.RangeRequest(key=b"a"))
-        await member.kv.Range(everything)
+        await member.kv.Range(all_keys)
         for response in [await call for call in counting]:
-            found = [(one.key, one.range_end, one.reads, one.writes) for one in response.keys]
+            found = [(item.key, item.range_end, item.reads, item.writes) for item in response.keys]
             assert found == [(b"a", b"", 1, 2), (b"\0", b"\0", 1, 0)]
-        assert not member.log.find("request stats")  # slow as it was asked to be
+        assert not member.log.find("request stats")  # the client chose the duration
         with pytest.raises(grpc.aio.AioRpcError, match="seconds must be from 1 to 60"):
             await stub.BusyKeys(clients_pb2.BusyKeysRequest())
 
 
-def test_counted_keys_are_bounded() -> None:
+def test_number_of_counted_busy_keys_is_bounded() -> None:
     loop, results = Mock(), []
     method = Method("/etcdserverpb.KV/Put", "unary", lambda call, body: None, 1)
     busy, handler = BusyKeys(loop), method.handler
@@ -148,4 +148,4 @@ def test_counted_keys_are_bounded() -> None:
     [counts] = results
     assert len(counts) <= KEYS_MAX
     assert counts.most_common(1) == [(KeyUse(b"busy", b"", True), 3 * KEYS_MAX)]
-    assert method.handler is handler  # requests pay nothing when nobody asks
+    assert method.handler is handler  # no overhead while nothing is counted

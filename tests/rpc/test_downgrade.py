@@ -36,9 +36,9 @@ async def cluster_version(member: Member) -> str:
     return str(json.loads((await member.get("/version"))[1])["etcdcluster"])
 
 
-async def version_becomes(member: Member, wanted: str) -> None:
+async def version_becomes(member: Member, expected: str) -> None:
     async with asyncio.timeout(60):
-        while await cluster_version(member) != wanted:  # noqa: ASYNC110
+        while await cluster_version(member) != expected:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
@@ -47,7 +47,7 @@ async def downgrade_info(member: Member) -> tuple[bool, str]:
     return info.enabled, info.targetVersion
 
 
-async def test_only_one_minor_version_down_is_valid(tmp_path: Path) -> None:
+async def test_downgrade_target_must_be_one_minor_version_lower(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         assert await downgrade(member, VALIDATE, "3.6") == "3.7"
         assert await downgrade(member, VALIDATE, "3.6.2") == "3.7"

@@ -17,7 +17,7 @@ from kvserver.proto.election_pb2 import (
     ProclaimRequest,
     ResignRequest,
 )
-from tests.rpc.member import SECONDS_MAX, Asker, refusal
+from tests.rpc.member import SECONDS_MAX, RpcClient, refusal
 from tests.support.servers import wait_until
 
 UNKNOWN = grpc.StatusCode.UNKNOWN
@@ -27,27 +27,27 @@ NOT_PROVIDED = (UNKNOWN, '"leader" field must be provided')
 
 
 @pytest.fixture(scope="module", autouse=True)
-def leases(asker: Asker) -> None:
-    asker.grant(0xABC, 0xDEF)
+def leases(rpc_client: RpcClient) -> None:
+    rpc_client.grant(0xABC, 0xDEF)
 
 
 class Election:
-    """One election, as its participants see it."""
+    """A client for one election."""
 
-    def __init__(self, asker: Asker, name: bytes) -> None:
-        self.asker = asker
+    def __init__(self, rpc_client: RpcClient, name: bytes) -> None:
+        self.rpc_client = rpc_client
         self.name = name
-        self.stub = asker.election
+        self.stub = rpc_client.election
 
     def campaign(self, lease: int, value: bytes) -> CampaignResponse:
         request = CampaignRequest(name=self.name, lease=lease, value=value)
         return self.stub.Campaign(request, timeout=SECONDS_MAX)
 
     def queue(self, lease: int, value: bytes) -> Any:
-        """A campaign that waits."""
+        """Start a campaign that has to wait."""
         request = CampaignRequest(name=self.name, lease=lease, value=value)
         call = self.stub.Campaign.future(request, timeout=SECONDS_MAX)
-        self.asker.until_there(b"%b/%x" % (self.name, lease))
+        self.rpc_client.until_there(b"%b/%x" % (self.name, lease))
         return call
 
     def proclaim(self, leader: LeaderKey | None, value: bytes) -> int:
@@ -74,25 +74,25 @@ def seen(response: LeaderResponse) -> tuple[bytes, bytes, int]:
     return response.kv.key, response.kv.value, response.header.revision
 
 
-def test_election_campaign_proclaim_and_resign_work(asker: Asker) -> None:
-    """Examples 10 to 18, and the events of an observer: example 21, E5, E6."""
-    election = Election(asker, b"E")
+def test_election_campaign_proclaim_and_resign_work(rpc_client: RpcClient) -> None:
+    """Covers examples 10 to 18 and 21, E5 and E6."""
+    election = Election(rpc_client, b"E")
     assert refusal(election.leader) == NO_LEADER
-    told = election.observe()
-    start = asker.revision()
+    observer = election.observe()
+    start = rpc_client.revision()
 
-    won = election.campaign(0xABC, b"v1")
-    leader = won.leader
+    elected = election.campaign(0xABC, b"v1")
+    leader = elected.leader
     assert leader == LeaderKey(name=b"E", key=b"E/abc", rev=start + 1, lease=0xABC)
-    assert won.header.revision == start + 1
-    assert seen(next(told)) == (b"E/abc", b"v1", start + 1)
+    assert elected.header.revision == start + 1
+    assert seen(next(observer)) == (b"E/abc", b"v1", start + 1)
 
     again = election.campaign(0xABC, b"v2")
     assert (again.leader, again.header.revision) == (leader, start + 1)  # E1: of the first txn
-    assert seen(next(told)) == (b"E/abc", b"v2", start + 2)
+    assert seen(next(observer)) == (b"E/abc", b"v2", start + 2)
 
     assert election.proclaim(leader, b"v3") == start + 3
-    assert seen(next(told)) == (b"E/abc", b"v3", start + 3)
+    assert seen(next(observer)) == (b"E/abc", b"v3", start + 3)
     assert refusal(lambda: election.proclaim(None, b"v4")) == NOT_PROVIDED
     assert refusal(lambda: election.proclaim(stale(leader), b"v4")) == NOT_LEADER
     assert election.resign(stale(leader)) == start + 3
@@ -100,69 +100,73 @@ def test_election_campaign_proclaim_and_resign_work(asker: Asker) -> None:
     assert seen(election.leader()) == (b"E/abc", b"v3", start + 3)
 
     waiting = election.queue(0xDEF, b"w1")
-    asker.revision()
+    rpc_client.revision()
     assert not waiting.done()
     assert election.resign(leader) == start + 5
     second = waiting.result()
     assert (second.leader.rev, second.header.revision) == (start + 4, start + 4)
-    assert seen(next(told)) == (b"E/def", b"w1", start + 5)
+    assert seen(next(observer)) == (b"E/def", b"w1", start + 5)
 
     assert election.resign(leader) == start + 5
     assert refusal(lambda: election.proclaim(leader, b"v5")) == NOT_LEADER
-    asker.revoke(0xDEF)
-    asker.grant(0xDEF)
+    rpc_client.revoke(0xDEF)
+    rpc_client.grant(0xDEF)
     assert refusal(election.leader) == NO_LEADER
 
     third = election.campaign(0, b"x")  # example 19
     assert third.leader.key == b"E/%x" % third.leader.lease
-    assert seen(next(told)) == (third.leader.key, b"x", third.leader.rev)
-    granted = asker.lease.LeaseTimeToLive(rpc_pb2.LeaseTimeToLiveRequest(ID=third.leader.lease))
+    assert seen(next(observer)) == (third.leader.key, b"x", third.leader.rev)
+    granted = rpc_client.lease.LeaseTimeToLive(
+        rpc_pb2.LeaseTimeToLiveRequest(ID=third.leader.lease)
+    )
     assert granted.grantedTTL == 60
-    told.cancel()
+    observer.cancel()
 
 
-def test_cancelled_campaign_leaves_the_queue(asker: Asker) -> None:
-    """Cancelled campaign leaves the queue (spec/concurrency.md example 20, B5)."""
-    election = Election(asker, b"cancelled")
+def test_cancelled_campaign_leaves_the_queue(rpc_client: RpcClient) -> None:
+    """See spec/concurrency.md example 20, B5."""
+    election = Election(rpc_client, b"cancelled")
     election.campaign(0xABC, b"v")
     election.queue(0xDEF, b"w").cancel()
-    asker.until_gone(b"cancelled/def")
+    rpc_client.until_gone(b"cancelled/def")
     assert election.leader().kv.key == b"cancelled/abc"
 
 
-def test_waiting_candidate_can_proclaim(asker: Asker) -> None:
-    """E2: any live participant whose revision matches, also by campaigning again (E1)."""
-    election = Election(asker, b"waits")
+def test_waiting_candidate_can_proclaim(rpc_client: RpcClient) -> None:
+    """Any participant whose revision matches may, also by campaigning again (E1, E2)."""
+    election = Election(rpc_client, b"waits")
     election.campaign(0xABC, b"v")
     waiting = election.queue(0xDEF, b"w1")
     key = b"waits/def"
-    revision = asker.kvs(b"waits/")[key].create_revision
+    revision = rpc_client.kvs(b"waits/")[key].create_revision
     election.proclaim(LeaderKey(name=b"waits", key=key, rev=revision, lease=0xDEF), b"w2")
-    assert asker.kvs(b"waits/")[key].value == b"w2"
+    assert rpc_client.kvs(b"waits/")[key].value == b"w2"
     request = CampaignRequest(name=b"waits", lease=0xDEF, value=b"w3")
     again = election.stub.Campaign.future(request, timeout=SECONDS_MAX)
-    wait_until(lambda: asker.kvs(b"waits/")[key].value == b"w3", SECONDS_MAX, "w3 is proclaimed")
+    wait_until(
+        lambda: rpc_client.kvs(b"waits/")[key].value == b"w3", SECONDS_MAX, "w3 is proclaimed"
+    )
     election.resign(election.campaign(0xABC, b"v").leader)
     assert waiting.result().leader.rev == again.result().leader.rev == revision
 
 
-def test_late_observer_gets_the_current_leader(asker: Asker) -> None:
-    """E5: it begins with the leader of the moment and the header of that read."""
-    election = Election(asker, b"late")
-    won = election.campaign(0xABC, b"v")
-    asker.kv.Put(rpc_pb2.PutRequest(key=b"other"))
-    told = election.observe()
-    assert seen(next(told)) == (b"late/abc", b"v", won.leader.rev + 1)
-    assert election.proclaim(won.leader, b"v2") == won.leader.rev + 2
-    assert seen(next(told)) == (b"late/abc", b"v2", won.leader.rev + 2)
-    told.cancel()
+def test_late_observer_gets_the_current_leader(rpc_client: RpcClient) -> None:
+    """The first response has the header of the read that found the leader (E5)."""
+    election = Election(rpc_client, b"late")
+    elected = election.campaign(0xABC, b"v")
+    rpc_client.kv.Put(rpc_pb2.PutRequest(key=b"other"))
+    observer = election.observe()
+    assert seen(next(observer)) == (b"late/abc", b"v", elected.leader.rev + 1)
+    assert election.proclaim(elected.leader, b"v2") == elected.leader.rev + 2
+    assert seen(next(observer)) == (b"late/abc", b"v2", elected.leader.rev + 2)
+    observer.cancel()
 
 
-def test_campaign_with_a_missing_lease_fails(asker: Asker) -> None:
-    """Campaign with a missing lease fails (spec/wire-api.md §5.2)."""
-    election = Election(asker, b"none")
+def test_campaign_with_a_missing_lease_fails(rpc_client: RpcClient) -> None:
+    """See spec/wire-api.md §5.2."""
+    election = Election(rpc_client, b"none")
     assert refusal(lambda: election.campaign(0x5555, b"v")) == (
         UNKNOWN,
         "etcdserver: requested lease not found",
     )
-    assert asker.kvs(b"none/") == {}
+    assert rpc_client.kvs(b"none/") == {}

@@ -94,11 +94,11 @@ ON_THE_WIRE = {
     "too many requests": Code.UNKNOWN,
     "re-configuration failed due to not enough started members": Code.UNKNOWN,
 }
-"""§5.2: etcd's handlers return a client's error there, which is no status."""
+"""Errors that etcd returns without a gRPC status, so that clients see UNKNOWN (§5.2)."""
 
 
 def declared() -> dict[str, type[RequestError]]:
-    """By text."""
+    """Return the error classes by their message."""
     classes = [
         kind
         for kind in vars(errors).values()
@@ -117,7 +117,6 @@ def test_errors_have_etcds_code_and_text(code: Code, text: str) -> None:
     assert declared()[PREFIX + text].code is ON_THE_WIRE.get(text, code)
 
 
-def test_catalogue_is_complete() -> None:
-    """63 in all; other errors don't look like etcd's."""
+def test_error_catalogue_lists_every_etcd_error() -> None:
     assert len(ROWS) == 63
     assert set(declared()) == {PREFIX + text for _, text in ROWS}

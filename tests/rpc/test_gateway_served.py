@@ -1,4 +1,4 @@
-"""The gateway on a running member: what the comparison with etcd does not show."""
+"""The JSON gateway on a running member: cases that the comparison with etcd doesn't cover."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvserver.proto import rpc_pb2
-from tests.rpc.member import SECONDS_MAX, Asker
+from tests.rpc.member import SECONDS_MAX, RpcClient
 from tests.support.gateway_client import GatewayClient, b64
 from tests.support.servers import keydeck_server, running, wait_until
 
@@ -17,62 +17,68 @@ KEY = b64(b"foo")
 
 
 @pytest.fixture
-def client(asker: Asker) -> GatewayClient:
-    return GatewayClient(asker.server.client_port)
+def client(rpc_client: RpcClient) -> GatewayClient:
+    return GatewayClient(rpc_client.server.client_port)
 
 
-def handled(asker: Asker, method: str, code: str) -> int:
+def handled(rpc_client: RpcClient, method: str, code: str) -> int:
     """The number of calls of a method that ended with a code, from the metrics."""
-    text = asker.server.http_get("/metrics")
+    text = rpc_client.server.http_get("/metrics")
     labels = f'grpc_code="{code}",grpc_method="{method}"'
     found = re.search(rf"^grpc_server_handled_total{{{labels}.*}} (\d+)$", text, re.MULTILINE)
     assert found, labels
     return int(found[1])
 
 
-def test_calls_are_counted_like_any_other(asker: Asker, client: GatewayClient) -> None:
-    before = handled(asker, "Put", "OK"), handled(asker, "Range", "InvalidArgument")
+def test_gateway_calls_are_counted_in_grpc_metrics(
+    rpc_client: RpcClient, client: GatewayClient
+) -> None:
+    before = handled(rpc_client, "Put", "OK"), handled(rpc_client, "Range", "InvalidArgument")
     client.ask("/v3/kv/put", {"key": KEY})
     client.ask("/v3/kv/range")
-    after = handled(asker, "Put", "OK"), handled(asker, "Range", "InvalidArgument")
+    after = handled(rpc_client, "Put", "OK"), handled(rpc_client, "Range", "InvalidArgument")
     assert after == (before[0] + 1, before[1] + 1)
 
 
-def test_watch_ends_with_its_client(asker: Asker, client: GatewayClient) -> None:
-    """Although a client that goes looks like one that has said all it wanted to say."""
-    before = handled(asker, "Watch", "Canceled")
+def test_gateway_watch_ends_when_its_client_disconnects(
+    rpc_client: RpcClient, client: GatewayClient
+) -> None:
+    """A disconnect looks the same as a half-close."""
+    before = handled(rpc_client, "Watch", "Canceled")
     with client.stream("/v3/watch", {"create_request": {"key": KEY}}) as lines:
         assert next(lines)["result"]["created"]
-    wait_until(lambda: handled(asker, "Watch", "Canceled") > before, SECONDS_MAX, "canceled")
+    wait_until(lambda: handled(rpc_client, "Watch", "Canceled") > before, SECONDS_MAX, "canceled")
 
 
-def test_waiting_lock_ends_with_its_client(asker: Asker, client: GatewayClient) -> None:
-    """spec/concurrency.md B5: a client that has disconnected gets no lock."""
-    asker.grant(0xABC, 0xDEF)
+def test_waiting_lock_is_cancelled_when_its_client_disconnects(
+    rpc_client: RpcClient, client: GatewayClient
+) -> None:
+    """See spec/concurrency.md B5."""
+    rpc_client.grant(0xABC, 0xDEF)
     held = client.ask("/v3/lock/lock", {"name": b64(b"gone"), "lease": str(0xABC)})
     assert held.json["key"] == b64(b"gone/abc")
     body = b'{"name":"%b","lease":"%d"}' % (b64(b"gone").encode(), 0xDEF)
     head = b"POST /v3/lock/lock HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(body)
-    with socket.create_connection(("127.0.0.1", asker.server.client_port)) as waiting:
+    with socket.create_connection(("127.0.0.1", rpc_client.server.client_port)) as waiting:
         waiting.sendall(head + body)
-        asker.until_there(b"gone/def")
-    asker.until_gone(b"gone/def")
+        rpc_client.until_there(b"gone/def")
+    rpc_client.until_gone(b"gone/def")
 
 
-def test_lock_request_can_have_a_deadline(asker: Asker, client: GatewayClient) -> None:
-    asker.grant(0x1, 0x2)
+def test_lock_request_can_have_a_deadline(rpc_client: RpcClient, client: GatewayClient) -> None:
+    rpc_client.grant(0x1, 0x2)
     client.ask("/v3/lock/lock", {"name": b64(b"late"), "lease": 1})
     late = client.ask(
         "/v3/lock/lock", {"name": b64(b"late"), "lease": 2}, headers={"Grpc-Timeout": "500m"}
     )
     assert late.status == 504
     assert late.json == {"code": 4, "message": "context deadline exceeded"}
-    asker.until_gone(b"late/2")
+    rpc_client.until_gone(b"late/2")
 
 
-def test_several_requests_share_a_connection(asker: Asker) -> None:
-    """A body in chunks is a conversation: the answer begins before it ends."""
-    with socket.create_connection(("127.0.0.1", asker.server.client_port)) as connection:
+def test_several_requests_share_a_connection(rpc_client: RpcClient) -> None:
+    """The response begins before the chunked request body ends."""
+    with socket.create_connection(("127.0.0.1", rpc_client.server.client_port)) as connection:
         connection.settimeout(SECONDS_MAX)
         received = connection.makefile("rb")
 
@@ -99,12 +105,13 @@ def test_several_requests_share_a_connection(asker: Asker) -> None:
         assert received.readline() == b"0\r\n"
 
 
-def test_large_history_is_sent_to_a_slow_reader(asker: Asker, client: GatewayClient) -> None:
-    """The stream waits for its reader; nothing is lost."""
-    start = asker.revision() + 1
+def test_large_history_is_sent_to_a_slow_reader(
+    rpc_client: RpcClient, client: GatewayClient
+) -> None:
+    start = rpc_client.revision() + 1
     value = b"x" * 200_000
     for number in range(12):
-        asker.kv.Put(rpc_pb2.PutRequest(key=b"big", value=b"%d-" % number + value))
+        rpc_client.kv.Put(rpc_pb2.PutRequest(key=b"big", value=b"%d-" % number + value))
     create = {"create_request": {"key": b64(b"big"), "start_revision": str(start)}}
     versions: list[int] = []
     with client.stream("/v3/watch", create) as lines:
@@ -122,10 +129,10 @@ def test_snapshot_is_streamed(client: GatewayClient) -> None:
 
 
 def test_too_long_message_is_rejected(client: GatewayClient) -> None:
-    """spec/wire-api.md §3.2: the limits are those of the method."""
-    over = client.ask("/v3/kv/put", {"key": KEY, "value": b64(b"x" * 2_097_152)})
-    assert (over.status, over.json["code"]) == (429, 8)
-    assert "received message larger than max" in over.json["message"]
+    """The gateway has the size limit of the gRPC method (spec/wire-api.md §3.2)."""
+    oversized = client.ask("/v3/kv/put", {"key": KEY, "value": b64(b"x" * 2_097_152)})
+    assert (oversized.status, oversized.json["code"]) == (429, 8)
+    assert "received message larger than max" in oversized.json["message"]
     request = client.ask("/v3/kv/put", {"key": KEY, "value": b64(b"x" * 1_600_000)})
     assert (request.status, request.json["message"]) == (400, "etcdserver: request is too large")
 
@@ -135,7 +142,7 @@ FLAGS = ("--bcrypt-cost=4", "--cors=https://good.example", "--host-whitelist=127
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayClient]:
-    """A member with auth enabled, where root's password is "pw", and particular about hosts."""
+    """A member with auth enabled (root's password is "pw") and restricted hosts and origins."""
     directory = tmp_path_factory.mktemp("guarded") / "data"
     with running(keydeck_server(directory, flags=FLAGS)) as server:
         client = GatewayClient(server.client_port)
@@ -156,10 +163,10 @@ def token(client: GatewayClient) -> str:
 
 
 @pytest.mark.processes
-def test_credentials(guarded: GatewayClient) -> None:
-    """Tokens and user names in JSON requests (spec/wire-api.md §3.1, §4.4, §4.5)."""
-    nobody = guarded.ask("/v3/kv/range", {"key": KEY})
-    assert (nobody.status, nobody.json["message"]) == (400, "etcdserver: user name is empty")
+def test_gateway_requires_a_valid_token(guarded: GatewayClient) -> None:
+    """See spec/wire-api.md §3.1, §4.4, §4.5."""
+    anonymous = guarded.ask("/v3/kv/range", {"key": KEY})
+    assert (anonymous.status, anonymous.json["message"]) == (400, "etcdserver: user name is empty")
     wrong = guarded.ask("/v3/kv/range", {"key": KEY}, headers={"Authorization": "wrong"})
     assert (wrong.status, wrong.json["code"]) == (401, 16)
     assert wrong.headers["www-authenticate"] == "etcdserver: invalid auth token"
@@ -175,8 +182,8 @@ def test_credentials(guarded: GatewayClient) -> None:
 
 
 @pytest.mark.processes
-def test_flags_apply_to_the_gateway(guarded: GatewayClient) -> None:
-    """spec/wire-api.md §3.4, §4.7; the rules are in test_gateway_access_control.py."""
+def test_cors_and_host_whitelist_apply_to_the_gateway(guarded: GatewayClient) -> None:
+    """See spec/wire-api.md §3.4, §4.7, and test_gateway_access_control.py for details."""
     page = {"Content-Type": "application/json", "Origin": "https://evil.example"}
     assert guarded.ask("/v3/auth/status", headers=page).status == 403
     good = page | {"Origin": "https://good.example"}
@@ -186,18 +193,18 @@ def test_flags_apply_to_the_gateway(guarded: GatewayClient) -> None:
 
 @pytest.mark.processes
 def test_locks_are_requested_with_the_callers_permissions(guarded: GatewayClient) -> None:
-    """Locks ask in the callers name (spec/concurrency.md L7)."""
-    nobody = guarded.ask("/v3/lock/lock", {"name": KEY})
-    assert (nobody.status, nobody.json["code"]) == (500, 2)
-    assert nobody.json["message"] == "etcdserver: user name is empty"
+    """See spec/concurrency.md L7."""
+    anonymous = guarded.ask("/v3/lock/lock", {"name": KEY})
+    assert (anonymous.status, anonymous.json["code"]) == (500, 2)
+    assert anonymous.json["message"] == "etcdserver: user name is empty"
     headers = {"Authorization": token(guarded)}
     assert guarded.ask("/v3/lock/lock", {"name": KEY}, headers=headers).status == 200
     assert guarded.ask("/v3/election/leader", {"name": KEY}, headers=headers).status == 200
 
 
 @pytest.mark.processes
-def test_watching_without_credentials(guarded: GatewayClient) -> None:
-    """spec/wire-api.md §5.4: refused in-band, and that is what the gateway shows."""
+def test_gateway_watch_without_credentials_is_cancelled(guarded: GatewayClient) -> None:
+    """The error is in the watch response, not in the status (spec/wire-api.md §5.4)."""
     with guarded.stream("/v3/watch", {"create_request": {"key": KEY}}) as lines:
         result = next(lines)["result"]
     assert result["canceled"] is True

@@ -42,7 +42,7 @@ async def test_unexpected_error_ends_only_its_call(
         await member.kv.Put(rpc.PutRequest(key=b"k"), timeout=SECONDS_MAX)
 
 
-async def test_long_request_waits_for_its_token(
+async def test_large_request_waits_until_its_token_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     campaign = CampaignRequest(name=b"e", value=bytes(UNKNOWN_CALLER_BYTES_MAX))
@@ -66,5 +66,7 @@ async def test_long_request_waits_for_its_token(
             return resolve(*arguments)
 
         monkeypatch.setattr(SimpleTokens, "resolve", resolve_late)
-        won = await election.Campaign(campaign, metadata=[("token", token)], timeout=SECONDS_MAX)
-        assert won.leader.name == b"e" and not refusals
+        elected = await election.Campaign(
+            campaign, metadata=[("token", token)], timeout=SECONDS_MAX
+        )
+        assert elected.leader.name == b"e" and not refusals

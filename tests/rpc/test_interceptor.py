@@ -30,7 +30,7 @@ def test_only_requests_that_require_a_leader_fail_without_one() -> None:
     assert answer(Interceptor(member()), hasleader="true") == b"ok"
 
 
-def test_unknown_client_versions_are_accepted_and_share_one_count() -> None:
+def test_unknown_client_versions_are_accepted_and_counted_together() -> None:
     interceptor = Interceptor(member())
     for version in ("3.6", "3.6", *(f"9.{number}" for number in range(100)), "nonsense"):
         assert answer(interceptor, client_api_version=version) == b"ok"
@@ -40,7 +40,9 @@ def test_unknown_client_versions_are_accepted_and_share_one_count() -> None:
         ("unary", "unknown", 102),
     }
     with pytest.raises(errors.InvalidClientAPIVersion):
-        answer(interceptor, client_api_version="\udcff")  # as the transport keeps what is no UTF-8
+        answer(
+            interceptor, client_api_version="\udcff"
+        )  # invalid UTF-8, as the transport stores it
 
 
 def test_learner_answers_permitted_requests() -> None:

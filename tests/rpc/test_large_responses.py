@@ -1,4 +1,4 @@
-"""A large response consists of the records as they were read; nothing joins them."""
+"""Large responses are sent in parts, without joining the stored records."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from tests.support.in_process import running
 
 
 @pytest.mark.parametrize(("records", "value_bytes"), [(6, 200_000), (599, 1_000), (700, 1_000)])
-async def test_large_range(tmp_path: Path, records: int, value_bytes: int) -> None:
+async def test_large_range_returns_all_records(
+    tmp_path: Path, records: int, value_bytes: int
+) -> None:
     async with running(tmp_path, log_level="debug", max_txn_ops=records) as member:
         values = {b"k%03d" % n: bytes([n % 256]) * value_bytes for n in range(records)}
         puts = [rpc_pb2.PutRequest(key=key, value=value) for key, value in values.items()]

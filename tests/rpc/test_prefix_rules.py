@@ -1,4 +1,4 @@
-"""Rules for prefixes are enforced for every kind of write, and say which rule refuses it."""
+"""Prefix rules are enforced for every kind of write, and errors name the rule."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SCHEMA = {"type": "object", "properties": {"port": {"type": "integer"}}, "requir
 
 
 @asynccontextmanager
-async def ruled(directory: Path, **rule: Any) -> AsyncIterator[Member]:
+async def member_with_rule(directory: Path, **rule: Any) -> AsyncIterator[Member]:
     """A member with one rule for a/, called r."""
     async with running(directory) as member:
         await put(member, "keydeck/rules/r", json.dumps({"prefix": "a/", **rule}))
@@ -40,48 +40,46 @@ async def refusal(call: Any) -> str:
     return raised.value.details() or ""
 
 
-async def test_invalid_json_is_refused_and_other_prefixes_are_free(tmp_path: Path) -> None:
-    async with ruled(tmp_path, format="json", owner="payments") as member:
+async def test_json_rule_rejects_invalid_json_only_under_its_prefix(tmp_path: Path) -> None:
+    async with member_with_rule(tmp_path, format="json", owner="payments") as member:
         await put(member, "a/x", "[1]")
         await put(member, "b/x", "[1")
-        why = await refusal(put(member, "a/x", "[1"))
-        assert why.startswith("keydeck: rule r (owner: payments): a/x is not valid JSON: ")
+        error_text = await refusal(put(member, "a/x", "[1"))
+        assert error_text.startswith("keydeck: rule r (owner: payments): a/x is not valid JSON: ")
 
 
 @pytest.mark.processes
 async def test_schema_is_applied_in_transactions_too(tmp_path: Path) -> None:
-    async with ruled(tmp_path, schema=SCHEMA) as member:
+    async with member_with_rule(tmp_path, schema=SCHEMA) as member:
         bad = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"a/x", value=b'{"port": "x"}'))
         for request in (rpc_pb2.TxnRequest(success=[bad]), rpc_pb2.TxnRequest(failure=[bad])):
-            why = await refusal(member.kv.Txn(request))
-            assert why == 'keydeck: rule r: a/x: port: "x" is not of type "integer"'
+            error_text = await refusal(member.kv.Txn(request))
+            assert error_text == 'keydeck: rule r: a/x: port: "x" is not of type "integer"'
         await put(member, "a/x", '{"port": 1}')
 
 
-async def test_size_and_number_of_keys_are_limited(tmp_path: Path) -> None:
-    async with ruled(tmp_path, max_value_bytes=3, max_keys=2) as member:
+async def test_rule_limits_value_size_and_number_of_keys(tmp_path: Path) -> None:
+    async with member_with_rule(tmp_path, max_value_bytes=3, max_keys=2) as member:
         assert "has 4 bytes, more than 3" in await refusal(put(member, "a/x", "long"))
         for key in ("a/1", "a/2", "a/2"):
             await put(member, key)
         assert "a/ may hold 2 keys and has 2" in await refusal(put(member, "a/3"))
 
 
-async def test_deletion_of_many_keys_is_refused(tmp_path: Path) -> None:
-    async with ruled(tmp_path, max_deletes=1) as member:
+async def test_rule_rejects_deleting_too_many_keys(tmp_path: Path) -> None:
+    async with member_with_rule(tmp_path, max_deletes=1) as member:
         for key in ("a/1", "a/2", "b/1", "b/2"):
             await put(member, key)
-        everything = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
-        assert "2 keys under a/ would be deleted" in await refusal(
-            member.kv.DeleteRange(everything)
-        )
+        all_keys = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
+        assert "2 keys under a/ would be deleted" in await refusal(member.kv.DeleteRange(all_keys))
         below_b = rpc_pb2.DeleteRangeRequest(key=b"b/", range_end=b"b0")
         assert (await member.kv.DeleteRange(below_b)).deleted == 2
-        one = rpc_pb2.DeleteRangeRequest(key=b"a/1")
-        assert (await member.kv.DeleteRange(one)).deleted == 1
+        single_key = rpc_pb2.DeleteRangeRequest(key=b"a/1")
+        assert (await member.kv.DeleteRange(single_key)).deleted == 1
 
 
 async def test_rule_ends_when_its_key_is_deleted(tmp_path: Path) -> None:
-    async with ruled(tmp_path, max_value_bytes=0) as member:
+    async with member_with_rule(tmp_path, max_value_bytes=0) as member:
         await refusal(put(member, "a/x"))
         await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"keydeck/rules/r"))
         await put(member, "a/x")
@@ -92,26 +90,26 @@ async def test_invalid_rule_is_not_stored(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         no_schema = "{prefix: a/, schema: {type: nothing}}"
         assert 'schema: "nothing"' in await refusal(put(member, "keydeck/rules/r", no_schema))
-        why = await refusal(put(member, "keydeck/rules/r", "{prefix: a/, formt: json}"))
-        assert why.startswith("keydeck: r is not a rule: 'formt' is unknown")
+        error_text = await refusal(put(member, "keydeck/rules/r", "{prefix: a/, formt: json}"))
+        assert error_text.startswith("keydeck: r is not a rule: 'formt' is unknown")
 
 
-async def test_reads_are_limited_per_second(tmp_path: Path) -> None:
-    async with ruled(tmp_path, max_reads_per_second=0) as member:
+async def test_rule_limits_reads_per_second(tmp_path: Path) -> None:
+    async with member_with_rule(tmp_path, max_reads_per_second=0) as member:
         await put(member, "a/x")
-        everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
-        txn = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=everything)])
+        all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
+        txn = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=all_keys)])
         compare_and_put = {
             "compare": [{"key": b"a/x"}],
             "success": [{"request_put": {"key": b"b"}}],
         }
         for call in (
             member.kv.Range(rpc_pb2.RangeRequest(key=b"a/x")),
-            member.kv.Range(everything),
+            member.kv.Range(all_keys),
             member.kv.Txn(txn),
             member.kv.Txn(rpc_pb2.TxnRequest(compare=[{"key": b"a/x"}])),
             member.kv.Txn(rpc_pb2.TxnRequest(success=[{"request_txn": compare_and_put}])),
-            member.kv.RangeStream(everything).read(),
+            member.kv.RangeStream(all_keys).read(),
         ):
             assert await refusal(call) == "keydeck: rule r: more than 0 reads per second"
         await member.kv.Range(rpc_pb2.RangeRequest(key=b"b/x"))
@@ -119,7 +117,7 @@ async def test_reads_are_limited_per_second(tmp_path: Path) -> None:
 
 
 async def test_rule_is_loaded_after_a_restart(tmp_path: Path) -> None:
-    async with ruled(tmp_path, max_value_bytes=0):
+    async with member_with_rule(tmp_path, max_value_bytes=0):
         pass
     async with running(tmp_path) as member:
         assert "has 1 bytes, more than 0" in await refusal(put(member, "a/x"))
@@ -134,7 +132,7 @@ def test_budget_allows_a_number_of_requests_per_second() -> None:
 
 
 async def test_locks_elections_and_leases_obey_rules(tmp_path: Path) -> None:
-    async with ruled(tmp_path, format="json", max_deletes=0) as member:
+    async with member_with_rule(tmp_path, format="json", max_deletes=0) as member:
         lock = lock_pb2_grpc.LockStub(member.channel)
         election = election_pb2_grpc.ElectionStub(member.channel)
         await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))
@@ -154,7 +152,7 @@ async def test_locks_elections_and_leases_obey_rules(tmp_path: Path) -> None:
             assert "1 keys under a/ would be deleted" in await refusal(call)
 
 
-async def test_waiter_that_a_rule_refuses_leaves_the_lock_queue(tmp_path: Path) -> None:
+async def test_waiter_rejected_by_a_rule_leaves_the_lock_queue(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await put(member, "a/l/holder")
         await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))
@@ -166,9 +164,9 @@ async def test_waiter_that_a_rule_refuses_leaves_the_lock_queue(tmp_path: Path) 
         assert (await watch.read()).events
         rule = {"prefix": "a/", "max_reads_per_second": 0, "max_deletes": 0}
         holder = rpc_pb2.DeleteRangeRequest(key=b"a/l/holder")
-        ruling = rpc_pb2.PutRequest(key=b"keydeck/rules/r", value=json.dumps(rule).encode())
+        put_rule = rpc_pb2.PutRequest(key=b"keydeck/rules/r", value=json.dumps(rule).encode())
         both = [
-            rpc_pb2.RequestOp(request_put=ruling),
+            rpc_pb2.RequestOp(request_put=put_rule),
             rpc_pb2.RequestOp(request_delete_range=holder),
         ]
         await member.kv.Txn(rpc_pb2.TxnRequest(success=both))
@@ -177,8 +175,10 @@ async def test_waiter_that_a_rule_refuses_leaves_the_lock_queue(tmp_path: Path) 
         assert event.type == event.DELETE
 
 
-async def test_revocation_counts_only_the_keys_of_its_lease(tmp_path: Path) -> None:
-    async with ruled(tmp_path, max_deletes=0) as member:
+async def test_lease_revocation_counts_only_its_keys_toward_the_delete_limit(
+    tmp_path: Path,
+) -> None:
+    async with member_with_rule(tmp_path, max_deletes=0) as member:
         await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))
         await put(member, "a/x")
         for key in (b"a", b"b"):
@@ -189,7 +189,7 @@ async def test_revocation_counts_only_the_keys_of_its_lease(tmp_path: Path) -> N
 @pytest.mark.processes
 @pytest.mark.parametrize("more", [{}, {"schema": {}}])
 async def test_parallel_puts_fill_max_keys_exactly(tmp_path: Path, more: dict[str, Any]) -> None:
-    async with ruled(tmp_path, max_keys=20, **more) as member:
+    async with member_with_rule(tmp_path, max_keys=20, **more) as member:
         puts = [put(member, f"a/{number // 2}", "1") for number in range(300)]
         await asyncio.gather(*puts, return_exceptions=True)
         found = await member.kv.Range(rpc_pb2.RangeRequest(key=b"a/", range_end=b"a0"))
@@ -198,7 +198,7 @@ async def test_parallel_puts_fill_max_keys_exactly(tmp_path: Path, more: dict[st
 
 
 @pytest.mark.parametrize("scope", ["prefix: k", "prefix: keydeck/rules/", "user: ''"])
-async def test_no_rule_applies_to_rules(tmp_path: Path, scope: str) -> None:
+async def test_rules_do_not_apply_to_the_keys_of_rules(tmp_path: Path, scope: str) -> None:
     limits = "value_bytes", "keys", "deletes", "writes_per_second", "reads_per_second"
     rule = f"{scope}\nformat: json\n" + "".join(f"max_{name}: 0\n" for name in limits)
     rules = {"key": b"keydeck/rules/", "range_end": b"keydeck/rules0"}
@@ -210,7 +210,7 @@ async def test_no_rule_applies_to_rules(tmp_path: Path, scope: str) -> None:
 
 
 @pytest.mark.processes
-async def test_stored_rules_that_fail_are_logged_and_ignored(
+async def test_invalid_stored_rules_are_logged_and_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invalid = {
@@ -220,9 +220,9 @@ async def test_stored_rules_that_fail_are_logged_and_ignored(
         "schema": "{prefix: a/, max_deletes: 0, schema: {$ref: 'file:///etc/passwd'}}",
     }
     async with running(tmp_path) as member:
-        with monkeypatch.context() as like_etcd:
-            like_etcd.setattr(prefix_rules.PrefixRules, "_may_change_rules", lambda *_: False)
-            like_etcd.setattr(prefix_rules.PrefixRules, "_load", lambda _: True)
+        with monkeypatch.context() as unchecked:
+            unchecked.setattr(prefix_rules.PrefixRules, "_may_change_rules", lambda *_: False)
+            unchecked.setattr(prefix_rules.PrefixRules, "_load", lambda _: True)
             for name, value in invalid.items():
                 await put(member, f"keydeck/rules/{name}", value)
         await put(member, "keydeck/rules/valid", "{prefix: b/, max_keys: 0}")
@@ -235,17 +235,17 @@ async def test_stored_rules_that_fail_are_logged_and_ignored(
 
 
 @pytest.mark.processes
-async def test_slow_check_is_aborted_and_the_next_one_runs(
+async def test_slow_schema_check_is_aborted_and_the_next_one_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow = json.dumps("".join(random.Random(0).choices("ab", k=1_000_000)))  # more than a minute
-    async with ruled(tmp_path, schema={"pattern": "^c|a[ab]{9000}c"}) as member:
+    async with member_with_rule(tmp_path, schema={"pattern": "^c|a[ab]{9000}c"}) as member:
         await put(member, "a/x", '"c"')
         with monkeypatch.context() as patch:
             patch.setattr(checker, "CHECK_SECONDS_BASE", 0.3)
             patch.setattr(checker, "CHECK_SECONDS_PER_BYTE", 0)
-            why = await refusal(put(member, "a/x", slow))
-        assert why == "keydeck: rule r: a/x can't be checked: it takes too long"
+            error_text = await refusal(put(member, "a/x", slow))
+        assert error_text == "keydeck: rule r: a/x can't be checked: it takes too long"
         await put(member, "a/x", '"c"')
 
 
@@ -253,7 +253,7 @@ async def test_transaction_with_too_many_operations_for_the_rules_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_rules, "COMPARISONS_MAX", 2)
-    async with ruled(tmp_path, max_keys=9) as member:
+    async with member_with_rule(tmp_path, max_keys=9) as member:
         puts = [{"request_put": {"key": key}} for key in (b"1", b"2", b"3")]
         await member.kv.Txn(rpc_pb2.TxnRequest(success=puts[:2]))
         assert "too many" in await refusal(member.kv.Txn(rpc_pb2.TxnRequest(success=puts)))

@@ -1,4 +1,4 @@
-"""An error in a reader of stored data ends that watch or call, and the member continues."""
+"""An error while reading stored data ends only that watch or call, not the member."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ async def test_unreadable_event_fails_the_observer_of_an_election(
 
 
 @pytest.mark.parametrize("job", [HashJob, PreviousRecords])
-async def test_error_in_a_slice_fails_only_its_call(
+async def test_error_in_a_sliced_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch, job: type
 ) -> None:
     await put(member, *[b"k%d" % number for number in range(LONG_KEYS + 1)])

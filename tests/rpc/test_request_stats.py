@@ -1,6 +1,5 @@
-"""Slow unary calls are logged, once and without values (spec/observability.md §6, case 20), and
-etcd's `trace[n]` lines of what the store was asked for.
-"""
+"""Slow unary calls are logged once and without values (spec/observability.md §6, case 20), also as
+etcd's `trace[n]` lines."""
 
 import asyncio
 from collections import deque
@@ -51,7 +50,7 @@ async def test_slow_call_with_an_error_is_logged(tmp_path: Path) -> None:
             with slow_disk(2 * seconds), pytest.raises(grpc.aio.AioRpcError) as refusal:
                 await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), timeout=seconds)
             assert refusal.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
-            await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"))  # behind the end of that call
+            await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"))  # runs after that call has ended
 
 
 async def test_nothing_is_logged_without_a_threshold(tmp_path: Path) -> None:
@@ -71,8 +70,8 @@ async def test_every_call_is_logged_at_level_debug(tmp_path: Path) -> None:
         assert (bad["response size"], bad["request size"]) == (-1, 0)
 
 
-async def test_slow_request_of_the_store_is_traced(tmp_path: Path) -> None:
-    """Below the threshold for a warning already; the value is not in it."""
+async def test_slow_kv_request_is_logged_as_a_trace(tmp_path: Path) -> None:
+    """The trace threshold is lower than that for warnings; the value isn't logged."""
     async with running(tmp_path) as member:
         with slow_disk():
             await member.kv.Put(rpc_pb2.PutRequest(key=b"slow", value=b"sesame"))
@@ -139,13 +138,13 @@ def test_trace_has_etcds_fields(
     method: str, request_: Message, response: Message | None, operation: str, detail: str
 ) -> None:
     lines = Lines()
-    told = RequestTraces(Clock(), Logger((lines,)))  # type: ignore[arg-type]
+    tracer = RequestTraces(Clock(), Logger((lines,)))  # type: ignore[arg-type]
     parts = [] if response is None else [response.SerializeToString()]
-    asked = request_.SerializeToString()
+    request_bytes = request_.SerializeToString()
     for path in (f"/etcdserverpb.KV/{method}", "/etcdserverpb.Maintenance/Defragment"):
-        told.report(CompletedCall(path, "h:1", 0.5, asked, 0, parts))
-    told.report(CompletedCall(f"/etcdserverpb.KV/{method}", "h:1", 0.05, asked, 0, parts))
-    (line,) = lines.lines  # the others took no time, or are not the store's
+        tracer.report(CompletedCall(path, "h:1", 0.5, request_bytes, 0, parts))
+    tracer.report(CompletedCall(f"/etcdserverpb.KV/{method}", "h:1", 0.05, request_bytes, 0, parts))
+    (line,) = lines.lines  # the others were fast, or aren't KV requests
     assert (line["msg"], line["detail"]) == (f"trace[1] {operation}", detail)
     assert line["duration"] == "500ms"
 
@@ -162,7 +161,7 @@ class Clock:
 
 
 def test_number_of_log_lines_is_limited() -> None:
-    """Ten lines per second and the number of omitted ones; none for fast calls."""
+    """The limit is ten lines per second; omitted lines are counted."""
     clock, lines = Clock(), Lines()
     stats = RequestStats(clock, Logger((lines,)), 0.1, deque())  # type: ignore[arg-type]
     call = CompletedCall("/etcdserverpb.KV/Put", "h:1", 0.5, b"", 0, [b""])

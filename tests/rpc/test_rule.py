@@ -1,4 +1,4 @@
-"""Rules and values as plain functions: what is accepted, and what is refused as too expensive."""
+"""Parsing of prefix rules and checking of values, without a member."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DOUBLING = {f"d{n}": {"allOf": [{"$ref": f"#/$defs/d{n + 1}"}] * 2} for n in ran
 }
 
 
-def verdict(value: bytes | str, **fields: Any) -> str:
+def check_result(value: bytes | str, **fields: Any) -> str:
     try:
         check_value(Rule("r", **fields), "k", value.encode() if isinstance(value, str) else value)
     except RequestError as error:
@@ -27,7 +27,7 @@ def verdict(value: bytes | str, **fields: Any) -> str:
 
 
 @pytest.mark.parametrize(
-    ("value", "why"),
+    ("value", "reason"),
     [
         (b"[", "neither YAML nor JSON"),
         (b"\xff", "neither YAML nor JSON"),
@@ -48,10 +48,10 @@ def verdict(value: bytes | str, **fields: Any) -> str:
         (b"%TAG ! x\n---\n{prefix: a}", "%TAG is not supported"),
         (b"- " * 32000 + b"x", "levels deep"),
     ],
-    ids=lambda each: each if isinstance(each, str) else "",
+    ids=lambda param: param if isinstance(param, str) else "",
 )
-def test_invalid_rules_are_explained(value: bytes, why: str) -> None:
-    with pytest.raises(BadRule, match=why):
+def test_invalid_rules_are_explained(value: bytes, reason: str) -> None:
+    with pytest.raises(BadRule, match=reason):
         parse_rule("r", value)
 
 
@@ -59,12 +59,12 @@ def test_invalid_rules_are_explained(value: bytes, why: str) -> None:
     "fields",
     [{"prefix": "\U0001f600"}, {"prefix": "a", "schema": {"properties": {"k" * 1100: {}}}}],
 )
-def test_json_that_is_not_yaml_is_a_rule(fields: dict[str, Any]) -> None:
+def test_rule_can_be_json_that_is_not_valid_yaml(fields: dict[str, Any]) -> None:
     assert parse_rule("r", json.dumps(fields).encode()) == Rule("r", **fields)
 
 
 @pytest.mark.parametrize(
-    ("schema", "why"),
+    ("schema", "reason"),
     [
         ({"$ref": "file:///etc/passwd"}, "is supported only with #"),
         ({"$ref": "#/nowhere"}, "does not exist"),
@@ -82,8 +82,10 @@ def test_json_that_is_not_yaml_is_a_rule(fields: dict[str, Any]) -> None:
         ({"properties": {"a": SELF}, "if": {"additionalProperties": SELF}}, "too many subschemas"),
     ],
 )
-def test_schemas_without_a_linear_check_are_refused(schema: dict[str, Any], why: str) -> None:
-    with pytest.raises(BadRule, match=why):
+def test_schemas_that_cannot_be_checked_in_linear_time_are_rejected(
+    schema: dict[str, Any], reason: str
+) -> None:
+    with pytest.raises(BadRule, match=reason):
         check_schema(schema)
 
 
@@ -94,25 +96,25 @@ def test_recursive_schema_with_a_backtracking_pattern_is_applied() -> None:
         "additionalProperties": SELF,
         "items": SELF,
     }
-    assert verdict('{"child": {"name": "a-b"}}', schema=schema) == "ok"
-    why = verdict(json.dumps({"child": {"name": "a" * 60_000 + "!"}}), schema=schema)
-    assert why.startswith("keydeck: rule r: k: child.name: ")
-    assert "does not match" in why and len(why) < 1000
+    assert check_result('{"child": {"name": "a-b"}}', schema=schema) == "ok"
+    reason = check_result(json.dumps({"child": {"name": "a" * 60_000 + "!"}}), schema=schema)
+    assert reason.startswith("keydeck: rule r: k: child.name: ")
+    assert "does not match" in reason and len(reason) < 1000
 
 
 def test_deepest_value_with_deepest_schema_is_checked() -> None:
     schema: dict[str, Any] = {"type": "array", "items": SELF}
     for _ in range(31):
         schema = {"anyOf": [schema]}
-    assert verdict("[" * DEPTH_MAX + "]" * DEPTH_MAX, schema=schema) == "ok"
-    assert "does not match" in verdict("[" * DEPTH_MAX + "1" + "]" * DEPTH_MAX, schema=schema)
+    assert check_result("[" * DEPTH_MAX + "]" * DEPTH_MAX, schema=schema) == "ok"
+    assert "does not match" in check_result("[" * DEPTH_MAX + "1" + "]" * DEPTH_MAX, schema=schema)
 
 
 def test_unique_items_are_compared_as_json_values() -> None:
     schema = {"uniqueItems": True}
-    assert verdict(json.dumps([2**70 + n for n in range(30_000)]), schema=schema) == "ok"
-    assert verdict('[1, true, "1", [1], 1.5]', schema=schema) == "ok"
-    assert "not unique" in verdict('[{"a": 1, "b": 2}, {"b": 2.0, "a": 1}]', schema=schema)
+    assert check_result(json.dumps([2**70 + n for n in range(30_000)]), schema=schema) == "ok"
+    assert check_result('[1, true, "1", [1], 1.5]', schema=schema) == "ok"
+    assert "not unique" in check_result('[{"a": 1, "b": 2}, {"b": 2.0, "a": 1}]', schema=schema)
 
 
 @pytest.mark.parametrize(
@@ -126,35 +128,37 @@ def test_unique_items_are_compared_as_json_values() -> None:
         b"",
     ],
 )
-def test_extensions_of_json_are_refused(value: bytes) -> None:
-    assert "is not valid JSON" in verdict(value, format="json")
+def test_nonstandard_json_is_rejected(value: bytes) -> None:
+    assert "is not valid JSON" in check_result(value, format="json")
 
 
 @pytest.mark.parametrize("format_", ["json", "yaml"])
-def test_nesting_is_limited_and_numbers_only_with_a_schema(format_: str) -> None:
-    assert verdict("[" * DEPTH_MAX + "]" * DEPTH_MAX, format=format_) == "ok"
+def test_deep_nesting_is_rejected_and_huge_numbers_only_with_a_schema(format_: str) -> None:
+    assert check_result("[" * DEPTH_MAX + "]" * DEPTH_MAX, format=format_) == "ok"
     for depth in (DEPTH_MAX + 1, 500_000):
-        assert re.search("levels deep|nesting", verdict("[" * depth + "]" * depth, format=format_))
+        assert re.search(
+            "levels deep|nesting", check_result("[" * depth + "]" * depth, format=format_)
+        )
     for number in ("9" * 100_000, "1e999"):
-        assert verdict(number, format=format_) == "ok"
-        assert "too large" in verdict(number, format=format_, schema={})
+        assert check_result(number, format=format_) == "ok"
+        assert "too large" in check_result(number, format=format_, schema={})
 
 
 def test_yaml_aliases_are_accepted_without_being_expanded() -> None:
     lines = [f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}" for n in range(100)]
     bomb = "\n".join(["a0: &a0 {x: 1}", *lines])
-    assert verdict(bomb, format="yaml") == "ok"
-    assert "aliases are not supported" in verdict("[&a 1, *a]", format="yaml", schema={})
-    assert "not supported" in verdict(bomb, format="yaml", schema={})
-    assert "undefined alias" in verdict("a: *b", format="yaml")
-    assert "more than one document" in verdict("a\n---\nb", format="yaml")
+    assert check_result(bomb, format="yaml") == "ok"
+    assert "aliases are not supported" in check_result("[&a 1, *a]", format="yaml", schema={})
+    assert "not supported" in check_result(bomb, format="yaml", schema={})
+    assert "undefined alias" in check_result("a: *b", format="yaml")
+    assert "more than one document" in check_result("a\n---\nb", format="yaml")
 
 
 def test_yaml_merge_key_does_not_hide_fields_from_schema() -> None:
     schema = {"properties": {"port": {"type": "integer"}}}
     for key in ("<<", "!!merge m"):
-        assert "merge keys" in verdict(f"{key}: {{port: x}}", format="yaml", schema=schema)
-    assert verdict("'<<': {port: x}", format="yaml", schema=schema) == "ok"
+        assert "merge keys" in check_result(f"{key}: {{port: x}}", format="yaml", schema=schema)
+    assert check_result("'<<': {port: x}", format="yaml", schema=schema) == "ok"
 
 
 def test_yaml_is_read_as_json_values() -> None:

@@ -1,4 +1,4 @@
-"""A TLS client and a `ServerTls` that shake hands in memory: no sockets, no loop."""
+"""Runs TLS handshakes between a client and a `ServerTls` in memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.certificates import Authority, Identity
 
 @dataclass
 class Files:
-    """An authority, a server's certificate, and where all of it lies."""
+    """A CA and a server certificate, with their file paths."""
 
     directory: Path
     authority: Authority
@@ -34,7 +34,7 @@ class Files:
     def client(
         self, identity: Identity | None = None, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
     ) -> ssl.SSLContext:
-        """TLS 1.2 unless told otherwise: there a refusal reaches the client in the handshake."""
+        """Create a client context; by default TLS 1.2, where a rejection fails the handshake."""
         context = ssl.create_default_context(cafile=str(self.ca))
         context.check_hostname = False
         context.minimum_version = context.maximum_version = version
@@ -54,12 +54,14 @@ class Warnings:
         self.lines.append(f"{message}: {fields.get('error')}")
 
 
-def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """(server's side, client's side) after a handshake; raises what either side raises."""
+def handshake(
+    server: ssl.SSLContext, client: ssl.SSLContext
+) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+    """Run a handshake and return (server side, client side). Raises either side's error."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ours = server.wrap_bio(to_server, to_client, server_side=True)
-    theirs = client.wrap_bio(to_client, to_server, server_hostname="127.0.0.1")
-    waiting = [theirs, ours]
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+    client_side = client.wrap_bio(to_client, to_server, server_hostname="127.0.0.1")
+    waiting = [client_side, server_side]
     while waiting:
         for side in list(waiting):
             try:
@@ -67,13 +69,13 @@ def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject
                 waiting.remove(side)
             except ssl.SSLWantReadError:
                 continue
-    return ours, theirs
+    return server_side, client_side
 
 
 async def admitted(
     tls: ServerTls, client: ssl.SSLContext, remote: str = "127.0.0.1"
 ) -> ssl.SSLObject:
-    """The client's side of a connection that `tls` has let in; raises what refused it."""
-    ours, theirs = shake(tls.context(), client)
-    await tls.check(ours, remote)
-    return theirs
+    """Connect to `tls` and return the client side. Raises the error if it is rejected."""
+    server_side, client_side = handshake(tls.context(), client)
+    await tls.check(server_side, remote)
+    return client_side

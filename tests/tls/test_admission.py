@@ -1,4 +1,4 @@
-"""Who is let in after a good handshake: names, revocation, origin (spec/config.md §5)."""
+"""Certificate checks after the handshake: names, revocation, address (spec/config.md §5)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvserver.tls.certificates import is_for, presented_serials, revoked_serials
 from kvserver.tls.origin import check_origin
 from kvserver.transport import TlsRefused
 from tests.support.certificates import Authority
-from tests.tls.handshakes import Files, Warnings, admitted, shake
+from tests.tls.handshakes import Files, Warnings, admitted, handshake
 
 SAMPLE = Authority().issue("sample", "127.0.0.1", "a.example.com")
 
@@ -27,18 +27,18 @@ def files(tmp_path: Path) -> Files:
 
 
 class FakeResolver:
-    """A DNS of two tables, and what was asked of it."""
+    """A resolver with fixed tables that records its lookups."""
 
     def __init__(self, forward: dict[str, list[str]], backward: dict[str, list[str]]) -> None:
         self._forward, self._backward = forward, backward
-        self.asked: list[str] = []
+        self.lookups: list[str] = []
 
     async def addresses_of(self, name: str) -> list[str]:
-        self.asked.append(name)
+        self.lookups.append(name)
         return self._forward.get(name, [])
 
     async def names_of(self, address: str) -> list[str]:
-        self.asked.append(address)
+        self.lookups.append(address)
         return self._backward.get(address, [])
 
 
@@ -49,7 +49,7 @@ def server(files: Files, **more: object) -> ServerTls:
 # -- allow-lists (rule 6)
 
 
-async def test_only_allowed_common_names(files: Files) -> None:
+async def test_only_allowed_common_names_are_accepted(files: Files) -> None:
     tls = server(files, allowed_cns=("alice", "bob"))
     await admitted(tls, files.client(files.authority.issue("bob")))
     for name in ("mallory", "Bob", "alice.example.com", ""):
@@ -57,7 +57,7 @@ async def test_only_allowed_common_names(files: Files) -> None:
             await admitted(tls, files.client(files.authority.issue(name or " ")))
 
 
-async def test_only_allowed_hostnames(files: Files) -> None:
+async def test_only_allowed_hostnames_are_accepted(files: Files) -> None:
     tls = server(files, allowed_hostnames=("node.example.com", "10.1.2.3"))
     issue = files.authority.issue
     await admitted(tls, files.client(issue("x", "node.example.com")))
@@ -73,8 +73,8 @@ async def test_only_allowed_hostnames(files: Files) -> None:
             await admitted(tls, files.client(identity))
 
 
-def test_allowed_names_hold_for_whom_is_dialled(files: Files) -> None:
-    _, theirs = shake(ServerTls(files.settings(), Warnings([])).context(), files.client())
+def test_allowed_names_apply_to_outgoing_connections(files: Files) -> None:
+    _, client_side = handshake(ServerTls(files.settings(), Warnings([])).context(), files.client())
     trusted = {"trusted_ca_file": str(files.ca)}
     for more, is_allowed in (
         ({}, True),
@@ -84,7 +84,7 @@ def test_allowed_names_hold_for_whom_is_dialled(files: Files) -> None:
         ({"allowed_hostnames": ("elsewhere",)}, False),
     ):
         client_tls = ClientTls(files.settings(**trusted, **more), Warnings([]))
-        assert client_tls.is_allowed(theirs) is is_allowed
+        assert client_tls.is_allowed(client_side) is is_allowed
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_invalid_names_in_certificates_are_not_resolved(pattern: str, host: str)
 async def test_revoked_serials_are_refused_and_the_list_is_read_again(
     files: Files, encoding: Encoding
 ) -> None:
-    """Revoked serials are refused and the list is read again (spec/config.md case 22)."""
+    """See spec/config.md case 22."""
     alice, bob = files.authority.issue("alice"), files.authority.issue("bob")
     crl = files.directory / "crl"
     crl.write_bytes(files.authority.revoke(alice).public_bytes(encoding))
@@ -146,27 +146,28 @@ async def test_invalid_revocation_list_keeps_the_previous_one(files: Files) -> N
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_every_certificate_of_the_chain_counts(files: Files, version: ssl.TLSVersion) -> None:
-    """A revoked authority in between takes its leaves with it."""
-    between = files.authority.subordinate("between")
-    leaf = between.issue("leaf")
-    with_chain = type(leaf)(leaf.certificate + between.certificate, leaf.key)
+async def test_revoked_intermediate_ca_rejects_its_certificates(
+    files: Files, version: ssl.TLSVersion
+) -> None:
+    intermediate = files.authority.subordinate("between")
+    leaf = intermediate.issue("leaf")
+    with_chain = type(leaf)(leaf.certificate + intermediate.certificate, leaf.key)
     client = files.client(with_chain, version)
     crl = files.directory / "crl"
     crl.write_bytes(files.authority.revoke().public_bytes(Encoding.PEM))
     tls = server(files, crl_file=str(crl))
-    ours, _ = shake(tls.context(), client)
-    assert presented_serials(ours) == [leaf.serial, between.identity.serial]
+    server_side, _ = handshake(tls.context(), client)
+    assert presented_serials(server_side) == [leaf.serial, intermediate.identity.serial]
     await admitted(tls, client)
-    crl.write_bytes(files.authority.revoke(between.identity).public_bytes(Encoding.PEM))
+    crl.write_bytes(files.authority.revoke(intermediate.identity).public_bytes(Encoding.PEM))
     with pytest.raises(
-        TlsRefused, match=f"certificate serial {serial_text(between.identity.serial)} revoked"
+        TlsRefused, match=f"certificate serial {serial_text(intermediate.identity.serial)} revoked"
     ):
         await admitted(tls, client)
 
 
 class Presenting:
-    """A TLS session whose other side has shown these bytes."""
+    """A fake TLS session whose peer presented this chain."""
 
     def __init__(self, *chain: bytes) -> None:
         self._chain = chain
@@ -189,8 +190,8 @@ def test_unparsable_certificates_are_rejected(data: st.DataObject) -> None:
 @pytest.mark.parametrize(
     ("serial", "text"), [(0x1A2B, "1a2b"), (0xE989E, "0e989e"), (1 << 158, "40" + "00" * 19)]
 )
-def test_serial_numbers_are_written_as_etcd_does(serial: int, text: str) -> None:
-    """In whole bytes (spec/config.md, CRL)."""
+def test_serial_numbers_are_formatted_in_whole_bytes_like_in_etcd(serial: int, text: str) -> None:
+    """See spec/config.md, CRL."""
     assert serial_text(serial) == text
 
 
@@ -232,7 +233,7 @@ async def test_certificate_must_match_the_address_or_a_name_that_resolves_to_it(
     await check_origin(leaf(("DNS", "m")), "::ffff:10.0.0.1", mapped)
     await check_origin(leaf(("DNS", "six")), "fe80::1%eth0", mapped)
     await check_origin(leaf(("DNS", "elsewhere")), "", dns)  # a Unix socket has no address
-    assert dns.asked == ["nowhere", "m.example.com", "m.example.com", "10.0.0.2"]
+    assert dns.lookups == ["nowhere", "m.example.com", "m.example.com", "10.0.0.2"]
 
 
 async def test_members_certificate_is_rejected_from_another_address() -> None:

@@ -1,4 +1,4 @@
-"""Files that change under a running server (spec/config.md §5 rule 1, cases 21, 22)."""
+"""Reloading of changed TLS files (spec/config.md §5 rule 1, cases 21, 22)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 
 from kvserver.tls import ClientTls, ServerTls, TlsError, TlsSettings
-from tests.tls.handshakes import Files, Warnings, admitted, shake
+from tests.tls.handshakes import Files, Warnings, admitted, handshake
 
 
 @pytest.fixture
@@ -18,14 +18,14 @@ def files(tmp_path: Path) -> Files:
 
 
 async def shown_serial(tls: ServerTls, client: ssl.SSLContext) -> int:
-    theirs = await admitted(tls, client)
-    der = theirs.getpeercert(binary_form=True)
+    client_side = await admitted(tls, client)
+    der = client_side.getpeercert(binary_form=True)
     assert der is not None
     return x509.load_der_x509_certificate(der).serial_number
 
 
 async def test_next_handshake_uses_the_new_certificate(files: Files) -> None:
-    """Next handshake uses the new certificate (spec/config.md case 21)."""
+    """See spec/config.md case 21."""
     warnings = Warnings([])
     tls = ServerTls(files.settings(), warnings)
     client = files.client()
@@ -58,15 +58,15 @@ async def test_next_handshake_uses_the_new_authority(files: Files, tmp_path: Pat
     (tmp_path / "other").mkdir()
     other = Files.in_directory(tmp_path / "other")
     tls = ServerTls(files.settings(trusted_ca_file=str(files.ca)), Warnings([]))
-    own = files.client(files.authority.issue("alice"))
-    stranger = files.client(other.authority.issue("bob"))
-    await admitted(tls, own)
+    old_ca_client = files.client(files.authority.issue("alice"))
+    new_ca_client = files.client(other.authority.issue("bob"))
+    await admitted(tls, old_ca_client)
     with pytest.raises(ssl.SSLCertVerificationError):
-        await admitted(tls, stranger)
+        await admitted(tls, new_ca_client)
     files.ca.write_bytes(other.authority.certificate)
-    await admitted(tls, stranger)
+    await admitted(tls, new_ca_client)
     with pytest.raises(ssl.SSLCertVerificationError):
-        await admitted(tls, own)
+        await admitted(tls, old_ca_client)
 
 
 def test_certificate_for_outgoing_connections_is_reloaded(files: Files) -> None:
@@ -81,8 +81,8 @@ def test_certificate_for_outgoing_connections_is_reloaded(files: Files) -> None:
     )
 
     def name_seen() -> str:
-        ours, _ = shake(server.context(), client_tls.context())
-        subject = (ours.getpeercert() or {})["subject"]
+        server_side, _ = handshake(server.context(), client_tls.context())
+        subject = (server_side.getpeercert() or {})["subject"]
         return str(dict(pair for relative in subject for pair in relative)["commonName"])
 
     assert name_seen() == "member"
@@ -90,7 +90,7 @@ def test_certificate_for_outgoing_connections_is_reloaded(files: Files) -> None:
     assert name_seen() == "renewed"
 
 
-def test_at_the_start_every_file_has_to_be_usable(files: Files, tmp_path: Path) -> None:
+def test_unusable_tls_file_fails_at_startup(files: Files, tmp_path: Path) -> None:
     (tmp_path / "garbage").write_bytes(b"garbage")
     garbage, missing = str(tmp_path / "garbage"), str(tmp_path / "missing")
     other = files.authority.issue("other").write(tmp_path, "other")[1]
@@ -116,7 +116,7 @@ def test_at_the_start_every_file_has_to_be_usable(files: Files, tmp_path: Path) 
         assert text in str(caught.value)
 
 
-def test_cas_of_the_machine_are_read_for_the_first_connection(
+def test_system_cas_are_loaded_at_the_first_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loaded: list[object] = []

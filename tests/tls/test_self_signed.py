@@ -15,18 +15,18 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvserver.platform.clock import utc
 from kvserver.tls import ClientTls, ServerTls, TlsError, TlsSettings
 from kvserver.tls.self_signed import self_signed_pair
-from tests.tls.handshakes import Warnings, shake
+from tests.tls.handshakes import Warnings, handshake
 
 NOW = 1_800_000_000.0
 
 
-def made(directory: Path, **options: object) -> x509.Certificate:
+def create_certificate(directory: Path, **options: object) -> x509.Certificate:
     cert, _ = self_signed_pair(str(directory), ["127.0.0.1", "host.local"], 2, NOW, **options)  # type: ignore[arg-type]
     return x509.load_pem_x509_certificate(Path(cert).read_bytes())
 
 
 def test_self_signed_certificate_has_etcds_properties(tmp_path: Path) -> None:
-    certificate = made(tmp_path / "fixtures" / "client")
+    certificate = create_certificate(tmp_path / "fixtures" / "client")
     key = certificate.public_key()
     assert isinstance(key, ec.EllipticCurvePublicKey)
     assert isinstance(key.curve, ec.SECP521R1)
@@ -48,20 +48,20 @@ def test_self_signed_certificate_has_etcds_properties(tmp_path: Path) -> None:
 
 
 def test_members_use_their_certificate_as_server_and_client(tmp_path: Path) -> None:
-    usage = made(tmp_path, is_for_clients_too=True).extensions.get_extension_for_class(
-        x509.ExtendedKeyUsage
-    )
+    usage = create_certificate(
+        tmp_path, is_for_clients_too=True
+    ).extensions.get_extension_for_class(x509.ExtendedKeyUsage)
     assert ExtendedKeyUsageOID.CLIENT_AUTH in usage.value
 
 
 def test_self_signed_certificate_is_created_once(tmp_path: Path) -> None:
-    first = made(tmp_path)
-    assert made(tmp_path) == first
+    first = create_certificate(tmp_path)
+    assert create_certificate(tmp_path) == first
     (tmp_path / "key.pem").unlink()
-    assert made(tmp_path) != first
+    assert create_certificate(tmp_path) != first
 
 
-def test_validity_must_be_positive(tmp_path: Path) -> None:
+def test_certificate_validity_must_be_positive(tmp_path: Path) -> None:
     with pytest.raises(TlsError, match="selfSignedCertValidity is invalid"):
         self_signed_pair(str(tmp_path), ["h"], 0, NOW)
 
@@ -72,7 +72,7 @@ def test_self_signed_members_do_not_verify_each_other(tmp_path: Path) -> None:
         cert, key = self_signed_pair(str(tmp_path / name), ["10.0.0.1"], 1, NOW)
         sides.append(TlsSettings(cert_file=cert, key_file=key, is_self_signed=True))
     server, client = sides
-    shake(
+    handshake(
         ServerTls(server, Warnings([])).context(),
         ClientTls(client, Warnings([])).context(),
     )

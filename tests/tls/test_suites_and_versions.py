@@ -10,7 +10,7 @@ import pytest
 from kvserver.tls import ServerTls, client_context
 from kvserver.tls.ciphers import CIPHER_SUITES, TLS12_SUITES, openssl_ciphers
 from kvserver.tls.error_messages import explain
-from tests.tls.handshakes import Files, Warnings, shake
+from tests.tls.handshakes import Files, Warnings, handshake
 
 
 @pytest.fixture(scope="module")
@@ -27,57 +27,59 @@ def test_every_suite_is_known_to_openssl() -> None:
 
 
 def test_configured_suite_is_used(files: Files) -> None:
-    wanted = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
-    tls = ServerTls(files.settings(cipher_suites=(wanted,)), Warnings([]))
-    ours, _ = shake(tls.context(), files.client())
-    assert ours.cipher()[0] == "ECDHE-ECDSA-AES128-GCM-SHA256"  # type: ignore[index]
+    configured = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
+    tls = ServerTls(files.settings(cipher_suites=(configured,)), Warnings([]))
+    server_side, _ = handshake(tls.context(), files.client())
+    assert server_side.cipher()[0] == "ECDHE-ECDSA-AES128-GCM-SHA256"  # type: ignore[index]
     client = files.client()
     client.set_ciphers("ECDHE-ECDSA-AES256-GCM-SHA384")
     with pytest.raises(ssl.SSLError):
-        shake(tls.context(), client)
+        handshake(tls.context(), client)
     # Those of TLS 1.3 are always on.
-    ours, _ = shake(tls.context(), files.client(version=ssl.TLSVersion.TLSv1_3))
-    assert ours.version() == "TLSv1.3"
+    server_side, _ = handshake(tls.context(), files.client(version=ssl.TLSVersion.TLSv1_3))
+    assert server_side.version() == "TLSv1.3"
 
 
 @pytest.mark.parametrize(
-    ("least", "most", "taken"),
+    ("version_min", "version_max", "accepted"),
     [
         ("TLS1.2", "", ("TLSv1.2", "TLSv1.3")),
         ("TLS1.3", "", ("TLSv1.3",)),
         ("TLS1.2", "TLS1.2", ("TLSv1.2",)),
     ],
 )
-def test_versions(files: Files, least: str, most: str, taken: tuple[str, ...]) -> None:
-    """Minimum and maximum TLS version (spec/config.md case 29)."""
-    tls = ServerTls(files.settings(version_min=least, version_max=most), Warnings([]))
+def test_only_tls_versions_between_min_and_max_are_accepted(
+    files: Files, version_min: str, version_max: str, accepted: tuple[str, ...]
+) -> None:
+    """See spec/config.md case 29."""
+    tls = ServerTls(files.settings(version_min=version_min, version_max=version_max), Warnings([]))
     for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
         name = version.name.replace("_", ".")
-        if name in taken:
-            assert shake(tls.context(), files.client(version=version))[0].version() == name
+        if name in accepted:
+            assert handshake(tls.context(), files.client(version=version))[0].version() == name
         else:
             with pytest.raises(ssl.SSLError):
-                shake(tls.context(), files.client(version=version))
+                handshake(tls.context(), files.client(version=version))
 
 
-def test_failures_have_gos_texts(files: Files, tmp_path: Path) -> None:
-    """spec/config.md §5 rule 3; the texts are those of etcd 3.5.36's log."""
+def test_handshake_failures_have_the_error_texts_of_go(files: Files, tmp_path: Path) -> None:
+    """The texts are from the log of etcd 3.5.36 (spec/config.md §5 rule 3)."""
     tls = ServerTls(files.settings(trusted_ca_file=str(files.ca)), Warnings([]))
-    stranger = Files.in_directory(tmp_path)
+    other_ca = Files.in_directory(tmp_path)
     for client, text in (
         (files.client(), "tls: client didn't provide a certificate"),
         (
-            files.client(stranger.authority.issue("x")),
+            files.client(other_ca.authority.issue("x")),
             "tls: failed to verify certificate: x509: certificate signed by unknown authority",
         ),
     ):
         with pytest.raises(ssl.SSLError) as caught:
-            shake(tls.context(), client)
+            handshake(tls.context(), client)
         assert explain(caught.value) == text
     assert explain(TimeoutError()) == "i/o timeout"
     assert explain(ConnectionResetError()) == "EOF"
 
 
 def test_certificates_without_key_identifiers_are_accepted(files: Files) -> None:
-    """As Go does. Python's default contexts reject them from 3.13 on."""
+    """Go accepts them too; Python's default contexts reject them from 3.13 on."""
     assert not client_context(str(files.ca)).verify_flags & ssl.VERIFY_X509_STRICT

@@ -1,4 +1,4 @@
-"""A client that sends exactly the bytes it is told to, and reads frames."""
+"""An HTTP/2 client that sends raw bytes and parses the frames that it receives."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ REQUEST = [
 
 
 def block(*fields: tuple[str, str]) -> bytes:
-    """Every field as a literal that is not indexed: no state anywhere."""
+    """Encode a header block without indexing, so that it needs no HPACK state."""
     encoder = hpack.Encoder()
     return encoder.encode([(name, value, True) for name, value in (fields or REQUEST)])
 
@@ -48,8 +48,7 @@ class Frame:
 
 
 async def slow_socket(port: int) -> socket.socket:
-    """Connected, and of a reader that the kernel takes next to nothing for: however large buffers
-    may grow on this machine."""
+    """Return a connected socket with a tiny receive buffer."""
     sock = socket.socket()
     sock.setblocking(False)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -132,7 +131,7 @@ class RawClient:
         await self.until(lambda _: self.closed)
 
     async def answered(self, stream_id: int) -> dict[str, str]:
-        """The fields of the header blocks of a stream that has ended."""
+        """Wait until a stream ends, and return its headers and trailers."""
         await self.first(frames.HEADERS, stream_id, frames.END_STREAM)
         fields: dict[str, str] = {}
         for frame in self.frames:

@@ -1,6 +1,6 @@
 """A running server for the tests, and raw clients of it.
 
-The loop's exception handler is an oracle: whatever reaches it fails the test.
+Any exception that reaches the loop's exception handler fails the test.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvserver.transport import (
 )
 
 WAIT_SECONDS = 60.0
-"""Only an upper bound for a test that hangs."""
+"""The timeout for a test that hangs."""
 REQUEST_BYTES_MAX = 2 * 1024 * 1024
 
 
@@ -34,7 +34,7 @@ def message(body: bytes, compressed: bool = False) -> bytes:
 
 
 class Service:
-    """Handlers that the tests call, and what they saw."""
+    """Test handlers that record their calls."""
 
     def __init__(self) -> None:
         self.calls: list[Any] = []
@@ -172,14 +172,14 @@ class Running:
         return sum(connection.open_streams for connection in self.server.context.connections)
 
     async def until(self, condition: Any) -> None:
-        """Lets the loop turn until `condition()` holds."""
+        """Run the loop until `condition()` is true."""
         async with asyncio.timeout(WAIT_SECONDS):
             while not condition():  # noqa: ASYNC110 - nothing signals what tests wait for
                 await asyncio.sleep(0)
 
 
 class FixedTls:
-    """One context for every handshake; `refusal`: nobody is let in, and why."""
+    """A `TlsSource` with a fixed context. If `refusal` is set, it rejects all clients."""
 
     def __init__(self, context: Any, refusal: str = "") -> None:
         self._context = context
@@ -233,7 +233,7 @@ async def running(
 
 
 class H2Client:
-    """The `h2` library as a client: every event is kept."""
+    """A client based on the `h2` library that records every event."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -281,7 +281,7 @@ class H2Client:
         return stream_id
 
     async def until(self, condition: Any) -> None:
-        """Reads until `condition(events)`; the connection's end is an end too."""
+        """Read until `condition(events)` is true or the connection ends."""
         async with asyncio.timeout(WAIT_SECONDS):
             while not condition(self.events):
                 data = await self.reader.read(65_536)

@@ -1,4 +1,4 @@
-"""Peers that make work instead of requests (verification.md, lessons; spec/wire-api.md §3.3)."""
+"""Protection against clients that flood or stall a connection (spec/wire-api.md §3.3)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def opened(stream_id: int, method: str = "Never", flags: int = 0) -> bytes:
     return frames.frame(frames.HEADERS, frames.END_HEADERS | flags, stream_id, fields)
 
 
-async def calmed(client: RawClient, reason: bytes = b"too many control frames") -> None:
+async def expect_enhance_your_calm(
+    client: RawClient, reason: bytes = b"too many control frames"
+) -> None:
     goaway = await client.first(frames.GOAWAY)
     assert goaway.error_code == ENHANCE_YOUR_CALM
     assert goaway.payload[8:] == reason
@@ -48,13 +50,15 @@ FLOODS: dict[str, Callable[[int], bytes]] = {
 
 
 @pytest.mark.parametrize("flood", FLOODS.values(), ids=FLOODS)
-async def test_floods_end_the_connection(run: Running, flood: Callable[[int], bytes]) -> None:
+async def test_control_frame_flood_ends_the_connection(
+    run: Running, flood: Callable[[int], bytes]
+) -> None:
     client = await RawClient.connect(run.port)
     if flood is not FLOODS["rapid reset"]:
         client.send(opened(1))
     for number in range(200):
         client.send(flood(number))
-    await calmed(client)
+    await expect_enhance_your_calm(client)
     await run.until(lambda: run.open_streams == 0)
 
 
@@ -63,7 +67,7 @@ async def test_continuation_flood_is_stopped(run: Running) -> None:
     client.send(frames.frame(frames.HEADERS, 0, 1, block()))
     for _ in range(200):
         client.send(frames.frame(frames.CONTINUATION, 0, 1))
-    await calmed(client)
+    await expect_enhance_your_calm(client)
 
 
 async def test_endless_header_block_is_stopped(run: Running) -> None:
@@ -72,11 +76,11 @@ async def test_endless_header_block_is_stopped(run: Running) -> None:
     client.send(frames.frame(frames.HEADERS, 0, 1, field))
     for _ in range(SMALL.header_block_bytes_max // len(field)):
         client.send(frames.frame(frames.CONTINUATION, 0, 1, field))
-    await calmed(client, b"header block too long")
+    await expect_enhance_your_calm(client, b"header block too long")
 
 
 async def test_header_bomb_is_rejected_without_unpacking(run: Running) -> None:
-    """One table entry of 4 kB referred to ten thousand times."""
+    """The block refers to one 4 kB table entry 10,000 times."""
     client = await RawClient.connect(run.port)
     name, value = b"x" * 10, b"v" * 4000
     entry = b"\x40" + bytes((len(name),)) + name + b"\x7f\xa1\x1e" + value
@@ -97,15 +101,15 @@ async def test_cancellations_are_allowed_in_proportion_to_finished_calls(run: Ru
     await client.close()
 
 
-async def test_sent_data_allows_window_updates(run: Running) -> None:
+async def test_window_updates_are_allowed_in_proportion_to_sent_data(run: Running) -> None:
     run.service.chunks, run.service.chunk = 400, b"d" * 1019
     client = await RawClient.connect(run.port)
     client.send(opened(1, "Source"), frames.frame(frames.DATA, 1, 1, message(b"go")))
     received = 0
     while received < 400 * 1024:
         await client.until(lambda seen: seen)
-        taken, client.frames = client.frames, []
-        for frame in taken:
+        batch, client.frames = client.frames, []
+        for frame in batch:
             assert frame.kind != frames.GOAWAY
             if frame.kind == frames.DATA:
                 received += len(frame.payload)
@@ -114,23 +118,23 @@ async def test_sent_data_allows_window_updates(run: Running) -> None:
     await client.close()
 
 
-async def test_too_many_pings_without_a_stream(run: Running) -> None:
-    """spec/wire-api.md §3.3: the third strike; the first ping has nothing to be too soon after."""
+async def test_too_many_pings_without_a_stream_end_the_connection(run: Running) -> None:
+    """The third early ping ends it; the first is never early (spec/wire-api.md §3.3)."""
     client = await RawClient.connect(run.port)
     for _ in range(3):
         client.send(frames.ping(bytes(8)))
     client.send(frames.ping(b"fourth.."))
-    await calmed(client, b"too_many_pings")
+    await expect_enhance_your_calm(client, b"too_many_pings")
     acks = [f for f in client.frames if f.kind == frames.PING and f.flags & frames.ACK]
     assert len(acks) == 4
 
 
-async def test_too_many_pings_with_a_stream(run: Running) -> None:
+async def test_too_many_pings_with_a_stream_end_the_connection(run: Running) -> None:
     client = await RawClient.connect(run.port)
     client.send(opened(1))
     for _ in range(4):
         client.send(frames.ping(bytes(8)))
-    await calmed(client, b"too_many_pings")
+    await expect_enhance_your_calm(client, b"too_many_pings")
 
 
 async def test_pings_after_output_are_allowed(run: Running) -> None:
@@ -182,7 +186,6 @@ async def test_silent_client_is_pinged_and_disconnected() -> None:
 async def test_client_that_ignores_goaway_is_disconnected(
     run: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A socket nobody reads does not outlive its connection."""
     monkeypatch.setattr("kvserver.transport.http2.connection.LINGER_SECONDS", 0.05)
     run.service.chunks, run.service.chunk = 2000, b"x" * 60_000
     hello = frames.PREFACE + frames.settings([(4, 2**31 - 1)])

@@ -1,4 +1,4 @@
-"""How a server ends: GOAWAY twice, open calls finished, then nothing."""
+"""Graceful shutdown: two GOAWAY frames, then open calls finish."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.transport.raw import RawClient, block, replaced
 from tests.transport.running import WAIT_SECONDS, running, wait_for
 
 
-async def test_idle_connection_closes_after_a_round_trip() -> None:
+async def test_shutdown_closes_idle_connection_after_a_ping() -> None:
     async with running() as run:
         client = await RawClient.connect(run.port)
         client.call(1, b"x")
@@ -32,7 +32,7 @@ async def test_idle_connection_closes_after_a_round_trip() -> None:
         await client.close()
 
 
-async def test_open_calls_end_and_new_ones_are_rejected() -> None:
+async def test_shutdown_finishes_open_calls_and_rejects_new_ones() -> None:
     async with running() as run:
         client = await RawClient.connect(run.port)
         client.call(1, b"answer", "/pkg.Svc/Slowly")
@@ -53,7 +53,7 @@ async def test_open_calls_end_and_new_ones_are_rejected() -> None:
         await client.close()
 
 
-async def test_grace_period_ends_open_calls() -> None:
+async def test_shutdown_ends_open_calls_after_the_grace_period() -> None:
     async with running() as run:
         client = await RawClient.connect(run.port)
         fields = block(*replaced(path="/pkg.Svc/Silent"))
@@ -73,7 +73,7 @@ async def test_new_connections_are_rejected_during_shutdown() -> None:
             await RawClient.connect(run.port)
 
 
-async def test_http1_finishes_its_request() -> None:
+async def test_shutdown_finishes_an_open_http1_request() -> None:
     async with running() as run:
         idle, idle_writer = await asyncio.open_connection("127.0.0.1", run.port)
         idle_writer.write(b"GET /a HTTP/1.1\r\nHost: h\r\n\r\n")
@@ -84,14 +84,14 @@ async def test_http1_finishes_its_request() -> None:
 
 
 async def test_grpc_client_reconnects_without_an_error() -> None:
-    """A client with two addresses sees nothing of one server's end."""
-    async with running() as one, running() as other:
-        target = f"ipv4:127.0.0.1:{one.port},127.0.0.1:{other.port}"
+    """A client with two addresses sees no error when one server stops."""
+    async with running() as first, running() as other:
+        target = f"ipv4:127.0.0.1:{first.port},127.0.0.1:{other.port}"
         async with grpc.aio.insecure_channel(target) as channel:
             call = channel.unary_unary("/pkg.Svc/Later")
             assert await call(b"before") == b"before"
             results = [asyncio.ensure_future(_call(call, n)) for n in range(20)]
-            await one.server.drain(60)
+            await first.server.drain(60)
             assert await asyncio.gather(*results) == list(range(20))
             assert await call(b"after", wait_for_ready=True, timeout=60) == b"after"
 

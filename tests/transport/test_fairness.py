@@ -1,4 +1,4 @@
-"""No connection keeps the others waiting, and what cannot be sent costs nothing."""
+"""No connection delays the others, and blocked streams cost no time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.transport.running import message, running
 
 
 class Busy:
-    """A connection that has something to do at every turn."""
+    """A connection that always has more work."""
 
     def __init__(self, loop: ManualLoop, turns: Turns, name: str, seen: list[str]) -> None:
         self._loop, self._turns, self._name, self._seen = loop, turns, name, seen
@@ -32,7 +32,7 @@ class Busy:
         self._turns.add(self.run)
 
 
-def test_waiting_connections_take_turns_and_leave_the_loop_after_their_time() -> None:
+def test_busy_connections_take_turns_within_the_time_budget() -> None:
     loop, seen = ManualLoop(), []
     turns = Turns(loop.scheduler, lambda: seen.append("members"))
     for name in "abc":
@@ -42,7 +42,7 @@ def test_waiting_connections_take_turns_and_leave_the_loop_after_their_time() ->
     assert seen == ["members", "a", "b", "members", "c", "a", "members", "b", "c"]
 
 
-def test_new_input_has_its_own_time_in_every_iteration() -> None:
+def test_time_budget_for_new_input_resets_every_iteration() -> None:
     loop = ManualLoop()
     turns = Turns(loop.scheduler)
     assert not turns.check_clock()
@@ -93,9 +93,9 @@ async def test_call_is_answered_while_another_connection_sends_without_pause() -
 
 
 class Waiting:
-    """A stream with a closed window. Counts how often anybody looks at it."""
+    """A stream with a closed window that counts reads of `send_window`."""
 
-    looks = 0
+    window_reads = 0
 
     def __init__(self, stream_id: int) -> None:
         self.stream_id = stream_id
@@ -104,20 +104,20 @@ class Waiting:
 
     @property
     def send_window(self) -> int:
-        type(self).looks += 1
+        type(self).window_reads += 1
         return 0
 
 
-async def test_streams_without_window_are_not_looked_at_again() -> None:
+async def test_streams_with_a_closed_window_are_not_polled() -> None:
     loop = asyncio.get_running_loop()
     output = FrameWriter(asyncio.Transport(), lambda: None, TransportLimits(), Outbox(loop))
-    Waiting.looks = 0
+    Waiting.window_reads = 0
     for number in range(1000):
         output.enqueue(Waiting(number), [bytes(10)])  # type: ignore[arg-type]
     for _ in range(1000):
         output.send_window += 1
         output.pump()
-    assert Waiting.looks == 1000
+    assert Waiting.window_reads == 1000
 
 
 @pytest.mark.parametrize("method", ["Echo", "Bidi"])
@@ -127,8 +127,8 @@ async def test_streams_without_window_are_not_looked_at_again() -> None:
 async def test_malformed_field_ends_only_its_call(method: str, field: tuple[str, str]) -> None:
     async with running() as run:
         client = await RawClient.connect(run.port)
-        bad = block(*replaced(path=f"/pkg.Svc/{method}"), field)
-        client.send(frames.frame(frames.HEADERS, 4, 1, bad))
+        malformed = block(*replaced(path=f"/pkg.Svc/{method}"), field)
+        client.send(frames.frame(frames.HEADERS, 4, 1, malformed))
         client.send_message(1, b"a")
         client.call(3, b"b")
         assert (await client.answered(3))["grpc-status"] == "0"
@@ -143,9 +143,9 @@ async def test_messages_of_one_stream_do_not_delay_other_connections() -> None:
     async with running() as run:
         busy = await RawClient.connect(run.port)
         fields = block(*replaced(path="/pkg.Svc/Bidi"))
-        one = message(b"")
+        empty_message = message(b"")
         busy.send(frames.frame(frames.HEADERS, 4, 1, fields))
-        busy.send(*(frames.frame(frames.DATA, 0, 1, one * 3000) for _ in range(4)))
+        busy.send(*(frames.frame(frames.DATA, 0, 1, empty_message * 3000) for _ in range(4)))
         other = await RawClient.connect(run.port)
         other.call(1, b"other")
         await other.answered(1)
@@ -167,7 +167,7 @@ async def test_closed_connection_ends_all_its_calls() -> None:
         assert all(call.cancelled for call in run.service.calls)
 
 
-async def test_window_may_open_on_many_streams_at_once() -> None:
+async def test_window_can_open_for_many_streams_at_once() -> None:
     async with running() as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
         for number in range(1, 201, 2):

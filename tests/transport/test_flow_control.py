@@ -1,4 +1,4 @@
-"""Windows both ways, and peers that do not read."""
+"""HTTP/2 flow control in both directions, and clients that don't read."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ async def test_fifty_megabytes_are_streamed_with_default_windows() -> None:
         peak = 0
         while True:
             await client.until(lambda seen: seen)
-            taken, client.frames = client.frames, []
-            done = any(f.kind == frames.HEADERS and f.flags & 1 for f in taken)
-            total += sum(len(f.payload) for f in taken if f.kind == frames.DATA)
+            batch, client.frames = client.frames, []
+            done = any(f.kind == frames.HEADERS and f.flags & 1 for f in batch)
+            total += sum(len(f.payload) for f in batch if f.kind == frames.DATA)
             peak = max(peak, run.service.streams[0].queued_bytes)
             if done:
                 break
@@ -84,8 +84,8 @@ async def test_streams_share_a_connection_window_fairly() -> None:
         await client.close()
 
 
-async def test_lowered_window_can_become_negative() -> None:
-    """RFC 9113 §6.9.2."""
+async def test_lowered_initial_window_can_make_a_stream_window_negative() -> None:
+    """See RFC 9113 §6.9.2."""
     async with running() as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 1000)]))
         client.send(opened(1, "Later", b"w" * 2000))
@@ -124,7 +124,7 @@ async def test_larger_frames_are_used_when_allowed() -> None:
 
 
 async def test_request_can_be_larger_than_the_stream_window() -> None:
-    """Our WINDOW_UPDATEs come in time, and batched: one per half window."""
+    """The server sends one WINDOW_UPDATE per half window."""
     async with running() as run:
         client = await H2Client.connect(run.port)
         body = message(b"u" * 2_000_000)
@@ -146,7 +146,7 @@ async def test_request_can_be_larger_than_the_stream_window() -> None:
 
 
 async def test_stopped_reader_only_blocks_its_stream() -> None:
-    """Neither queue nor socket buffer grows once the peer reads nothing."""
+    """Neither the queue nor the socket buffer grows while the client doesn't read."""
     limits = TransportLimits(socket_high_water_bytes=64 * 1024, flush_bytes=64 * 1024)
     async with running(limits) as run:
         run.service.chunks, run.service.chunk = 10_000, b"s" * 65_000
@@ -210,8 +210,8 @@ async def test_unread_responses_cause_new_streams_to_be_refused() -> None:
         await client.close()
 
 
-async def test_half_sent_requests_are_bounded() -> None:
-    """REFUSED_STREAM: no handler has seen it, the caller may try again."""
+async def test_buffered_bytes_of_incomplete_requests_are_limited() -> None:
+    """The stream gets REFUSED_STREAM, so the client may retry."""
     limits = TransportLimits(
         stream_window_bytes=65_536, connection_window_bytes=65_536, received_bytes_max=65_536
     )
@@ -230,7 +230,7 @@ async def test_half_sent_requests_are_bounded() -> None:
         await client.close()
 
 
-async def test_unread_messages_of_a_stream_hold_its_window() -> None:
+async def test_stream_window_stays_closed_while_messages_are_unread() -> None:
     async with running() as run:
         client = await H2Client.connect(run.port)
         stream = client.request("/pkg.Svc/Silent", None, end=False)
@@ -255,28 +255,28 @@ async def test_on_writable_is_called_once_below_the_low_mark() -> None:
         client.send(opened(1, "Silent"))
         await wait_for(run.service.arrived)
         stream = run.service.streams[0]
-        told: list[int] = []
-        stream.on_writable = lambda: told.append(stream.queued_bytes)
+        notifications: list[int] = []
+        stream.on_writable = lambda: notifications.append(stream.queued_bytes)
         stream.send_many([b"a" * 495, b"b" * 495])
         assert not stream.writable
         assert stream.queued_bytes == 1000
         client.send(frames.window_update(1, 800))
         await client.until(lambda _: len(received(client, 1)) == 800)
-        assert told == []
+        assert notifications == []
         assert stream.queued_bytes == 200
         client.send(frames.window_update(1, 150))
-        await run.until(lambda: told)
-        assert told == [50]
+        await run.until(lambda: notifications)
+        assert notifications == [50]
         client.send(frames.window_update(1, 50))
         await client.until(lambda _: len(received(client, 1)) == 1000)
         run.service.release.set()
         await client.answered(1)
-        assert told == [50]
+        assert notifications == [50]
         await client.close()
 
 
 @pytest.mark.parametrize("part_bytes", [400, 20_000])
-async def test_parts_arrive_as_one_message_in_order(part_bytes: int) -> None:
+async def test_message_sent_in_parts_arrives_as_one_message(part_bytes: int) -> None:
     parts = [b"a" * part_bytes, b"", b"b" * part_bytes, b"c" * part_bytes, b""]
     limits = TransportLimits(stream_high_water_bytes=1000, stream_low_water_bytes=100)
     async with running(limits) as run:

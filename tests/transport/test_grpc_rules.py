@@ -1,4 +1,4 @@
-"""What a gRPC server owes its callers, with the `h2` library as the client."""
+"""The gRPC protocol over HTTP/2, tested with the `h2` library as the client."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_error_is_sent_as_trailers_only(client: H2Client) -> None:
     "content_type",
     ["application/grpc", "application/grpc+proto", "application/grpc;charset=utf-8"],
 )
-async def test_content_types(client: H2Client, content_type: str) -> None:
+async def test_grpc_content_types_are_accepted(client: H2Client, content_type: str) -> None:
     stream = client.request("/pkg.Svc/Echo", message(b"hi"), content_type=content_type)
     assert (await client.answer(stream))[0]["grpc-status"] == "0"
 
@@ -81,7 +81,9 @@ async def test_get_request_is_rejected_with_405(client: H2Client) -> None:
         ("pkg.Svc/Echo", 'malformed method name: "pkg.Svc/Echo"'),
     ],
 )
-async def test_unknown_paths(client: H2Client, path: str, text: str) -> None:
+async def test_unknown_service_or_method_is_unimplemented(
+    client: H2Client, path: str, text: str
+) -> None:
     stream = client.request(path, message(b"x"))
     fields, _ = await client.answer(stream)
     assert fields["grpc-status"] == "12"
@@ -97,12 +99,14 @@ async def test_unknown_paths(client: H2Client, path: str, text: str) -> None:
         ("gzip", message(b"abc")),  # the flag decides, message by message
     ],
 )
-async def test_request_encodings(client: H2Client, encoding: str, packed: bytes) -> None:
+async def test_supported_request_encodings_are_decoded(
+    client: H2Client, encoding: str, packed: bytes
+) -> None:
     stream = client.request("/pkg.Svc/Echo", packed, [("grpc-encoding", encoding)])
     assert (await client.answer(stream))[1] == message(b"abc")
 
 
-async def test_unknown_encoding_is_rejected_with_the_supported_ones(client: H2Client) -> None:
+async def test_unknown_encoding_error_lists_the_supported_encodings(client: H2Client) -> None:
     stream = client.request("/pkg.Svc/Echo", message(b"x"), [("grpc-encoding", "zstd")])
     fields, _ = await client.answer(stream)
     assert fields["grpc-status"] == "12"
@@ -124,7 +128,7 @@ async def test_unknown_encoding_is_rejected_with_the_supported_ones(client: H2Cl
         (message(gzip.compress(b"a", mtime=0) + b"more", compressed=True), "gzip"),
     ],
 )
-async def test_malformed_unary_requests_are_internal(
+async def test_malformed_unary_request_fails_with_internal(
     client: H2Client, body: bytes, encoding: str
 ) -> None:
     stream = client.request("/pkg.Svc/Echo", body, [("grpc-encoding", encoding)])
@@ -133,7 +137,7 @@ async def test_malformed_unary_requests_are_internal(
 
 @pytest.mark.parametrize("method", ["Echo", "Bidi"])
 async def test_too_long_message_is_rejected_by_its_length(client: H2Client, method: str) -> None:
-    """The refusal comes with the prefix; the body is not waited for (spec/wire-api.md §3.2)."""
+    """The server doesn't wait for the body (spec/wire-api.md §3.2)."""
     prefix = b"\x00" + (2_097_153).to_bytes(4, "big")
     stream = client.request(f"/pkg.Svc/{method}", prefix, end=False)
     fields, _ = await client.answer(stream)
@@ -154,7 +158,7 @@ async def test_compressed_bomb_is_rejected(client: H2Client) -> None:
 
 
 @pytest.mark.parametrize("timeout", ["", "5", "S", "-1S", "123456789S", "5x", "5 S", "+5S"])
-async def test_malformed_timeouts(client: H2Client, timeout: str) -> None:
+async def test_malformed_grpc_timeout_is_rejected(client: H2Client, timeout: str) -> None:
     stream = client.request("/pkg.Svc/Echo", message(b"x"), [("grpc-timeout", timeout)])
     assert (await client.answer(stream))[0]["grpc-status"] == "13"
 
@@ -162,7 +166,7 @@ async def test_malformed_timeouts(client: H2Client, timeout: str) -> None:
 @pytest.mark.parametrize(
     "timeout", ["99999999H", "1H", "5M", "5S", "5000m", "5000000u", "5000000n"]
 )
-async def test_timeouts(run: Running, client: H2Client, timeout: str) -> None:
+async def test_valid_grpc_timeout_is_accepted(run: Running, client: H2Client, timeout: str) -> None:
     stream = client.request("/pkg.Svc/Echo", message(b"x"), [("grpc-timeout", timeout)])
     await client.ended(stream)
     assert run.service.calls[0].deadline is not None
@@ -172,7 +176,7 @@ async def test_timeouts(run: Running, client: H2Client, timeout: str) -> None:
 async def test_server_ends_calls_at_their_deadline(
     run: Running, client: H2Client, method: str
 ) -> None:
-    """spec/wire-api.md §5.2: DEADLINE_EXCEEDED `context deadline exceeded`."""
+    """The status is DEADLINE_EXCEEDED (spec/wire-api.md §5.2)."""
     stream = client.request(f"/pkg.Svc/{method}", message(b"x"), [("grpc-timeout", "30m")])
     fields, _ = await client.answer(stream)
     assert fields["grpc-status"] == "4"
@@ -183,13 +187,13 @@ async def test_server_ends_calls_at_their_deadline(
 async def test_response_before_the_end_of_the_request_resets_the_stream_without_error(
     client: H2Client,
 ) -> None:
-    """RFC 9113 §8.1: trailers, then RST_STREAM NO_ERROR; what still comes is dropped."""
+    """The server sends trailers and RST_STREAM, and ignores further frames (RFC 9113 §8.1)."""
     stream = client.request("/pkg.Svc/Bidi", message(b"fail"), end=False)
     fields, _ = await client.answer(stream)
     assert fields["grpc-status"] == "14"
     await client.until(lambda events: client.of(h2.events.StreamReset))
     assert client.of(h2.events.StreamReset)[0].error_code == 0
-    # The peer had not heard yet: not a fault.
+    # The client may not have received the reset yet, so this is no protocol error.
     client.writer.write(b"\x00\x00\x01\x00\x01" + stream.to_bytes(4, "big") + b"x")
     again = client.request("/pkg.Svc/Echo", message(b"x"))
     assert (await client.answer(again))[0]["grpc-status"] == "0"
@@ -214,7 +218,7 @@ async def test_responses_are_sent_in_order_of_completion(client: H2Client) -> No
     assert [client.data(s) for s in streams] == [message(b"%d" % n) for n in range(50)]
 
 
-async def test_cancelled_calls_are_silent(run: Running, client: H2Client) -> None:
+async def test_cancelled_call_gets_no_response(run: Running, client: H2Client) -> None:
     stream = client.request("/pkg.Svc/Never", message(b"x"))
     await wait_for(run.service.arrived)
     client.h2.reset_stream(stream)
@@ -228,7 +232,7 @@ async def test_cancelled_calls_are_silent(run: Running, client: H2Client) -> Non
     assert not [e for e in client.events if getattr(e, "stream_id", None) == stream]
 
 
-async def test_disconnect_cancels_everything(run: Running) -> None:
+async def test_disconnect_cancels_all_calls(run: Running) -> None:
     client = await H2Client.connect(run.port)
     client.request("/pkg.Svc/Silent", message(b"x"))
     await wait_for(run.service.arrived)

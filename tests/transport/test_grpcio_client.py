@@ -1,4 +1,4 @@
-"""The Python gRPC client against the server: what every Python etcd client leans on."""
+"""The transport with grpcio, which Python etcd clients use."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ async def channel(run: Running) -> AsyncIterator[grpc.aio.Channel]:
 
 
 @pytest.mark.parametrize("method", ["Echo", "Later"])
-async def test_unary(channel: grpc.aio.Channel, method: str) -> None:
+async def test_unary_call_returns_its_response(channel: grpc.aio.Channel, method: str) -> None:
     call = channel.unary_unary(f"/pkg.Svc/{method}")
     assert await call(b"hello") == b"hello"
     assert await call(b"") == b""
 
 
-async def test_unary_from_a_coroutine(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_unary_handler_can_be_a_coroutine(run: Running, channel: grpc.aio.Channel) -> None:
     run.service.release.set()
     assert await channel.unary_unary("/pkg.Svc/Slowly")(b"hello") == b"hello"
 
 
-async def test_many_unary_calls_at_once(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_concurrent_unary_calls_are_answered(run: Running, channel: grpc.aio.Channel) -> None:
     call = channel.unary_unary("/pkg.Svc/Later")
     bodies = [b"%d" % n for n in range(300)]
     assert await asyncio.gather(*(call(body, timeout=60) for body in bodies)) == bodies
@@ -46,7 +46,7 @@ async def test_many_unary_calls_at_once(run: Running, channel: grpc.aio.Channel)
     assert counters.messages_received == counters.messages_sent == 300
 
 
-async def test_blocking_client(run: Running) -> None:
+async def test_blocking_client_is_served(run: Running) -> None:
     def work() -> list[bytes]:
         with grpc.insecure_channel(run.target) as channel:
             call = channel.unary_unary("/pkg.Svc/Echo")
@@ -56,8 +56,7 @@ async def test_blocking_client(run: Running) -> None:
 
 
 async def test_long_stream_of_small_messages_is_allowed(channel: grpc.aio.Channel) -> None:
-    """gRPC's C core gives the window of each message back by itself, and pings: thousands of
-    control frames that a stream of keep-alives brings along."""
+    """grpcio sends window updates and pings for each message: thousands of control frames."""
     count = 20_000
 
     async def bodies() -> AsyncIterator[bytes]:
@@ -69,12 +68,12 @@ async def test_long_stream_of_small_messages_is_allowed(channel: grpc.aio.Channe
 
 
 @pytest.mark.parametrize("size", [16_379, 16_380, 65_536, 1_500_000, 2 * 1024 * 1024])
-async def test_large_messages_both_ways(channel: grpc.aio.Channel, size: int) -> None:
+async def test_large_messages_are_sent_and_received(channel: grpc.aio.Channel, size: int) -> None:
     body = bytes(range(256)) * (size // 256 + 1)
     assert await channel.unary_unary("/pkg.Svc/Echo")(body[:size], timeout=60) == body[:size]
 
 
-async def test_too_large_message(channel: grpc.aio.Channel) -> None:
+async def test_too_large_message_is_rejected(channel: grpc.aio.Channel) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await channel.unary_unary("/pkg.Svc/Echo")(b"x" * (2 * 1024 * 1024 + 1), timeout=60)
     assert caught.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -100,8 +99,10 @@ async def failure(call: Any) -> tuple[grpc.StatusCode, str | None]:
         ("/pkg.Svc/Foreign", "OUT_OF_RANGE", "a status of its own"),
     ],
 )
-async def test_statuses(channel: grpc.aio.Channel, path: str, status: str, text: str) -> None:
-    """spec/wire-api.md §1.1: the texts of unknown methods and services."""
+async def test_errors_have_their_grpc_status_and_text(
+    channel: grpc.aio.Channel, path: str, status: str, text: str
+) -> None:
+    """See spec/wire-api.md §1.1 for unknown methods and services."""
     code, details = await failure(channel.unary_unary(path)(b"x", timeout=60))
     assert (code.name, details) == (status, text)
 
@@ -110,7 +111,7 @@ async def test_deadline_ends_the_call_and_informs_the_handler(
     run: Running, channel: grpc.aio.Channel
 ) -> None:
     seconds = 0.1
-    while not run.service.calls:  # a busy machine may need longer for the way there
+    while not run.service.calls:  # the call may arrive late on a busy machine
         seconds *= 2
         code, _ = await failure(channel.unary_unary("/pkg.Svc/Never")(b"x", timeout=seconds))
         assert code == grpc.StatusCode.DEADLINE_EXCEEDED
@@ -130,7 +131,9 @@ async def test_cancel_reaches_the_handler(run: Running, channel: grpc.aio.Channe
     assert run.server.context.methods["/pkg.Svc/Never"].counters.handled == {1: 1}
 
 
-async def test_cancel_stops_the_task(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_cancelling_a_call_stops_its_handler_task(
+    run: Running, channel: grpc.aio.Channel
+) -> None:
     call = channel.unary_unary("/pkg.Svc/Slowly")(b"x")
     sending = asyncio.ensure_future(call.code())
     await wait_for(run.service.arrived)
@@ -139,7 +142,7 @@ async def test_cancel_stops_the_task(run: Running, channel: grpc.aio.Channel) ->
     sending.cancel()
 
 
-async def test_metadata(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_metadata_reaches_the_handler(run: Running, channel: grpc.aio.Channel) -> None:
     metadata = (("token", "abc.1"), ("token", "second"), ("key-bin", b"\x00\xff\x01"))
     await channel.unary_unary("/pkg.Svc/Echo")(b"x", metadata=metadata, timeout=60)
     call = run.service.calls[0]
@@ -152,7 +155,7 @@ async def test_metadata(run: Running, channel: grpc.aio.Channel) -> None:
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
-async def test_compressed_requests(run: Running, compression: grpc.Compression) -> None:
+async def test_compressed_requests_are_decoded(run: Running, compression: grpc.Compression) -> None:
     async with grpc.aio.insecure_channel(run.target, compression=compression) as channel:
         body = b"abc" * 10_000
         assert await channel.unary_unary("/pkg.Svc/Echo")(body, timeout=60) == body
@@ -172,7 +175,9 @@ async def test_compressed_bomb_is_not_unpacked(run: Running) -> None:
     assert "larger than max" in str(details)
 
 
-async def test_bidi(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_bidirectional_stream_echoes_messages(
+    run: Running, channel: grpc.aio.Channel
+) -> None:
     call = channel.stream_stream("/pkg.Svc/Bidi")()
     for body in (b"a", b"", b"c" * 100_000):
         await call.write(body)
@@ -219,7 +224,7 @@ async def test_stream_can_have_a_deadline(run: Running, channel: grpc.aio.Channe
     await wait_for(run.service.cancelled)
 
 
-async def test_server_streaming(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_server_stream_delivers_all_messages(run: Running, channel: grpc.aio.Channel) -> None:
     run.service.chunks, run.service.chunk = 200, b"y" * 32_768
     received = [len(body) async for body in channel.unary_stream("/pkg.Svc/Source")(b"go")]
     assert received == [32_768] * 200
@@ -232,12 +237,11 @@ async def test_empty_stream_is_trailers_only(run: Running, channel: grpc.aio.Cha
 
 
 async def test_header_blocks_and_messages_of_grpcio_use_the_fast_path(run: Running) -> None:
-    """The hot path is hot only if real clients are on it: no head is judged twice, and no message
-    is gathered from pieces."""
+    """No header list is parsed twice, and no message is assembled from parts."""
     async with grpc.aio.insecure_channel(run.target) as channel:
         call = channel.unary_unary("/pkg.Svc/Echo")
         for _ in range(50):
             await call(b"x" * 300, timeout=60)
-        heads = {id(each.head) for each in run.service.calls}
+        heads = {id(recorded.head) for recorded in run.service.calls}
         assert len(heads) <= 2
-        assert all(each._reader is None for each in run.service.calls)
+        assert all(recorded._reader is None for recorded in run.service.calls)

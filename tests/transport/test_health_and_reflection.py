@@ -31,7 +31,7 @@ async def channel_to(methods: list[Method]) -> AsyncIterator[grpc.aio.Channel]:
         await server.drain(0)
 
 
-async def test_check() -> None:
+async def test_health_check_reports_the_serving_status() -> None:
     health = HealthService()
     async with channel_to(health.methods()) as channel:
         check = channel.unary_unary(
@@ -48,7 +48,7 @@ async def test_check() -> None:
         assert caught.value.details() == "unknown service"
 
 
-async def test_watch_sees_changes() -> None:
+async def test_health_watch_reports_status_changes() -> None:
     health = HealthService()
     async with channel_to(health.methods()) as channel:
         watch = channel.unary_stream(
@@ -69,7 +69,7 @@ async def test_watch_sees_changes() -> None:
 
 
 @pytest.mark.parametrize("version", ["v1", "v1alpha"])
-async def test_reflection_stream(version: str) -> None:
+async def test_reflection_is_served_in_both_versions(version: str) -> None:
     reflection = ReflectionService(SERVICES)
     async with channel_to(reflection.methods()) as channel:
         call = channel.stream_stream(
@@ -98,14 +98,14 @@ async def test_reflection_stream(version: str) -> None:
 
 
 def _load(files: list[bytes]) -> descriptor_pool.DescriptorPool:
-    """What a reflecting client does: a pool built from nothing but the answer."""
+    """Build a descriptor pool from a reflection response, as a client does."""
     pool = descriptor_pool.DescriptorPool()
     for data in reversed(files):
         pool.Add(descriptor_pb2.FileDescriptorProto.FromString(data))
     return pool
 
 
-def test_reflection_answers() -> None:
+def test_reflection_returns_the_requested_descriptors() -> None:
     reflection = ReflectionService(SERVICES)
     by_name = reflection.answer(Request(file_by_filename="kvserver/proto/kv.proto"))
     assert len(by_name.file_descriptor_response.file_descriptor_proto) == 1
@@ -128,7 +128,7 @@ def test_reflection_answers() -> None:
         (Request(host="x"), 3),
     ],
 )
-def test_reflection_errors(request_: Request, code: int) -> None:
+def test_invalid_reflection_request_returns_an_error_code(request_: Request, code: int) -> None:
     answer = ReflectionService(SERVICES).answer(request_)
     assert answer.error_response.error_code == code
     assert answer.original_request == request_

@@ -1,4 +1,4 @@
-"""The header decoder against the `hpack` library: same lists, same tables, whatever is cached."""
+"""Compares the header decoder and its caches with the `hpack` library."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from kvserver.transport.http2.hpack_decoder import BLOCKS_MAX, HEADS_MAX, Header
 from kvserver.transport.http2.request_head import RequestHead
 
 
-class Built:
-    """A head factory that keeps the lists it was asked to judge."""
+class CountingFactory:
+    """A head factory that counts its calls."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -43,8 +43,8 @@ def raw(fields: list[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
 
 
 def test_header_block_without_table_changes_is_decoded_once() -> None:
-    built = Built()
-    decoder = HeaderDecoder(built)
+    factory = CountingFactory()
+    decoder = HeaderDecoder(factory)
     encoder = hpack.Encoder()
     first = encoder.encode(BASE)
     head, timeout = decoder.decode(first)
@@ -53,13 +53,13 @@ def test_header_block_without_table_changes_is_decoded_once() -> None:
     again, _ = decoder.decode(indexed)
     assert again.fields == raw(BASE)
     assert decoder.decode(indexed)[0] is again
-    assert built.count == 1  # an inserted literal has the number of its entry
+    assert factory.count == 1  # an inserted literal has the number of its entry
 
 
-def test_different_deadlines_share_one_head() -> None:
-    """Hundreds of inserted timeouts push everything out of the table again and again."""
-    built = Built()
-    decoder = HeaderDecoder(built)
+def test_headers_that_differ_only_in_timeout_share_one_parsed_head() -> None:
+    """Hundreds of inserted timeouts repeatedly evict the whole dynamic table."""
+    factory = CountingFactory()
+    decoder = HeaderDecoder(factory)
     encoder = hpack.Encoder()
     for number in range(1000):
         text = f"{4_000_000 + number}u"
@@ -67,11 +67,11 @@ def test_different_deadlines_share_one_head() -> None:
         head, timeout = decoder.decode(encoder.encode(fields))
         assert head.fields == raw([*BASE, ("client-api-version", "3.6")])
         assert timeout == parse_timeout(text.encode())
-    assert built.count < 100
+    assert factory.count < 100
 
 
-def test_indexed_deadline_is_recognised() -> None:
-    decoder = HeaderDecoder(Built())
+def test_grpc_timeout_from_the_dynamic_table_is_decoded() -> None:
+    decoder = HeaderDecoder(CountingFactory())
     encoder = hpack.Encoder()
     for _ in range(4):
         head, timeout = decoder.decode(encoder.encode([*BASE, ("grpc-timeout", "5S")]))
@@ -97,7 +97,7 @@ STEPS = st.lists(
 def test_headers_are_decoded_as_by_the_hpack_library(
     steps: list[tuple[list[tuple[str, str, bool]], bool, int | None]],
 ) -> None:
-    decoder = HeaderDecoder(Built())
+    decoder = HeaderDecoder(CountingFactory())
     encoder = hpack.Encoder()
     library = hpack.Decoder(max_header_list_size=1 << 20)
     for fields, use_huffman, table_size in steps:
@@ -109,14 +109,14 @@ def test_headers_are_decoded_as_by_the_hpack_library(
         head, timeout = decoder.decode(block)
         assert head.fields == [field for field in expected if field[0] != b"grpc-timeout"]
         timeouts = [value for name, value in expected if name == b"grpc-timeout"]
-        # Of several, which no client sends, any one counts.
+        # If there are several timeouts, any of them may be used.
         assert timeout in ([parse_timeout(text) for text in timeouts] or [None])
 
 
 @given(st.lists(st.binary(max_size=40), max_size=20))
 @settings(deadline=None)
 def test_random_header_blocks_are_decoded_or_rejected(blocks: list[bytes]) -> None:
-    decoder = HeaderDecoder(Built())
+    decoder = HeaderDecoder(CountingFactory())
     library = hpack.Decoder(max_header_list_size=1 << 30)
     for block in blocks:
         try:
@@ -128,8 +128,8 @@ def test_random_header_blocks_are_decoded_or_rejected(blocks: list[bytes]) -> No
         assert head.fields == [field for field in expected if field[0] != b"grpc-timeout"]
 
 
-def test_caches_are_bounded() -> None:
-    decoder = HeaderDecoder(Built())
+def test_header_decoder_caches_are_bounded() -> None:
+    decoder = HeaderDecoder(CountingFactory())
     for number in range(3000):
         encoder = hpack.Encoder()
         decoder.decode(encoder.encode([("token", str(number), True)]))
@@ -138,8 +138,8 @@ def test_caches_are_bounded() -> None:
 
 
 @pytest.mark.parametrize(("length", "kept_max"), [(10, 200), (100, 100), (1000, 6)])
-def test_evicted_fields_are_freed(length: int, kept_max: int) -> None:
-    decoder = HeaderDecoder(Built())
+def test_evicted_hpack_entries_are_freed(length: int, kept_max: int) -> None:
+    decoder = HeaderDecoder(CountingFactory())
     encoder = hpack.Encoder()
     for number in range(1000):
         decoder.decode(encoder.encode([("token", f"{number:0{length}}")]))
@@ -148,7 +148,7 @@ def test_evicted_fields_are_freed(length: int, kept_max: int) -> None:
 
 @given(st.binary(max_size=60))
 @settings(deadline=None)
-def test_huffman_reverses_the_library(data: bytes) -> None:
+def test_huffman_decoder_decodes_output_of_the_hpack_library(data: bytes) -> None:
     encoder = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH)
     assert huffman.decode(encoder.encode(data)) == data
 

@@ -47,7 +47,7 @@ def parsed(response: bytes) -> tuple[int, dict[str, str], bytes]:
     return int(lines[0].split()[1]), headers, body
 
 
-async def test_get(run: Running) -> None:
+async def test_get_request_is_answered(run: Running) -> None:
     status, headers, body = parsed(await exchange(run.port, get("/health?serializable=true")))
     assert (status, body) == (200, b"GET /health serializable=true 0")
     assert headers["content-type"] == "text/plain"
@@ -56,24 +56,24 @@ async def test_get(run: Running) -> None:
     assert headers["date"].endswith("gmt")
 
 
-async def test_head_has_the_length_but_no_body(run: Running) -> None:
+async def test_head_response_has_content_length_but_no_body(run: Running) -> None:
     status, headers, body = parsed(await exchange(run.port, get("/health", method="HEAD")))
     assert (status, body) == (200, b"")
     assert headers["content-length"] == str(len("HEAD /health  0"))
 
 
-async def test_keep_alive_and_pipelining_in_order(run: Running) -> None:
+async def test_pipelined_requests_are_answered_in_order(run: Running) -> None:
     requests = [get(f"/{n}", close=False) for n in range(50)] + [get("/last")]
     received = await exchange(run.port, b"".join(requests))
     assert re.findall(rb"GET /(\w+)", received) == [b"%d" % n for n in range(50)] + [b"last"]
 
 
-async def test_http10_closes(run: Running) -> None:
+async def test_http10_connection_closes_after_the_response(run: Running) -> None:
     status, headers, body = parsed(await exchange(run.port, b"GET /x HTTP/1.0\r\n\r\n"))
     assert (status, headers["connection"], body) == (200, "close", b"GET /x  0")
 
 
-async def test_post_with_length_and_chunked(run: Running) -> None:
+async def test_post_body_can_have_a_length_or_be_chunked(run: Running) -> None:
     fixed = get("/a", "Content-Length: 5", method="POST", close=False) + b"hello"
     chunked = get("/b", "Transfer-Encoding: chunked", method="POST")
     body = b"3\r\nabc\r\n4\r\ndefg\r\n0\r\n\r\n"
@@ -90,8 +90,8 @@ async def test_response_is_streamed(run: Running) -> None:
     assert body == b"".join(b"8\r\npiece %d\n\r\n" % n for n in range(3)) + b"0\r\n\r\n"
 
 
-async def test_pieces_may_be_written_past_the_iterator(run: Running) -> None:
-    """In the order they were given, and only while the response is under way."""
+async def test_body_parts_can_be_written_directly_to_the_socket(run: Running) -> None:
+    """They keep their order, and can be written only while the response is open."""
     writers: list[Callable[[bytes], bool]] = []
 
     async def pieces() -> AsyncIterator[bytes]:
@@ -126,25 +126,24 @@ async def test_streamed_response_waits_for_a_slow_reader(run: Running) -> None:
     _, writer = await asyncio.open_connection(sock=await slow_socket(run.port), limit=1024)
     writer.write(get("/stream"))
     await run.until(lambda: bool(writers))
-    taken = 0
+    count = 0
     while writers[0](b"x" * 100_000):
-        taken += 1
-        assert taken < 1000, "nobody reads"
+        count += 1
+        assert count < 1000, "nobody reads"
     writer.transport.abort()
     async with asyncio.timeout(WAIT_SECONDS):
         await ended.wait()
     assert not writers[0](b"gone")
 
 
-async def test_request_is_streamed(run: Running) -> None:
-    """More than the body limit, because the handler takes it piece by piece."""
+async def test_streamed_request_can_exceed_the_body_limit(run: Running) -> None:
     size = 3_000_000
     head = get("/upload", f"Content-Length: {size}", method="POST")
     received = await exchange(run.port, head, bytes(size // 2), bytes(size // 2))
     assert parsed(received)[2] == b"3000000"
 
 
-async def test_expect_continue(run: Running) -> None:
+async def test_expect_header_is_answered_with_100_continue(run: Running) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", run.port)
     writer.write(get("/a", "Expect: 100-continue", "Content-Length: 2", method="PUT"))
     assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -170,7 +169,9 @@ async def test_expect_continue(run: Running) -> None:
         (get("/broken"), 500),
     ],
 )
-async def test_refusals(run: Running, request_: bytes, status: int) -> None:
+async def test_invalid_request_gets_an_error_status(
+    run: Running, request_: bytes, status: int
+) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", run.port)
     writer.write(request_)
     line = await asyncio.wait_for(reader.readline(), WAIT_SECONDS)
@@ -184,7 +185,7 @@ async def test_input_after_a_rejected_request_is_ignored(run: Running) -> None:
 
 
 async def test_upgrade_to_http2_is_ignored(run: Running) -> None:
-    """spec/wire-api.md §3.4: no h2c upgrade."""
+    """There is no h2c upgrade (spec/wire-api.md §3.4)."""
     request = get("/x", "Upgrade: h2c", "HTTP2-Settings: AAA", "Connection: Upgrade", close=False)
     reader, writer = await asyncio.open_connection("127.0.0.1", run.port)
     writer.write(request)
@@ -203,7 +204,7 @@ async def test_idle_connection_is_closed() -> None:
         assert received.endswith(b"GET /x  0")
 
 
-async def test_disconnected_client_ends_its_stream(run: Running) -> None:
+async def test_client_disconnect_ends_a_streamed_response(run: Running) -> None:
     ended = asyncio.Event()
 
     async def forever() -> AsyncIterator[bytes]:
@@ -241,8 +242,8 @@ async def test_slow_reader_pauses_its_stream(run: Running) -> None:
     writer.transport.abort()
 
 
-async def test_protocols_can_be_split(run: Running) -> None:
-    """spec/wire-api.md §3.4: with listen-client-http-urls each listener speaks one of them."""
+async def test_listener_can_serve_only_grpc_or_only_http(run: Running) -> None:
+    """`--listen-client-http-urls` needs this (spec/wire-api.md §3.4)."""
     _, grpc_port = await run.server.listen_tcp("127.0.0.1", 0, serve_http=False)
     _, http_port = await run.server.listen_tcp("127.0.0.1", 0, serve_grpc=False)
     assert await exchange(grpc_port, get("/health")) == b""
@@ -258,8 +259,8 @@ async def test_protocols_can_be_split(run: Running) -> None:
 
 async def test_upgrade_to_an_unknown_protocol_keeps_the_body(run: Running) -> None:
     inner = get("/inner")
-    wish = ("Connection: keep-alive, Upgrade", "Upgrade: foo", f"Content-Length: {len(inner)}")
-    outer = get("/outer", *wish, method="POST", close=False)
+    upgrade = ("Connection: keep-alive, Upgrade", "Upgrade: foo", f"Content-Length: {len(inner)}")
+    outer = get("/outer", *upgrade, method="POST", close=False)
     for sent in ((outer, inner, get("/last")), (outer + inner + get("/last"),)):
         answers = await exchange(run.port, *sent)
         assert re.findall(rb"(?:GET|POST) /\w+  \d+", answers) == [
@@ -269,13 +270,13 @@ async def test_upgrade_to_an_unknown_protocol_keeps_the_body(run: Running) -> No
 
 
 async def test_many_pipelined_upgrade_requests_are_all_answered(run: Running) -> None:
-    wish = get("/x", "Connection: Upgrade", "Upgrade: h2c", close=False)
-    answers = await exchange(run.port, wish * 3000 + get("/last"))
+    upgrade = get("/x", "Connection: Upgrade", "Upgrade: h2c", close=False)
+    answers = await exchange(run.port, upgrade * 3000 + get("/last"))
     assert answers.count(b"GET /x  0") == 3000
     assert answers.endswith(b"GET /last  0")
 
 
-async def test_connect_is_refused_and_nothing_after_it_is_read(run: Running) -> None:
+async def test_connect_method_is_rejected_and_later_input_is_ignored(run: Running) -> None:
     answers = await exchange(run.port, get("h:1", method="CONNECT") + get("/x"))
     assert answers.startswith(b"HTTP/1.1 405")
     assert answers.count(b"HTTP/1.1") == 1

@@ -1,4 +1,4 @@
-"""Every way a peer can break HTTP/2 has its answer (RFC 9113), and the server goes on."""
+"""HTTP/2 protocol errors get the response that RFC 9113 requires, and the server keeps running."""
 
 from __future__ import annotations
 
@@ -105,7 +105,9 @@ CONNECTION_FAULTS = {
 
 
 @pytest.mark.parametrize(("data", "code"), CONNECTION_FAULTS.values(), ids=CONNECTION_FAULTS)
-async def test_fault_of_the_connection(run: Running, data: bytes, code: int) -> None:
+async def test_connection_error_is_answered_with_goaway(
+    run: Running, data: bytes, code: int
+) -> None:
     client = await RawClient.connect(run.port)
     client.send(data)
     goaway = await client.first(frames.GOAWAY)
@@ -169,7 +171,7 @@ STREAM_FAULTS = {
 
 
 @pytest.mark.parametrize(("data", "code"), STREAM_FAULTS.values(), ids=STREAM_FAULTS)
-async def test_fault_of_a_stream(run: Running, data: bytes, code: int) -> None:
+async def test_stream_error_resets_only_its_stream(run: Running, data: bytes, code: int) -> None:
     client = await RawClient.connect(run.port)
     client.send(data)
     assert (await client.first(frames.RST_STREAM, 1)).error_code == code
@@ -185,7 +187,7 @@ async def test_first_frame_must_be_settings(run: Running) -> None:
     await client.close()
 
 
-async def test_ignored_frames(run: Running) -> None:
+async def test_unknown_and_advisory_frames_are_ignored(run: Running) -> None:
     """Unknown types, unknown settings, PRIORITY and GOAWAY change nothing (RFC 9113 §5.5)."""
     client = await RawClient.connect(run.port)
     client.send(
@@ -208,7 +210,7 @@ async def test_settings_and_ping_are_acknowledged(run: Running) -> None:
     await client.close()
 
 
-async def test_padding_priority_continuation_and_the_reserved_bit(run: Running) -> None:
+async def test_padding_priority_continuation_and_reserved_bit_are_accepted(run: Running) -> None:
     fields = block()
     padded = b"\x03" + bytes(4) + b"\x10" + fields[:10] + bytes(3)
     client = await RawClient.connect(run.port)
@@ -236,7 +238,7 @@ async def test_request_trailers_end_the_request(run: Running) -> None:
 
 
 async def test_lowered_header_table_is_acknowledged_once(run: Running) -> None:
-    """RFC 7541 §4.2: the next block begins with a table size update."""
+    """The next header block begins with a table size update (RFC 7541 §4.2)."""
     client = await RawClient.connect(run.port)
     client.send(frames.settings([(frames.SETTING_HEADER_TABLE_SIZE, 0)]))
     client.call(1, b"x")
@@ -247,8 +249,7 @@ async def test_lowered_header_table_is_acknowledged_once(run: Running) -> None:
     await client.close()
 
 
-async def test_dribbled_bytes(run: Running) -> None:
-    """Frames cut anywhere are put together again."""
+async def test_frames_split_at_any_byte_are_reassembled(run: Running) -> None:
     client = await RawClient.connect(run.port, hello=b"")
     message = b"\x00\x00\x00\x00\x05hello"
     data = frames.PREFACE + frames.settings([]) + HEADERS_1 + frame(frames.DATA, 1, 1, message)
@@ -261,12 +262,12 @@ async def test_dribbled_bytes(run: Running) -> None:
 
 
 async def test_stream_window_is_enforced(run: Running) -> None:
-    """A handler that reads nothing: the peer has one window, and not a byte more."""
+    """The handler reads nothing, so the client may send exactly one window."""
     client = await RawClient.connect(run.port)
     fields = block(*replaced(path="/pkg.Svc/Silent"))
     client.send(frame(frames.HEADERS, frames.END_HEADERS, 1, fields))
-    one = b"\x00" + (16_379).to_bytes(4, "big") + bytes(16_379)
+    full_message = b"\x00" + (16_379).to_bytes(4, "big") + bytes(16_379)
     for _ in range(1024 * 1024 // 16_384 + 1):
-        client.send(frame(frames.DATA, 0, 1, one))
+        client.send(frame(frames.DATA, 0, 1, full_message))
     assert (await client.first(frames.RST_STREAM, 1)).error_code == FLOW_CONTROL_ERROR
     await client.close()

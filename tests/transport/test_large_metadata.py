@@ -129,21 +129,21 @@ async def test_long_huffman_string_is_decoded_frame_by_frame(
     st.booleans(),
     st.integers(1, 50),
 )
-def test_block_in_fragments_has_the_same_fields(
+def test_fragmented_header_block_decodes_to_the_same_fields(
     fields: list[tuple[bytes, bytes, bool]], is_huffman: bool, size: int
 ) -> None:
     encoder = hpack.Encoder()
     encoder.header_table_size = 1000
-    whole = encoder.encode(2 * fields, huffman=is_huffman)
+    complete_block = encoder.encode(2 * fields, huffman=is_huffman)
     block = ContinuedBlock(1, 0, TransportLimits())
-    for start in range(0, len(whole), size):
-        block.feed(whole[start : start + size])
+    for start in range(0, len(complete_block), size):
+        block.feed(complete_block[start : start + size])
     decoded = hpack.Decoder(2**30).decode(block.finish(), raw=True)
     assert decoded == [field[:2] for field in 2 * fields]
 
 
 @pytest.mark.parametrize("data", [b"\xff", b"\x00", b"\x00\x01a\x05abc", b"\x01\x81\x00"])
-def test_block_that_is_cut_off_or_badly_padded_is_a_fault(data: bytes) -> None:
+def test_truncated_or_badly_padded_header_block_is_rejected(data: bytes) -> None:
     block = ContinuedBlock(1, 0, TransportLimits())
     with pytest.raises(ConnectionFault):
         block.feed(data)

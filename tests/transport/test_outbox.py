@@ -17,7 +17,7 @@ class Loop:
     def call_soon(self, callback: Callable[[], None]) -> None:
         self.soon.append(callback)
 
-    def go_round(self) -> None:
+    def iterate(self) -> None:
         soon, self.soon = self.soon, []
         for callback in soon:
             callback()
@@ -38,28 +38,28 @@ def test_output_of_all_connections_is_written_in_the_next_iteration() -> None:
     outbox.add(first)
     outbox.add(second)
     assert len(loop.soon) == 1 and first.flushes == 0
-    loop.go_round()
+    loop.iterate()
     assert (first.flushes, second.flushes) == (1, 1)
-    loop.go_round()
+    loop.iterate()
     assert (first.flushes, second.flushes) == (1, 1)
 
 
 def test_flushed_output_is_not_written_again() -> None:
     loop = Loop()
     outbox = Outbox(loop)  # type: ignore[arg-type]
-    one = Connection()
-    outbox.add(one)
+    connection = Connection()
+    outbox.add(connection)
     outbox.flush()
-    assert one.flushes == 1
-    loop.go_round()
-    assert one.flushes == 1
-    outbox.add(one)
-    loop.go_round()
-    assert one.flushes == 2, "what comes later is not forgotten"
+    assert connection.flushes == 1
+    loop.iterate()
+    assert connection.flushes == 1
+    outbox.add(connection)
+    loop.iterate()
+    assert connection.flushes == 2, "what comes later is not forgotten"
 
 
 class CountingOutbox:
-    """What the member's loop uses of an outbox."""
+    """An outbox wrapper that records each flush."""
 
     def __init__(self, outbox: Outbox) -> None:
         self.outbox = outbox

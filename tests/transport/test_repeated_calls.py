@@ -16,7 +16,7 @@ from kvserver.transport.turns import Turns
 from tests.transport.running import H2Client, message, running, wait_for
 
 
-def test_deadline_counts_from_the_arrival_and_not_from_the_start_of_the_iteration() -> None:
+def test_deadline_starts_at_arrival_not_at_the_start_of_the_loop_iteration() -> None:
     async def scenario() -> None:
         async with running(
             turns=Turns(Scheduler(asyncio.get_running_loop(), time.monotonic))
@@ -64,7 +64,7 @@ async def test_handler_that_the_server_cancels_ends_with_unavailable() -> None:
 
 
 @pytest.mark.parametrize("end", [lambda c: c.abort(), lambda c: c.fault(1, "a reason")])
-async def test_stream_beyond_the_last_one_of_goaway_is_not_run(end: Any) -> None:
+async def test_stream_opened_after_goaway_is_not_handled(end: Any) -> None:
     """Input may still arrive, for example while a thread sends a large response."""
     async with running() as run:
         client = await H2Client.connect(run.port)

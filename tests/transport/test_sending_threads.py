@@ -70,19 +70,23 @@ def test_thread_that_outlives_the_event_loop_ends_without_an_error(
     """pytest fails a test in which a thread raises an exception."""
     loop = asyncio.new_event_loop()
     threads, others = SendingThreads(loop, 1), set(threading.enumerate())
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
+    server_socket, client_socket = socket.socketpair()
+    with server_socket, client_socket:
         for part in (b"first ", b"second"):
-            assert threads.send(asyncio.Transport({"socket": ours}), [part], lambda rest: None)
+            assert threads.send(
+                asyncio.Transport({"socket": server_socket}), [part], lambda rest: None
+            )
         (thread,) = (t for t in set(threading.enumerate()) - others if t.name == "send")
         threads.close()
         loop.close()
         may_write.set()
         thread.join(WAIT_SECONDS)
-        assert theirs.recv(100) == b"first second"
+        assert client_socket.recv(100) == b"first second"
 
 
-async def test_two_streams_arrive_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_two_large_streams_sent_by_threads_arrive_unchanged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with sending(monkeypatch) as (run, sizes):
         client = await RawClient.connect(run.port, HELLO)
         client.send(opened(1), opened(3), frames.ping(b"meantime"))
@@ -96,7 +100,9 @@ async def test_two_streams_arrive_unchanged(monkeypatch: pytest.MonkeyPatch) -> 
         await client.close()
 
 
-async def test_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_pauses_reading_receives_all_data(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with sending(monkeypatch) as (run, sizes):
         loop = asyncio.get_running_loop()
         sock = await slow_socket(run.port)
@@ -114,7 +120,7 @@ async def test_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatc
         sock.close()
 
 
-async def test_goaway_follows_what_a_thread_sends(
+async def test_goaway_is_sent_after_the_output_of_a_sending_thread(
     monkeypatch: pytest.MonkeyPatch, may_write: threading.Event
 ) -> None:
     async with sending(monkeypatch) as (run, sizes):
@@ -133,7 +139,9 @@ async def test_goaway_follows_what_a_thread_sends(
         await client.close()
 
 
-async def test_client_that_disconnects_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disconnect_during_a_large_response_leaks_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with sending(monkeypatch) as (run, sizes):
         before = len(os.listdir("/proc/self/fd"))
         for _ in range(20):
@@ -163,14 +171,14 @@ async def test_threads_get_no_more_parts_than_a_system_call_takes(
 
 
 @given(st.lists(st.binary()), st.data())
-def test_rest_of_parts(parts: list[bytes], data: st.DataObject) -> None:
+def test_rest_of_removes_the_sent_bytes(parts: list[bytes], data: st.DataObject) -> None:
     sent = data.draw(st.integers(0, sum(map(len, parts))))
     rest = rest_of(list(parts), sent)
     assert b"".join(rest) == b"".join(parts)[sent:]
     assert not rest or len(rest[0])
 
 
-async def test_response_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_multi_part_response_is_sent_by_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     async with sending(monkeypatch) as (run, sizes):
         parts = [CHUNK[:600_000], b"-", CHUNK[600_000:]]
         method = run.server.context.methods["/pkg.Svc/Later"]
@@ -184,20 +192,22 @@ async def test_response_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
         await client.close()
 
 
-@pytest.mark.parametrize("scarce", ["os.dup", "threading.Thread.start"])
-async def test_event_loop_sends_without_descriptors_or_threads(
-    monkeypatch: pytest.MonkeyPatch, scarce: str
+@pytest.mark.parametrize("resource", ["os.dup", "threading.Thread.start"])
+async def test_event_loop_sends_if_no_descriptor_or_thread_is_available(
+    monkeypatch: pytest.MonkeyPatch, resource: str
 ) -> None:
     def fails(*_: object) -> None:
         raise (
-            OSError(errno.EMFILE, "none left") if scarce == "os.dup" else RuntimeError("none left")
+            OSError(errno.EMFILE, "none left")
+            if resource == "os.dup"
+            else RuntimeError("none left")
         )
 
     async with running() as run:
         run.service.chunks, run.service.chunk = 2, CHUNK
         client = await RawClient.connect(run.port, HELLO)
         with monkeypatch.context() as patched:
-            patched.setattr(scarce, fails)
+            patched.setattr(resource, fails)
             client.send(opened(1))
             assert (await client.answered(1))["grpc-status"] == "0"
         data = b"".join(f.payload for f in client.frames if f.kind == frames.DATA)

@@ -29,7 +29,7 @@ from tests.transport.running import WAIT_SECONDS, FixedTls, H2Client, Running, m
 
 
 class Certificates(NamedTuple):
-    """Files of an authority, a server and a client."""
+    """The certificate files of a CA, a server and a client."""
 
     ca: Path
     server_cert: Path
@@ -72,7 +72,7 @@ def client_context(
     return context
 
 
-async def test_grpc_over_tls(certificates: Certificates) -> None:
+async def test_grpc_is_served_over_tls(certificates: Certificates) -> None:
     async with running(ssl=server_context(certificates)) as run:
         credentials = grpc.ssl_channel_credentials(certificates.ca.read_bytes())
         async with grpc.aio.secure_channel(f"localhost:{run.port}", credentials) as channel:
@@ -83,8 +83,10 @@ async def test_grpc_over_tls(certificates: Certificates) -> None:
         assert remote.common_name is None
 
 
-async def test_client_certificate_has_a_name(certificates: Certificates) -> None:
-    """verification.md: identity only from that connection's own TLS session."""
+async def test_common_name_of_the_client_certificate_reaches_the_handler(
+    certificates: Certificates,
+) -> None:
+    """The identity comes only from the connection's own TLS session."""
     async with running(ssl=server_context(certificates, client_auth=True)) as run:
         credentials = grpc.ssl_channel_credentials(
             certificates.ca.read_bytes(),
@@ -96,8 +98,8 @@ async def test_client_certificate_has_a_name(certificates: Certificates) -> None
         assert run.service.calls[0].remote.common_name == "alice"
 
 
-async def test_plain_http_over_http2(certificates: Certificates) -> None:
-    """spec/wire-api.md §3.4: what is not application/grpc is HTTP."""
+async def test_plain_http_is_served_over_http2(certificates: Certificates) -> None:
+    """Any content type other than application/grpc is plain HTTP (spec/wire-api.md §3.4)."""
     async with running(ssl=server_context(certificates)) as run:
         client = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
         get = client.request("/health?x=1", content_type="", method="GET")
@@ -121,7 +123,7 @@ async def test_plain_http_over_http2(certificates: Certificates) -> None:
         await client.close()
 
 
-async def test_http_over_http2_has_its_limits(certificates: Certificates) -> None:
+async def test_limits_apply_to_plain_http_over_http2(certificates: Certificates) -> None:
     limits = TransportLimits(http_body_bytes_max=1000)
     async with running(limits, ssl=server_context(certificates)) as run:
         client = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
@@ -137,7 +139,7 @@ async def test_http_over_http2_has_its_limits(certificates: Certificates) -> Non
 
 
 @pytest.mark.parametrize("alpn", [[], ["http/1.1"]])
-async def test_http1_over_tls(certificates: Certificates, alpn: list[str]) -> None:
+async def test_http1_is_served_over_tls(certificates: Certificates, alpn: list[str]) -> None:
     async with running(ssl=server_context(certificates)) as run:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", run.port, ssl=client_context(certificates, alpn)
@@ -147,10 +149,10 @@ async def test_http1_over_tls(certificates: Certificates, alpn: list[str]) -> No
         writer.close()
 
 
-async def test_request_with_the_end_of_tls_causes_no_warning(
+async def test_request_followed_by_tls_shutdown_causes_no_warning(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """TLS can't stay half open, and the loop would say so outside the server's log."""
+    """TLS can't be half-closed, and asyncio would log a warning about the attempt."""
     async with running(ssl=server_context(certificates)) as run:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", run.port, ssl=client_context(certificates, ["http/1.1"])
@@ -170,7 +172,7 @@ async def rejected(run: Running) -> dict[str, object]:
     return fields
 
 
-async def test_plain_text_on_a_tls_port(certificates: Certificates) -> None:
+async def test_plain_text_on_a_tls_port_is_rejected(certificates: Certificates) -> None:
     async with running(ssl=server_context(certificates)) as run:
         client = await RawClient.connect(run.port)
         await client.until_closed()
@@ -179,7 +181,9 @@ async def test_plain_text_on_a_tls_port(certificates: Certificates) -> None:
         await client.close()
 
 
-async def test_no_client_certificate(certificates: Certificates) -> None:
+async def test_client_without_a_required_certificate_is_rejected(
+    certificates: Certificates,
+) -> None:
     async with running(ssl=server_context(certificates, client_auth=True)) as run:
         context = client_context(certificates, ["h2"])
         context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -207,20 +211,20 @@ async def served(run: Running, context: ssl.SSLContext | None) -> H2Client:
     return client
 
 
-async def test_oldest_stalled_handshake_makes_room(certificates: Certificates) -> None:
+async def test_oldest_stalled_handshake_is_evicted_at_the_limit(certificates: Certificates) -> None:
     limits = TransportLimits(handshakes_max=2, handshake_seconds=2 * WAIT_SECONDS)
     async with running(limits, ssl=server_context(certificates)) as run:
         stalled = [await RawClient.connect(run.port, HALF_A_HELLO) for _ in range(3)]
         assert (await rejected(run))["error"] == "too many TLS handshakes in progress"
         client = await served(run, client_context(certificates, ["h2"]))
         await run.until(lambda: run.server.context.connections_pending == 1)
-        for each in (client, *stalled):
-            await each.close()
+        for connection in (client, *stalled):
+            await connection.close()
         await run.until(lambda: run.server.context.connections_pending == 0)
 
 
 @pytest.mark.parametrize("sent", [b"", HALF_A_HELLO, b"GET / H", frames.PREFACE])
-async def test_connection_without_a_request_makes_room(
+async def test_connection_without_a_request_is_evicted_at_the_limit(
     certificates: Certificates, sent: bytes
 ) -> None:
     seconds = 2 * WAIT_SECONDS
@@ -232,11 +236,11 @@ async def test_connection_without_a_request_makes_room(
         await stalled.until_closed()
         call = first.request("/pkg.Svc/Echo", message(b"x"))
         assert (await first.answer(call))[0]["grpc-status"] == "0"
-        for each in (first, second, stalled):
-            await each.close()
+        for connection in (first, second, stalled):
+            await connection.close()
 
 
-async def test_address_with_most_stalled_connections_makes_room() -> None:
+async def test_eviction_chooses_the_address_with_most_stalled_connections() -> None:
     limits = TransportLimits(connections_max=3, preface_seconds=2 * WAIT_SECONDS)
     async with running(limits) as run:
         address = ("127.0.0.1", run.port)
@@ -246,8 +250,8 @@ async def test_address_with_most_stalled_connections_makes_room() -> None:
         slow.h2.initiate_connection()
         call = slow.request("/pkg.Svc/Echo", message(b"x"))
         assert (await slow.answer(call))[0]["grpc-status"] == "0"
-        for each in (slow, *flood):
-            await each.close()
+        for connection in (slow, *flood):
+            await connection.close()
 
 
 async def test_burst_of_1000_handshakes_is_served(certificates: Certificates) -> None:
@@ -258,8 +262,8 @@ async def test_burst_of_1000_handshakes_is_served(certificates: Certificates) ->
         with ExitStack() as stack:
             sockets = [socket.create_connection(("127.0.0.1", port)) for _ in range(1000)]
             clients = [
-                stack.enter_context(context.wrap_socket(each, do_handshake_on_connect=False))
-                for each in sockets
+                stack.enter_context(context.wrap_socket(connection, do_handshake_on_connect=False))
+                for connection in sockets
             ]
             for client in clients:
                 client.setblocking(False)
@@ -311,7 +315,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
         await run.until(lambda: run.server.context.connections_pending == 0)
 
 
-async def test_connections_that_end_at_any_step_leave_nothing(certificates: Certificates) -> None:
+async def test_disconnect_at_any_handshake_step_leaks_nothing(certificates: Certificates) -> None:
     context = client_context(certificates, ["h2"])
     async with running(TransportLimits(connections_max=3), server_context(certificates)) as run:
 
@@ -332,7 +336,7 @@ async def test_connections_that_end_at_any_step_leave_nothing(certificates: Cert
 
 
 async def test_open_connections_are_limited(certificates: Certificates) -> None:
-    """What is left of the file descriptors belongs to the log and the backend."""
+    """The remaining file descriptors are reserved for the WAL and the backend."""
     limits = TransportLimits(connections_max=2)
     async with running(limits, ssl=server_context(certificates)) as run:
         context = run.server.context
@@ -342,7 +346,7 @@ async def test_open_connections_are_limited(certificates: Certificates) -> None:
         assert (await rejected(run))["error"] == "too many open connections"
         await second.close()
         await run.until(lambda: run.open_connections == 1)
-        # Whoever fails the handshake, or is refused after it, makes room as well.
+        # A failed or rejected handshake also frees its slot.
         for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x00\x04junk"):
             failed = await RawClient.connect(run.port, garbage)
             await failed.until_closed()
@@ -356,7 +360,7 @@ async def test_open_connections_are_limited(certificates: Certificates) -> None:
         await client.close()
 
 
-async def test_listener_that_accepts_plain_too_serves_grpc_and_http_both_ways(
+async def test_mixed_listener_serves_grpc_and_http_with_and_without_tls(
     certificates: Certificates,
 ) -> None:
     limits = TransportLimits(handshakes_max=1)

@@ -30,7 +30,7 @@ class FakeTimer:
 
 
 class FakeLoop:
-    """A clock that only the test moves."""
+    """A loop with a manual clock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -132,7 +132,7 @@ def test_call_can_be_added_while_others_expire() -> None:
 
 
 @pytest.mark.parametrize(
-    ("gaps", "has_streams", "without_stream", "verdict"),
+    ("gaps", "has_streams", "without_stream", "expected"),
     [
         ([1, 1, 1], True, False, True),
         ([1, 1], True, False, False),
@@ -141,11 +141,11 @@ def test_call_can_be_added_while_others_expire() -> None:
         ([7200, 7200, 7200], False, False, False),
         ([5, 5, 5, 5], False, True, False),
         ([1, 1, 1], False, True, True),
-        ([1, 30, 1, 30, 1], True, False, True),  # strikes are not forgotten by waiting
+        ([1, 30, 1, 30, 1], True, False, True),  # waiting doesn't reset strikes
     ],
 )
 def test_third_early_ping_ends_the_connection(
-    gaps: list[float], has_streams: bool, without_stream: bool, verdict: bool
+    gaps: list[float], has_streams: bool, without_stream: bool, expected: bool
 ) -> None:
     policy = PingPolicy(5.0, without_stream)
     now = 100.0
@@ -154,7 +154,7 @@ def test_third_early_ping_ends_the_connection(
     for gap in gaps:
         now += gap
         results.append(policy.too_many(now, False, has_streams))
-    assert results[-1] is verdict
+    assert results[-1] is expected
     assert not any(results[:-1])
 
 
@@ -163,7 +163,7 @@ def test_sent_data_resets_the_count_of_early_pings() -> None:
     assert [policy.too_many(1.0, n % 3 == 0, True) for n in range(12)] == [False] * 12
 
 
-def test_keepalive() -> None:
+def test_keepalive_pings_an_idle_peer_and_drops_it_without_a_response() -> None:
     loop = FakeLoop()
     seen: list[str] = []
     keepalive = Keepalive(
@@ -193,19 +193,19 @@ def test_keepalive() -> None:
 # Budgets
 
 
-def test_cost_of_control_frames_decreases_with_time_down_to_zero() -> None:
+def test_control_frame_debt_decreases_with_time_down_to_zero() -> None:
     budget = ControlFrameLimiter(10, 1.0, now=0.0)
     for _ in range(10):
         assert not budget.add()
     assert budget.add() and not budget.exceeded(1_000.0, 0, 0)
-    verdicts = [budget.add() and budget.exceeded(1_000.0, 0, 0) for _ in range(11)]
-    assert verdicts == [False] * 10 + [True]
+    results = [budget.add() and budget.exceeded(1_000.0, 0, 0) for _ in range(11)]
+    assert results == [False] * 10 + [True]
 
 
-def test_finished_work_reduces_the_cost_of_control_frames_once() -> None:
+def test_finished_work_reduces_control_frame_debt_once() -> None:
     budget = ControlFrameLimiter(10, 0.0, now=0.0)
-    verdicts = [budget.add() and budget.exceeded(1.0, 64 * 20, 30) for _ in range(61)]
-    assert verdicts == [False] * 60 + [True]
+    results = [budget.add() and budget.exceeded(1.0, 64 * 20, 30) for _ in range(61)]
+    assert results == [False] * 60 + [True]
 
 
 def test_contradictory_limits_are_rejected() -> None:
@@ -238,7 +238,7 @@ def test_contradictory_limits_are_rejected() -> None:
         ("١S".encode(), -1.0),
     ],
 )
-def test_timeouts(text: bytes, seconds: float) -> None:
+def test_grpc_timeout_is_parsed_to_seconds(text: bytes, seconds: float) -> None:
     assert framing.parse_timeout(text) == pytest.approx(seconds)
 
 
@@ -247,7 +247,9 @@ def test_timeouts(text: bytes, seconds: float) -> None:
     st.lists(st.integers(1, 50), max_size=100),
 )
 @settings(deadline=None)
-def test_messages_survive_any_cutting(bodies: list[tuple[bytes, bool]], cuts: list[int]) -> None:
+def test_messages_split_at_any_position_are_reassembled(
+    bodies: list[tuple[bytes, bool]], cuts: list[int]
+) -> None:
     data = b""
     for body, compressed in bodies:
         sent = zlib.compress(body) if compressed else body
@@ -275,7 +277,7 @@ def test_random_bytes_give_messages_or_an_error(data: bytes, encoding: bytes) ->
         assert all(len(message) <= 100 for message in messages)
 
 
-def test_size_limit_is_inclusive() -> None:
+def test_message_of_exactly_the_maximum_size_is_accepted() -> None:
     assert framing.MessageReader(b"gzip", 5).feed(framing.message(b"12345")) == [b"12345"]
     with pytest.raises(RpcError, match=r"larger than max \(6 vs\. 5\)"):
         framing.MessageReader(b"gzip", 5).feed(framing.message(b"123456"))
@@ -310,7 +312,7 @@ def test_cached_response_headers_are_valid(status: int, fields: list[tuple[bytes
     assert not decoder.header_table.dynamic_entries
 
 
-def test_trailers() -> None:
+def test_grpc_trailers_have_status_and_message() -> None:
     decoder = hpack.Decoder()
     assert decoder.decode(hpack_encoder.grpc_trailers(5, "a\nb")) == [
         ("grpc-status", "5"),
@@ -321,7 +323,9 @@ def test_trailers() -> None:
 
 @given(st.integers(0, 2**24 - 1), st.integers(0, 255), st.integers(0, 2**31 - 1))
 @settings(max_examples=30, deadline=None)
-def test_frame_header(size: int, flags: int, stream_id: int) -> None:
+def test_frame_header_encodes_size_flags_and_stream_id(
+    size: int, flags: int, stream_id: int
+) -> None:
     size = min(size, 70_000)
     data = frames.frame(frames.DATA, flags, stream_id, bytes(size))
     high, low, kind, got_flags, got_id = frames.FRAME_HEADER.unpack_from(data)

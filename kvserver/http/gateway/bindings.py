@@ -70,7 +70,7 @@ PATHS: dict[str, str] = {
     "election/resign": "v3electionpb.Election/Resign",
 }
 STREAMS_OF_REQUESTS = frozenset({"etcdserverpb.Watch/Watch", "etcdserverpb.Lease/LeaseKeepAlive"})
-"""Methods whose body is any number of requests; all others take one."""
+"""Methods whose body may contain several requests."""
 STREAMS = STREAMS_OF_REQUESTS | {
     "etcdserverpb.Maintenance/Snapshot",
     "v3electionpb.Election/Observe",
@@ -91,12 +91,12 @@ class Binding(NamedTuple):
         return self.name in STREAMS
 
     @property
-    def takes_many(self) -> bool:
+    def is_client_streaming(self) -> bool:
         return self.name in STREAMS_OF_REQUESTS
 
 
 def bindings(methods: Iterable[Method]) -> Mapping[str, Binding]:
-    """By full path, for every path of the table."""
+    """Return the binding of every gateway path, by full path."""
     return dict(_bindings({method.path[1:]: method for method in methods}))
 
 

@@ -1,7 +1,7 @@
-"""Calls: a request in JSON, a handler, its replies in JSON (spec/wire-api.md §4.2, §4.3).
+"""Translates JSON requests to handler calls, and replies to JSON (spec/wire-api.md §4.2, §4.3).
 
-A stream's HTTP status is known with its first message, so nothing is sent before that, and the
-first line may come late. Owner: the loop.
+A stream's HTTP status depends on its first message, so nothing is sent before that. Owner: the
+loop.
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ from kvserver.transport.grpc.framing import too_large
 from kvserver.wire.decoding import decode_trusted
 
 JSON_BYTES_PER_BYTE = 2
-"""Size of a message in JSON relative to its binary form: base64 adds a third, field names the
-rest."""
+"""Ratio of a message's JSON size to its binary size, due to base64 and field names."""
 
 REQUESTS_PER_TURN = 16
 """Requests of a stream that are processed without a pause for others."""
@@ -78,9 +77,9 @@ class Gateway:
         seconds = _timer_seconds(request)
         requests = _requests(binding, request, self._queue)
         first = await anext(requests, None)
-        if first is None and not binding.takes_many:
+        if first is None and not binding.is_client_streaming:
             first = b""
-        rest = requests if binding.takes_many else None
+        rest = requests if binding.is_client_streaming else None
         stream = LocalStream(
             metadata_of(request), request.remote, _chain(first, rest), binding.method
         )
@@ -94,14 +93,13 @@ class Gateway:
 
 
 def _timer_seconds(request: HttpRequest) -> float | None:
-    """For a timer that doesn't fire before the request's timeout has passed."""
+    """Return the delay of a timer that fires no earlier than the request's timeout."""
     seconds = timeout_of(request)
     return None if seconds is None else seconds + 2 * TIMER_SECONDS
 
 
 def _request(binding: Binding, json: bytes) -> bytes:
-    """A request's JSON as the bytes that the handler expects. Raises `RequestError` or
-    `RpcError`."""
+    """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError`."""
     size_max = binding.method.request_bytes_max
     if len(json) > size_max * JSON_BYTES_PER_BYTE:
         raise too_large(len(json), size_max * JSON_BYTES_PER_BYTE)
@@ -115,8 +113,8 @@ def _request(binding: Binding, json: bytes) -> bytes:
 async def _requests(
     binding: Binding, request: HttpRequest, queue: WorkQueue
 ) -> AsyncIterator[bytes]:
-    """The requests in a body. An invalid first one is reported; a later one only ends the client's
-    side, because the response has begun."""
+    """Yield the requests in a body. An invalid first one raises an error; a later one only ends the
+    input, because the response has begun."""
     splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
     is_first = True
     try:

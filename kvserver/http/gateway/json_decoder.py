@@ -1,4 +1,4 @@
-"""Messages from JSON (spec/wire-api.md §4.1).
+"""Decodes JSON to protobuf messages (spec/wire-api.md §4.1).
 
 protobuf's own JSON parser isn't used, because it ignores invalid characters in base64 instead of
 rejecting them, and so would change a key.
@@ -29,12 +29,12 @@ _DECIMAL = re.compile(r"-?[0-9]{1,20}")
 
 
 VALUES_MAX = 32_768
-"""Per request. An element takes about a microsecond, before the client has been authenticated. The
-largest valid transaction has fewer."""
+"""Maximum JSON values per request, more than any valid transaction has. Each takes about a
+microsecond, before the client is authenticated."""
 
 
 class BadJson(RequestError):
-    """The body isn't valid JSON, or it doesn't fit the message."""
+    """Raised if a body isn't valid JSON or doesn't match the message type."""
 
     code = Code.INVALID_ARGUMENT
 
@@ -47,8 +47,8 @@ _decoder = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 def decode(kind: type[Message], body: bytes) -> Message:
-    """The first JSON value of the body as a message; an empty body is an empty message. What
-    follows the value is not looked at. Raises `BadJson`."""
+    """Decode the first JSON value of the body, ignoring the rest. An empty body is an empty
+    message. Raises `BadJson`."""
     message = kind()
     # An upper bound: base64 has none of these characters, and other strings are short.
     if sum(map(body.count, (b",", b"{", b"["))) > VALUES_MAX:
@@ -70,7 +70,7 @@ def decode(kind: type[Message], body: bytes) -> Message:
 
 @cache
 def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
-    """By the name of the definition and by its lowerCamelCase form."""
+    """Return a message's fields by proto name and by lowerCamelCase name."""
     fields = {field.json_name: field for field in descriptor.fields}
     return fields | {field.name: field for field in descriptor.fields}
 
@@ -120,19 +120,19 @@ def _scalar(field: FieldDescriptor, value: Any) -> Any:
         return value
     if field.cpp_type == FieldDescriptor.CPPTYPE_ENUM:
         return _enum(field, value)
-    wanted = "base64" if field.type == FieldDescriptor.TYPE_BYTES else "another type"
-    raise ValueError(f"{field.name} wants {wanted}, not {_kind(value)}")
+    expected = "base64" if field.type == FieldDescriptor.TYPE_BYTES else "another type"
+    raise ValueError(f"{field.name} wants {expected}, not {_kind(value)}")
 
 
 def _bytes(name: str, text: str) -> bytes:
-    """Standard or URL-safe; padded, or neither padded nor a multiple of four long."""
+    """Decode standard or URL-safe base64, with or without padding."""
     is_padded = "=" in text
-    is_good = len(text) % 4 == 0 if is_padded else len(text) % 4 != 1
+    is_valid = len(text) % 4 == 0 if is_padded else len(text) % 4 != 1
     if "-" in text or "_" in text:
-        is_good = is_good and "+" not in text and "/" not in text
+        is_valid = is_valid and "+" not in text and "/" not in text
         text = text.replace("-", "+").replace("_", "/")
     try:
-        if is_good:
+        if is_valid:
             return binascii.a2b_base64(text + "=" * (-len(text) % 4), strict_mode=True)
     except ValueError:
         pass
@@ -154,7 +154,9 @@ def _is_unknown_name(field: FieldDescriptor, value: Any) -> bool:
     enum = field.enum_type
     if enum is None or not isinstance(value, str):
         return False
-    return not value.isascii() or value not in enum.values_by_name  # it fails at a lone surrogate
+    return (
+        not value.isascii() or value not in enum.values_by_name
+    )  # the lookup fails for a lone surrogate
 
 
 def _enum(field: FieldDescriptor, value: Any) -> int:

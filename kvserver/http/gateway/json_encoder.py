@@ -1,5 +1,5 @@
-"""Messages to JSON (spec/wire-api.md §4.1): names as defined, defaults left out, bytes in base64,
-64-bit numbers as text.
+"""Encodes protobuf messages as JSON (spec/wire-api.md §4.1): proto field names, no default values,
+bytes in base64, 64-bit numbers as strings.
 
 protobuf's own JSON writer isn't used, because it takes ten times as long and can't pause: a
 response with a hundred thousand keys must not block the event loop.
@@ -19,8 +19,7 @@ from google.protobuf.message import Message
 from kvserver.platform.scheduler import WorkQueue
 
 MESSAGES_PER_PAUSE = 500
-"""Entries of lists that are written without a pause for the event loop; a key takes a few
-microseconds."""
+"""Number of list entries that are encoded without a pause; a key takes a few microseconds."""
 
 _LONG = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
 _SHORT = frozenset({FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UINT32})
@@ -28,12 +27,12 @@ Writer = Callable[[Any], str]
 
 
 def encode(message: Message) -> bytes:
-    """One JSON object without a newline."""
+    """Encode a message as one JSON object without a newline."""
     return "".join(_pieces(message)).encode()
 
 
 async def encode_in_slices(message: Message, queue: WorkQueue) -> bytes:
-    """The same, with pauses."""
+    """Encode a message as JSON, with pauses for the event loop."""
     pieces = []
     for piece in _pieces(message):
         pieces.append(piece)
@@ -43,34 +42,34 @@ async def encode_in_slices(message: Message, queue: WorkQueue) -> bytes:
 
 
 def _pieces(message: Message) -> Iterator[str]:
-    """The object in pieces, each of one entry of a list at most."""
-    between = "{"
+    """Yield the JSON text in pieces of at most one list entry."""
+    separator = "{"
     for field, value in message.ListFields():
-        yield f'{between}"{field.name}":'
-        between = ","
+        yield f'{separator}"{field.name}":'
+        separator = ","
         if not _has_lists(field):
             yield _value(field, value)
         elif field.is_repeated:
             yield from _list(value)
         else:
             yield from _pieces(value)
-    yield "{}" if between == "{" else "}"
+    yield "{}" if separator == "{" else "}"
 
 
 def _list(messages: Any) -> Iterator[str]:
-    between = "["
+    separator = "["
     for message in messages:
         if _is_flat(message.DESCRIPTOR):
-            yield between + _object(message)
+            yield separator + _object(message)
         else:
-            yield between
+            yield separator
             yield from _pieces(message)
-        between = ","
+        separator = ","
     yield "]"
 
 
 def _object(message: Message) -> str:
-    """Performance-critical: called for every key of a response."""
+    """Encode a message in one step. Hot path: runs for every key of a response."""
     fields = [f'"{field.name}":{_value(field, value)}' for field, value in message.ListFields()]
     return "{" + ",".join(fields) + "}"
 

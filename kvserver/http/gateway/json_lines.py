@@ -1,4 +1,4 @@
-"""The replies of a stream, one JSON object a line (spec/wire-api.md §4.3)."""
+"""Writes the replies of a stream as one JSON object per line (spec/wire-api.md §4.3)."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from kvserver.transport.http_message import JSON_HEADERS
 
 
 class JsonLines:
-    """A response body. Closing it, which also happens when the client disconnects, cancels the
-    call."""
+    """A streamed response body. Closing it, or a client disconnect, cancels the call."""
 
     def __init__(self, stream: LocalStream, response: type[Message], log: Log) -> None:
         self._stream = stream
@@ -37,7 +36,6 @@ class JsonLines:
         return self
 
     async def __anext__(self) -> bytes:
-        """One line."""
         if self._is_over:
             raise StopAsyncIteration
         if self._first:

@@ -1,4 +1,4 @@
-"""Splits a body into its JSON objects while it arrives: the requests of a stream follow each other.
+"""Splits a streamed request body into its consecutive JSON objects.
 
 Only brackets and strings are recognized here; the decoder checks the rest. Every byte is read once,
 whatever the sizes of the received parts are.
@@ -16,7 +16,7 @@ _SPACE = b" \t\r\n"
 
 
 class JsonSplitter:
-    """Holds at most `bytes_max` of an object that has not ended."""
+    """Finds complete JSON objects, buffering at most `bytes_max` of an incomplete one."""
 
     __slots__ = ("_buffer", "_bytes_max", "_depth", "_in_string", "_scanned")
 
@@ -40,7 +40,7 @@ class JsonSplitter:
         return found
 
     def end(self) -> None:
-        """The body is over. Raises `BadJson` if that is in the middle of an object."""
+        """Mark the end of the body. Raises `BadJson` if an object is incomplete."""
         if self._buffer.strip(_SPACE):
             raise BadJson("unexpected end of the JSON")
 
@@ -55,7 +55,7 @@ class JsonSplitter:
             character = match[0]
             self._scanned = match.end()
             if character == b"\\":
-                self._scanned += 1  # whatever it escapes ends no string
+                self._scanned += 1  # skip the escaped character
             elif character == b'"':
                 self._in_string = not self._in_string
             elif character in b"{[":

@@ -40,15 +40,15 @@ PERMANENT = frozenset(
         "warning",
     }
 )
-"""Header fields that reach the metadata under a prefix."""
+"""Headers that are copied to the metadata with a prefix."""
 
 _UNIT_SECONDS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
 
 
 def metadata_of(request: HttpRequest) -> Mapping[str, str | bytes]:
-    """`grpcgateway-accept` is always present, because access control uses it to recognise calls of
-    the gateway, whose client certificate identifies no user."""
+    """Convert headers to call metadata. `grpcgateway-accept` is always set, so that access control
+    recognises gateway calls and ignores their client certificate."""
     metadata: dict[str, str | bytes] = {GATEWAY_PREFIX + "accept": ""}
     for name, value in request.headers.items():
         if name in PERMANENT:
@@ -66,7 +66,7 @@ def metadata_of(request: HttpRequest) -> Mapping[str, str | bytes]:
 
 
 def timeout_of(request: HttpRequest) -> float | None:
-    """Seconds of `Grpc-Timeout`. Raises `RequestError` for an invalid value."""
+    """Return the `Grpc-Timeout` in seconds, if any. Raises `RequestError` if it is invalid."""
     text = request.headers.get("grpc-timeout")
     if not text:
         return None

@@ -1,5 +1,4 @@
-"""Converts gRPC statuses to HTTP responses (spec/wire-api.md §4.3, §4.4; in the form of etcd
-3.6)."""
+"""Converts gRPC statuses to the HTTP responses of etcd 3.6 (spec/wire-api.md §4.3, §4.4)."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ HTTP_STATUS: dict[int, int] = {
 
 
 def refusal(code: int, message: str, status: int | None = None) -> HttpResponse:
-    """The answer of a call that failed, or that never was one."""
+    """Build the error response for a gRPC status."""
     headers = JSON_HEADERS
     if code == Code.UNAUTHENTICATED:
         headers = JSON_HEADERS | {"WWW-Authenticate": message}
@@ -55,7 +54,7 @@ def stream_error(code: int, message: str) -> bytes:
 
 
 def refused_stream(code: int, message: str) -> HttpResponse:
-    """A stream that failed before its first message."""
+    """Build the response for a stream that failed before its first message."""
     return HttpResponse(HTTP_STATUS.get(code, 500), JSON_HEADERS, stream_error(code, message))
 
 

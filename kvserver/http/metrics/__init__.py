@@ -36,7 +36,7 @@ def register_metrics(
     features: Mapping[str, bool],
     is_extensive: bool,
 ) -> None:
-    """`features` are the feature gates; `is_extensive` is `--metrics=extensive`."""
+    """Register all metrics. `features` are feature gates; `is_extensive` is from `--metrics`."""
     server.register_raft(registry, member)
     server.register_identity(registry, member, features)
     server.register_requests(registry, member, interceptor)

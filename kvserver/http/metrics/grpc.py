@@ -38,21 +38,20 @@ STREAM_TYPES = {
     "/v3electionpb.Election/Observe": "server_stream",
     "/grpc.health.v1.Health/Watch": "server_stream",
 }
-"""The transport doesn't distinguish server streams from bidirectional ones, so the server streams
-are listed here."""
+"""The server-streaming methods, which the transport can't distinguish from bidirectional ones."""
 
 
 FAILING_STREAMS = {
     "/etcdserverpb.Watch/Watch": "watch",
     "/etcdserverpb.Lease/LeaseKeepAlive": "lease-keepalive",
 }
-"""Their names in `etcd_network_server_stream_failures_total`."""
+"""The labels of streaming methods in `etcd_network_server_stream_failures_total`."""
 
 HANDLING_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
 
 def register_handling_times(registry: Registry, methods: Sequence[Method]) -> None:
-    """`grpc_server_handling_seconds` of unary methods: only with `--metrics=extensive`."""
+    """Register `grpc_server_handling_seconds` for unary methods (`--metrics=extensive`)."""
     timed = []
     for method in methods:
         if method.is_unary:
@@ -105,7 +104,7 @@ def register_grpc(registry: Registry, methods: Sequence[Method]) -> None:
 
 
 def _stream_failures(methods: Sequence[Method]) -> Samples:
-    """Streams that ended with an error, unless the client cancelled them."""
+    """Count the streams that failed, except those that the client cancelled."""
     for method in methods:
         name = FAILING_STREAMS.get(method.path)
         if name is not None:

@@ -22,8 +22,8 @@ def register_peers(registry: Registry, network: PeerNetwork, membership: Members
 
         registry.labelled(f"etcd_network_{name}", kind, help_text, samples)
 
-    def add_snapshots(way: str, label: str, of: Callable[[PeerStats], SnapshotStats]) -> None:
-        name = f"snapshot_{way}"
+    def add_snapshots(verb: str, label: str, of: Callable[[PeerStats], SnapshotStats]) -> None:
+        name = f"snapshot_{verb}"
         add(f"{name}_success", "counter", "Finished transfers.", label, lambda p: of(p).successes)
         add(f"{name}_failures", "counter", "Failed transfers.", label, lambda p: of(p).failures)
         add(

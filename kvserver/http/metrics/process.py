@@ -28,7 +28,7 @@ def register_process(registry: Registry) -> None:
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
     def network(direction: str) -> int:
-        """Octets of the network namespace, as the kernel counts them: `InOctets`, `OutOctets`."""
+        """Read a byte counter of the network namespace: `InOctets` or `OutOctets`."""
         with open("/proc/self/net/netstat") as file:
             rows = [line.split() for line in file if line.startswith("IpExt:")]
         return int(dict(zip(*rows, strict=True))[direction])

@@ -17,7 +17,7 @@ from kvserver.rpc.concurrency.lock_queue import (
     as_unknown,
     created_at,
     deletion,
-    first_of,
+    oldest_participant,
     participant_key,
     put,
     queue_prefix,
@@ -38,8 +38,6 @@ _NO_DELETES = rpc_pb2.WatchCreateRequest.NODELETE
 
 
 class ElectionService:
-    """Handlers of `v3electionpb.Election`."""
-
     def __init__(self, queues: LockQueue, interceptor: Interceptor, guard: LeaderGuard) -> None:
         self._queues = queues
         self._client = queues.client
@@ -60,11 +58,11 @@ class ElectionService:
     async def campaign(
         self, call: AnyCall, request: election_pb2.CampaignRequest
     ) -> election_pb2.CampaignResponse:
-        """The reply's header is that of the first transaction, however long the wait (E1)."""
+        """Wait until the caller leads. The response has the first transaction's header (E1)."""
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
-        entered = await self._queues.enter(
+        txn_response = await self._queues.enter(
             call,
             Participant(prefix, key, 0),
             rpc_pb2.TxnRequest(
@@ -73,17 +71,17 @@ class ElectionService:
                 failure=[read(rpc_pb2.RangeRequest(key=key))],
             ),
         )
-        revision = entered.header.revision
-        if not entered.succeeded:
-            existing = entered.responses[0].response_range.kvs[0]
+        revision = txn_response.header.revision
+        if not txn_response.succeeded:
+            existing = txn_response.responses[0].response_range.kvs[0]
             revision = existing.create_revision
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
-        if not entered.succeeded and existing.value != request.value:
+        if not txn_response.succeeded and existing.value != request.value:
             await self._proclaim(call, leader, request.value)
         participant = Participant(prefix, key, revision)
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
             await self._queues.wait(call, participant)
-        return election_pb2.CampaignResponse(header=entered.header, leader=leader)
+        return election_pb2.CampaignResponse(header=txn_response.header, leader=leader)
 
     async def proclaim(
         self, call: AnyCall, request: election_pb2.ProclaimRequest
@@ -95,7 +93,7 @@ class ElectionService:
     async def _proclaim(
         self, call: AnyCall, leader: election_pb2.LeaderKey, value: bytes
     ) -> rpc_pb2.ResponseHeader:
-        """Any participant may, whether it leads yet or not (E2)."""
+        """Change a participant's value, whether or not it is the leader (E2)."""
         request = rpc_pb2.TxnRequest(
             compare=[created_at(leader.key, leader.rev)],
             success=[put(leader.key, value, leader.lease)],
@@ -108,7 +106,7 @@ class ElectionService:
     async def leader(
         self, call: AnyCall, request: election_pb2.LeaderRequest
     ) -> election_pb2.LeaderResponse:
-        response = await self._client.range_(call, first_of(queue_prefix(request.name)))
+        response = await self._client.range_(call, oldest_participant(queue_prefix(request.name)))
         if not response.kvs:
             raise errors.RequestError(NO_LEADER)
         return election_pb2.LeaderResponse(header=response.header, kv=response.kvs[0])
@@ -116,7 +114,7 @@ class ElectionService:
     async def resign(
         self, call: AnyCall, request: election_pb2.ResignRequest
     ) -> election_pb2.ResignResponse:
-        """Resigning from what one does not hold changes nothing (E4)."""
+        """Delete the participant's key. Does nothing if it no longer holds the key (E4)."""
         leader = await self._leader_of(call, request)
         participant = Participant(b"", leader.key, leader.rev)
         response = await self._client.txn(call, deletion(participant))
@@ -125,7 +123,7 @@ class ElectionService:
     async def _leader_of(
         self, call: AnyCall, request: election_pb2.ProclaimRequest | election_pb2.ResignRequest
     ) -> election_pb2.LeaderKey:
-        """The caller's lease: its own one, renewed once, or a new one (B4)."""
+        """Return the request's leader key, with its lease renewed or a new one granted (B4)."""
         if not request.HasField("leader"):
             raise errors.RequestError(MISSING_LEADER)
         leader = request.leader
@@ -151,10 +149,10 @@ class ElectionService:
             self._guard.discard(stream)
 
     async def _observe(self, stream: AnyStream, prefix: bytes) -> None:
-        """Yields each leader until the caller ends. A leader that was replaced before it was read
-        is skipped; the absence of a leader isn't reported."""
+        """Send each leader until the call ends. A leader that was replaced before it was read is
+        skipped; the absence of a leader isn't reported."""
         while True:
-            response = await self._client.range_(stream, first_of(prefix))
+            response = await self._client.range_(stream, oldest_participant(prefix))
             header = response.header
             if response.kvs:
                 kv = response.kvs[0]
@@ -172,7 +170,7 @@ class ElectionService:
     ) -> kv_pb2.KeyValue | None:
         request = rpc_pb2.WatchCreateRequest(
             key=prefix,
-            range_end=first_of(prefix).range_end,
+            range_end=oldest_participant(prefix).range_end,
             start_revision=revision + 1,
             filters=[_NO_DELETES],
         )
@@ -182,7 +180,7 @@ class ElectionService:
         return None
 
     async def _follow(self, stream: AnyStream, key: bytes, revision: int) -> None:
-        """Each later value of this leader, until its key is deleted."""
+        """Send each later value of this leader, until its key is deleted."""
         request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
         with closing(self._client.watch(stream, request)) as watch:
             async for response in watch:

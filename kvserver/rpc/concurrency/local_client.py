@@ -1,4 +1,4 @@
-"""KV, Lease and Watch of this member, used by the server itself in a caller's name.
+"""An in-process client for KV, Lease and Watch that acts on behalf of a caller.
 
 Requests pass the same validation, quota and permission as the caller's own would, because they are
 given to the same handlers with the caller's metadata and peer. They are not counted as requests of
@@ -35,7 +35,7 @@ class WatchMember(Protocol):
 
 
 class LocalClient:
-    """Every method gets the call on whose behalf it acts, and raises `RequestError`."""
+    """Sends requests on behalf of the `caller` argument. All methods raise `RequestError`."""
 
     def __init__(
         self, member: WatchMember, kv: KVService, lease: LeaseService, access: Access
@@ -50,7 +50,7 @@ class LocalClient:
         return rpc_pb2.TxnResponse.FromString(reply)
 
     async def clean_up(self, caller: Caller, request: rpc_pb2.TxnRequest) -> None:
-        """Like `txn`, but no rule for a prefix refuses it."""
+        """Run a transaction that is exempt from prefix rules."""
         await self._request(caller, self._kv.txn, request, CleanUpCall)
 
     async def range_(self, caller: Caller, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
@@ -91,7 +91,7 @@ async def _once(body: bytes) -> AsyncIterator[bytes]:
 
 
 class LocalWatch:
-    """One watcher; a sink of the hub and an iterator of its responses with events.
+    """An in-process watch: an iterator over the hub's responses that have events.
 
     Ends when a compaction has cancelled the watcher. Raises `RequestError` if it has failed.
     """

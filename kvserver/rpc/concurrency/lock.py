@@ -10,7 +10,7 @@ from kvserver.rpc.concurrency.lock_queue import (
     LockQueue,
     Participant,
     created_at,
-    first_of,
+    oldest_participant,
     participant_key,
     put,
     queue_prefix,
@@ -26,8 +26,6 @@ SESSION_EXPIRED = "mutex: session is expired"
 
 
 class LockService:
-    """Handlers of `v3lockpb.Lock`."""
-
     def __init__(self, queues: LockQueue, interceptor: Interceptor) -> None:
         self._queues = queues
         self._client = queues.client
@@ -39,12 +37,12 @@ class LockService:
         yield task_method(PREFIX + "Unlock", interceptor, lock_pb2.UnlockRequest, self.unlock, size)
 
     async def lock(self, call: AnyCall, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
-        """Locking again with the lease that holds the lock changes nothing (L3)."""
+        """Wait for the lock. Locking again with the lease that holds it changes nothing (L3)."""
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
-        first = read(first_of(prefix))
-        entered = await self._queues.enter(
+        first = read(oldest_participant(prefix))
+        txn_response = await self._queues.enter(
             call,
             Participant(prefix, key, 0),
             rpc_pb2.TxnRequest(
@@ -53,26 +51,26 @@ class LockService:
                 failure=[read(rpc_pb2.RangeRequest(key=key)), first],
             ),
         )
-        participant = Participant(prefix, key, _create_revision(entered))
-        holders = entered.responses[1].response_range.kvs
+        participant = Participant(prefix, key, _create_revision(txn_response))
+        holders = txn_response.responses[1].response_range.kvs
         if not holders or holders[0].create_revision == participant.revision:
-            return lock_pb2.LockResponse(header=entered.header, key=key)
+            return lock_pb2.LockResponse(header=txn_response.header, key=key)
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
             await self._queues.wait(call, participant, serializable=True)
-            own = await self._client.range_(call, rpc_pb2.RangeRequest(key=key))
-        if not own.kvs:  # the lease has ended while its owner waited (L4)
+            key_response = await self._client.range_(call, rpc_pb2.RangeRequest(key=key))
+        if not key_response.kvs:  # the lease has ended while its owner waited (L4)
             raise errors.RequestError(SESSION_EXPIRED)
-        return lock_pb2.LockResponse(header=own.header, key=key)
+        return lock_pb2.LockResponse(header=key_response.header, key=key)
 
     async def unlock(
         self, call: AnyCall, request: lock_pb2.UnlockRequest
     ) -> lock_pb2.UnlockResponse:
-        """A plain deletion, without a check of the owner (L6)."""
+        """Delete the lock's key, without checking its owner (L6)."""
         deleted = await self._client.delete(call, request.key)
         return lock_pb2.UnlockResponse(header=deleted.header)
 
 
-def _create_revision(entered: rpc_pb2.TxnResponse) -> int:
-    if entered.succeeded:
-        return entered.header.revision
-    return entered.responses[0].response_range.kvs[0].create_revision
+def _create_revision(txn_response: rpc_pb2.TxnResponse) -> int:
+    if txn_response.succeeded:
+        return txn_response.header.revision
+    return txn_response.responses[0].response_range.kvs[0].create_revision

@@ -49,12 +49,12 @@ def queue_prefix(name: bytes) -> bytes:
 
 
 def participant_key(name: bytes, lease_id: int) -> bytes:
-    """Lease ids in lower-case hex without padding, a minus sign before negative ones (B1)."""
+    """Return the queue prefix plus the lease ID in signed, unpadded lower-case hex (B1)."""
     return b"%b/%b" % (name, f"{lease_id:x}".encode())
 
 
-def first_of(prefix: bytes, **bounds: Any) -> rpc_pb2.RangeRequest:
-    """The oldest participant (B2)."""
+def oldest_participant(prefix: bytes, **bounds: Any) -> rpc_pb2.RangeRequest:
+    """Build the request that reads the oldest participant (B2)."""
     return _ranked(prefix, _Range.ASCEND, **bounds)
 
 
@@ -87,7 +87,7 @@ def put(key: bytes, value: bytes, lease_id: int) -> rpc_pb2.RequestOp:
 
 
 def deletion(participant: Participant) -> rpc_pb2.TxnRequest:
-    """Deletes the key, unless it has been deleted and created again meanwhile."""
+    """Build a transaction that deletes the participant's key, unless it was created again."""
     request = rpc_pb2.DeleteRangeRequest(key=participant.key)
     return rpc_pb2.TxnRequest(
         compare=[created_at(participant.key, participant.revision)],
@@ -96,14 +96,14 @@ def deletion(participant: Participant) -> rpc_pb2.TxnRequest:
 
 
 class LockQueue:
-    """Entering, waiting and leaving. Owner: the loop."""
+    """Adds participants to queues, waits for their turn and removes them. Owner: the loop."""
 
     def __init__(self, client: LocalClient) -> None:
         self.client = client
         self._leaving: set[asyncio.Task[Any]] = set()
 
     async def session(self, call: AnyCall, lease_id: int) -> int:
-        """A lease to take part with: the caller's own, kept alive once, or a new one (B4)."""
+        """Renew and return the caller's lease, or grant a new one if it has none (B4)."""
         if not lease_id:
             return await self.client.grant(call, SESSION_TTL_SECONDS)
         await self.client.renew(call, lease_id)
@@ -114,17 +114,17 @@ class LockQueue:
     ) -> rpc_pb2.TxnResponse:
         """Run the transaction that creates the participant's key. If the caller ends meanwhile, the
         key is deleted again."""
-        entering = asyncio.ensure_future(self.client.txn(call, request))
+        txn_task = asyncio.ensure_future(self.client.txn(call, request))
         try:
-            return await asyncio.shield(entering)
+            return await asyncio.shield(txn_task)
         except asyncio.CancelledError:
-            entering.add_done_callback(lambda done: self._undo(call, participant, done))
+            txn_task.add_done_callback(lambda done: self._undo(call, participant, done))
             raise
 
-    def _undo(self, call: AnyCall, participant: Participant, entering: asyncio.Task[Any]) -> None:
-        if entering.cancelled() or entering.exception() is not None:
+    def _undo(self, call: AnyCall, participant: Participant, txn_task: asyncio.Task[Any]) -> None:
+        if txn_task.cancelled() or txn_task.exception() is not None:
             return
-        response = entering.result()
+        response = txn_task.result()
         if response.succeeded:
             revision = response.header.revision
             self.leave(call, Participant(participant.prefix, participant.key, revision))
@@ -146,8 +146,8 @@ class LockQueue:
     async def _leave_before_retry(
         self, call: AnyCall, participant: Participant, has_own_lease: bool
     ) -> None:
-        """Raises an error that clients don't repeat, unless repeating the call is harmless: the key
-        is gone, or it stays for certain and the same lease finds it again."""
+        """Leave the queue before the client retries. If the key may remain and a retry might not
+        find it again, raise an error that clients don't retry."""
         try:
             await self.client.clean_up(call, deletion(participant))
         except errors.RequestError as error:
@@ -191,15 +191,15 @@ class LockQueue:
         task.add_done_callback(self._leaving.discard)
 
     async def _leave(self, call: AnyCall, participant: Participant) -> None:
-        with suppress(errors.RequestError):  # then the lease's end removes it
+        with suppress(errors.RequestError):  # the key is then deleted with its lease
             await self.client.clean_up(call, deletion(participant))
 
 
 def task_method(
     path: str, interceptor: Interceptor, message: type[Message], work: Work, request_bytes_max: int
 ) -> Method:
-    """A unary method in a task. Every refusal of an inner call leaves as UNKNOWN with its text
-    (spec/wire-api.md §5.2); what the interceptor refuses keeps its code."""
+    """Build a unary method that runs as a task. Errors of inner calls become UNKNOWN with their
+    text (spec/wire-api.md §5.2); the interceptor's errors keep their code."""
 
     def begin(call: AnyCall, body: bytes) -> Any:
         return work(call, parse(message, body))
@@ -207,9 +207,9 @@ def task_method(
     intercepted: Callable[[AnyCall, bytes], Any] = interceptor.unary(begin)
 
     async def handler(call: AnyCall, body: bytes) -> bytes:
-        working = intercepted(call, body)
+        coroutine = intercepted(call, body)
         try:
-            response: Message = await working
+            response: Message = await coroutine
         except errors.RequestError as error:
             raise as_unknown(error) from None
         return response.SerializeToString()

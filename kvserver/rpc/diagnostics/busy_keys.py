@@ -20,13 +20,13 @@ REQUESTS: Final[dict[str, Any]] = {
 }
 KEYS_MAX: Final = 10_000
 KEYS_KEPT: Final = 1_000
-"""If there are too many different keys, only the busiest ones are still counted."""
+"""Number of busiest keys that are kept when there are too many different keys."""
 KEY_BYTES_MAX: Final = 4096
-"""Requests for longer keys are not counted."""
+"""Maximum length of a key whose requests are counted."""
 
 
 class KeyUse(NamedTuple):
-    """The requests for one key, or for a range if there is an end."""
+    """A key or range, and whether it is read or written."""
 
     key: bytes
     range_end: bytes
@@ -34,22 +34,22 @@ class KeyUse(NamedTuple):
 
 
 class BusyKeys:
-    """Owner: the event loop."""
+    """Counts requests by key for a limited time. Owner: the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._methods: list[Method] = []
         self._handlers: list[Any] = []
-        """Those of the methods while they are replaced by counting ones."""
+        """The original handlers, while counting handlers replace them."""
         self._counts: list[Counter[KeyUse]] = []
-        """One for each caller that is waiting."""
+        """One counter for each waiting caller."""
 
     def observe(self, methods: Iterable[Method]) -> None:
         """Choose the methods whose requests can be counted."""
         self._methods = [method for method in methods if method.path in REQUESTS]
 
     def count(self, seconds: float, report: Callable[[Counter[KeyUse]], None]) -> None:
-        """Count from now on, and report the result after so many seconds."""
+        """Count requests for `seconds`, then call `report` with the result."""
         counts: Counter[KeyUse] = Counter()
         if not self._counts:
             self._handlers = [method.handler for method in self._methods]
@@ -58,7 +58,7 @@ class BusyKeys:
         self._counts.append(counts)
 
         def finish() -> None:
-            self._counts = [each for each in self._counts if each is not counts]
+            self._counts = [item for item in self._counts if item is not counts]
             if not self._counts:
                 for method, handler in zip(self._methods, self._handlers, strict=True):
                     method.handler = handler
@@ -82,19 +82,19 @@ class BusyKeys:
 
 
 def _uses(request: Any) -> Iterator[KeyUse]:
-    """The keys of a request. For a transaction, those that are used if its conditions are met."""
+    """Yield the keys of a request. For a transaction, only the success branch counts."""
     is_txn = isinstance(request, rpc_pb2.TxnRequest)
-    for each in _operations(request.success) if is_txn else (request,):
-        end = b"" if isinstance(each, rpc_pb2.PutRequest) else each.range_end
-        if each.key and len(each.key) + len(end) <= KEY_BYTES_MAX:
-            yield KeyUse(each.key, end, not isinstance(each, rpc_pb2.RangeRequest))
+    for item in _operations(request.success) if is_txn else (request,):
+        end = b"" if isinstance(item, rpc_pb2.PutRequest) else item.range_end
+        if item.key and len(item.key) + len(end) <= KEY_BYTES_MAX:
+            yield KeyUse(item.key, end, not isinstance(item, rpc_pb2.RangeRequest))
 
 
 def _operations(branch: Iterable[rpc_pb2.RequestOp]) -> Iterator[Any]:
     """The operations of a branch, with both branches of nested transactions."""
-    for each in branch:
-        kind = each.WhichOneof("request")
+    for item in branch:
+        kind = item.WhichOneof("request")
         if kind == "request_txn":
-            yield from _operations([*each.request_txn.success, *each.request_txn.failure])
+            yield from _operations([*item.request_txn.success, *item.request_txn.failure])
         elif kind is not None:
-            yield getattr(each, kind)
+            yield getattr(item, kind)

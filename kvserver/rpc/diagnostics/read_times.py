@@ -15,7 +15,7 @@ Read = rpc_pb2.RangeRequest | rpc_pb2.TxnRequest
 
 
 class ReadTimes:
-    """Owner: the loop."""
+    """Records the durations of reads, and logs slow ones. Owner: the loop."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class ReadTimes:
         self._counters = counters
         self._warning_seconds = warning_seconds
         self.quick_seconds = min(QUICK_SECONDS, warning_seconds)
-        """A range of one key that takes less is only counted (`RequestTimes.quick_reads`)."""
+        """Duration below which a single-key read is only counted (`RequestTimes.quick_reads`)."""
         self._ranges = times.range_(True)
         self._range_requests = times.request("Range", True)
 
@@ -43,8 +43,8 @@ class ReadTimes:
         reply: bytes | list[bytes],
         kv_count: int = 0,
     ) -> None:
-        """Note a Range that arrived and began to read at these times and is answered now. A reply
-        in parts comes with its `kv_count`, because it may be too long to decode. Hot."""
+        """Record a Range that has just been answered. A multi-part reply needs `kv_count`, because
+        it may be too long to decode. Hot path."""
         now = self.now()
         self._ranges.observe(now - began)
         self._range_requests.observe(now - arrived)
@@ -57,7 +57,7 @@ class ReadTimes:
             self._warn(request, now - arrived, response=response)
 
     def note_txn(self, request: rpc_pb2.TxnRequest, arrived: float, reply: bytes) -> None:
-        """Note a transaction that only reads and is answered now."""
+        """Record a read-only transaction that has just been answered."""
         took = self.now() - arrived
         self.times.request("ReadonlyTxn", True).observe(took)
         if took > self._warning_seconds:

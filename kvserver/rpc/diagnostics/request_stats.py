@@ -1,5 +1,4 @@
-"""The log line of a slow request: request and response without values (spec/observability.md §6),
-with etcd's way of counting."""
+"""Logs slow requests with counts and sizes, but without values (spec/observability.md §6)."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from kvserver.wire.decoding import decode_request
 
 M = TypeVar("M", bound=Message)
 UNKNOWN = -1
-"""The numbers for requests without a count."""
+"""The count and size that are logged for methods that have none."""
 LINES_PER_SECOND_MAX = 10
 CONTENT_CHARS_KEPT = 300
 
@@ -51,12 +50,11 @@ COUNTED: dict[str, tuple[type[Message], type[Message], Count]] = {
 
 
 BUSY_KEYS: Final = "/keydeckpb.Clients/BusyKeys"
-"""Takes as long as the client wants."""
+"""A method that isn't logged as slow, because the client chooses its duration."""
 
 
 class LogRateLimiter:
-    """Limits the number of log lines, so that they don't make a slow server slower. Owner: the
-    event loop."""
+    """Limits log lines per second, so that they don't add to an overload. Owner: the loop."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -76,7 +74,7 @@ class LogRateLimiter:
         return False
 
     def take_dropped(self) -> dict[str, int]:
-        """A field about the lines that were not written since the last one."""
+        """Return a log field with the number of dropped lines, and reset that number."""
         dropped, self._dropped = self._dropped, 0
         return {"requests left out": dropped} if dropped else {}
 
@@ -94,7 +92,7 @@ class RequestStats:
         *,
         logs_all: bool = False,
     ) -> None:
-        """0 seconds: nothing warns. `recent` receives the calls that are warned of."""
+        """Create the logger. A threshold of 0 disables warnings. `recent` collects slow calls."""
         self._clock = clock
         self._log = log
         self._warning_seconds = warning_seconds
@@ -117,8 +115,8 @@ class RequestStats:
             request_count, response_count = count(request, answer)
         began = self._clock.wall() - call.took_seconds
         if is_slow:
-            shown = content[:CONTENT_CHARS_KEPT]
-            self._recent.append(SlowCall(began, call.path, call.remote, call.took_seconds, shown))
+            excerpt = content[:CONTENT_CHARS_KEPT]
+            self._recent.append(SlowCall(began, call.path, call.remote, call.took_seconds, excerpt))
         write = self._log.warn if is_slow else self._log.debug
         write(
             "request stats",
@@ -141,4 +139,4 @@ def parsed(message: type[M], body: bytes) -> M:
     try:
         return decode_request(message, body)
     except (DecodeError, errors.RequestError):
-        return message()  # a request that was refused for this very reason
+        return message()  # the request was rejected as invalid

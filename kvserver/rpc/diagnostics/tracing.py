@@ -27,13 +27,13 @@ from kvserver.transport.slow_calls import CompletedCall, observe_completion
 PER_MILLION = 1_000_000
 EXPORT_SECONDS_MAX = 2.0
 FLUSH_SECONDS_MAX = 0.5
-"""At the end: a supervisor waits for this process."""
+"""Time limit for sending spans at shutdown, while a supervisor waits for the process."""
 SERVER_FAULTS = frozenset({2, 4, 12, 13, 14, 15})
-"""gRPC codes that mark a server's span as failed: the others are the caller's."""
+"""gRPC codes that mark a span as failed. Other codes are client errors."""
 
 
 class Tracing:
-    """Wraps methods, so that sampled calls leave spans."""
+    """Wraps methods to create a span for each sampled call."""
 
     def __init__(self, config: Config, log: Logger) -> None:
         try:
@@ -102,7 +102,7 @@ class Tracing:
         return traced
 
     def watch_created(self, stream: AnyStream, request: rpc_pb2.WatchCreateRequest) -> None:
-        """A watch was asked for on this stream."""
+        """Create a span for a request to create a watch."""
         span = self._start("etcdserverpb.Watch/Watch create", stream.metadata)
         if span.is_recording():
             span.set_attributes(
@@ -142,8 +142,6 @@ class Tracing:
 
 
 class _Forward(logging.Handler):
-    """Warnings of the library go to the server's log."""
-
     def __init__(self, log: Logger) -> None:
         super().__init__(logging.WARNING)
         self._log = log

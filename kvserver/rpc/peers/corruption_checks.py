@@ -23,12 +23,12 @@ from kvserver.member.proposals import CallbackWaiter
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.peers.peer_hashes import PeerHashes, hash_here
+from kvserver.rpc.peers.peer_hashes import PeerHashes, local_store_hash
 from kvserver.storage.mvcc.hash_scan import KVHash
 
 
 class CorruptionChecks:
-    """The initial check of this member, and the leader's checks of all."""
+    """Compares the hashes of members: at startup, and periodically on the leader."""
 
     def __init__(self, member: MemberLoop, peers: PeerHashes, log: Logger) -> None:
         self._member = member
@@ -38,10 +38,10 @@ class CorruptionChecks:
         """The newest compaction whose hashes agreed on all members."""
         self._tasks: list[asyncio.Task[None]] = []
 
-    # -- when
+    # -- scheduling
 
     def start(self, period_seconds: float, compaction_period_seconds: float) -> None:
-        """An interval of 0 disables the check."""
+        """Start the periodic checks. An interval of 0 disables its check."""
         for seconds, check in (
             (period_seconds, self.check_members),
             (compaction_period_seconds, self.check_compactions),
@@ -65,28 +65,28 @@ class CorruptionChecks:
             except Exception as error:
                 self._log.error("failed to check for corruption", error=repr(error))
 
-    # -- before anything is served
+    # -- at startup
 
     async def check_before_start(self) -> None:
-        """C1. Raises `FatalError`."""
-        own_id = self._member.member_id
-        self._log.info("starting initial corruption check", local_member_id=format_id(own_id))
-        own = await hash_here(self._member, 0)
-        hashes = await self._peers.ask_all(self._member.membership.members(), own.revision)
+        """Compare this member's hash with the others' (C1). Raises `FatalError` on a mismatch."""
+        local_id = self._member.member_id
+        self._log.info("starting initial corruption check", local_member_id=format_id(local_id))
+        local_hash = await local_store_hash(self._member, 0)
+        hashes = await self._peers.ask_all(self._member.membership.members(), local_hash.revision)
         answered = {member_id: found for member_id, found in hashes.items() if found is not None}
-        wrong = mismatched_peers(_as_peer_hash(own), answered)
-        for member_id in wrong:
+        mismatched = mismatched_peers(_as_peer_hash(local_hash), answered)
+        for member_id in mismatched:
             self._log.warn(
                 "found different hash values from remote peer",
-                local_member_id=format_id(own_id),
-                local_member_revision=own.revision,
-                local_member_hash=own.hash,
+                local_member_id=format_id(local_id),
+                local_member_revision=local_hash.revision,
+                local_member_hash=local_hash.hash,
                 remote_peer_id=format_id(member_id),
                 remote_peer_hash=answered[member_id].hash,
             )
-        if wrong:
+        if mismatched:
             raise FatalError(
-                f"{format_id(own_id)} found data inconsistency with peers: find the member whose "
+                f"{format_id(local_id)} found data inconsistency with peers: find the member whose "
                 "data is wrong and replace it"
             )
         self._log.info(
@@ -98,10 +98,10 @@ class CorruptionChecks:
     async def check_members(self) -> None:
         """Compare the current data of all members at one revision."""
         member = self._member
-        first = await hash_here(self._member, 0)
+        first = await local_store_hash(self._member, 0)
         hashes = await self._peers.ask_all(member.membership.members(), first.revision)
         await member.reads.readable()
-        second = await hash_here(self._member, 0)
+        second = await local_store_hash(self._member, 0)
         answered = {member_id: found for member_id, found in hashes.items() if found is not None}
         corrupt_id = find_corrupt_member(
             member.member_id, _as_peer_hash(first), _as_peer_hash(second), answered
@@ -117,35 +117,35 @@ class CorruptionChecks:
             self._raise_alarm(corrupt_id, first)
 
     async def check_compactions(self) -> None:
-        """C3: what compactions have hashed, newest first."""
+        """Compare the members' compaction hashes, newest first (C3)."""
         member = self._member
-        for own in reversed(tuple(member.store.compactions.hashes)):
-            if own.revision <= self._compaction_checked:
+        for local_hash in reversed(tuple(member.store.compactions.hashes)):
+            if local_hash.revision <= self._compaction_checked:
                 return
-            hashes = await self._peers.ask_all(member.membership.members(), own.revision)
+            hashes = await self._peers.ask_all(member.membership.members(), local_hash.revision)
             if not hashes:
                 return
-            verdict = compare_compact_hashes(member.member_id, _as_peer_hash(own), hashes)
+            verdict = compare_compact_hashes(member.member_id, _as_peer_hash(local_hash), hashes)
             for member_id in verdict.corrupt_members:
-                self._raise_alarm(member_id, own)
+                self._raise_alarm(member_id, local_hash)
             if not verdict.corrupt_members and verdict.is_complete:
-                self._compaction_checked = own.revision
+                self._compaction_checked = local_hash.revision
                 self._log.info(
                     "successfully checked hash on whole cluster",
-                    revision=own.revision,
-                    hash=own.hash,
+                    revision=local_hash.revision,
+                    hash=local_hash.hash,
                     peers_compared=len(hashes),
                 )
             if verdict.is_settled:
                 return
 
-    def _raise_alarm(self, member_id: int, own: KVHash) -> None:
+    def _raise_alarm(self, member_id: int, local_hash: KVHash) -> None:
         self._log.error(
             "found data inconsistency with peers",
             corrupted_member_id=format_id(member_id),
-            leader_revision=own.revision,
-            leader_compact_revision=own.compact_revision,
-            leader_hash=own.hash,
+            leader_revision=local_hash.revision,
+            leader_compact_revision=local_hash.compact_revision,
+            leader_hash=local_hash.hash,
         )
         request = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT
@@ -158,6 +158,6 @@ class CorruptionChecks:
             self._log.warn("failed to raise a CORRUPT alarm", error=error.message)
 
 
-def _as_peer_hash(own: KVHash) -> PeerHash:
+def _as_peer_hash(local_hash: KVHash) -> PeerHash:
     """The hash in the form in which other members report theirs."""
-    return PeerHash(own.hash, own.compact_revision, own.revision)
+    return PeerHash(local_hash.hash, local_hash.compact_revision, local_hash.revision)

@@ -1,5 +1,5 @@
-"""Renewals and remaining times of leases, asked of the leader over its peer port
-(spec/peer.md §5, spec/lease.md K6, T1). Owner: the loop."""
+"""Forwards lease renewals and TTL requests to the leader's peer port (spec/peer.md §5,
+spec/lease.md K6, T1). Owner: the loop."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ RENEW: Final = "/leases"
 
 
 class LeaseForwarder:
-    """The leader's lessor, for a member that does not lead."""
+    """Gives a follower access to the leader's lessor."""
 
     def __init__(self, member: MemberLoop, network: PeerNetwork, connections_max: int = 64) -> None:
-        """Each request needs a connection; `connections_max` is per member that is asked."""
+        """Create a forwarder with at most `connections_max` concurrent requests per member."""
         self._member = member
         self._network = network
         self._slots: dict[int, asyncio.Semaphore] = defaultdict(
@@ -87,8 +87,9 @@ class LeaseForwarder:
                 attempt.cancel()
 
     def _targets(self, path: str) -> list[int]:
-        """The leader, or 0 for none. A member whose raft is blocked doesn't learn of a new leader,
-        so it sends renewals to all others: only the leader accepts them."""
+        """Return the members to send to: normally the leader, or 0 for none. If Raft is blocked
+        here, the leader may be outdated, so renewals go to all others; only the leader accepts
+        them."""
         member = self._member
         if path == RENEW and member.is_blocked(member.clock.monotonic()):
             voters = member.node.conf_state.voters

@@ -1,6 +1,6 @@
 """Membership changes on behalf of clients and of other members (spec/cluster.md §3).
 
-One at a time: raft loses a second change while one is under way. Every change is checked here
+Changes run one at a time, because Raft drops a second pending change. Every change is checked
 before it is proposed, and again when it is applied. Owner: the loop.
 """
 
@@ -25,8 +25,6 @@ from kvserver.rpc.local_call import FutureWaiter
 
 
 class MemberChanges:
-    """Adds, removes, updates and promotes members."""
-
     def __init__(
         self, member: MemberLoop, network: PeerNetwork, clock: Clock, is_strict: bool
     ) -> None:
@@ -37,7 +35,7 @@ class MemberChanges:
         self._lock = asyncio.Lock()
         self.promote_successes = 0
         self.promote_failures: Counter[str] = Counter()
-        """By the reason of the failure. Both counters only grow while this member leads."""
+        """Failed promotions by reason. Promotions are counted only on the leader."""
 
     @property
     def _membership(self) -> Membership:
@@ -120,12 +118,12 @@ class MemberChanges:
 
     def _check_in_sync(self, number: int) -> None:
         status = self._member.node.status()
-        ours, theirs = status.progress.get(status.id), status.progress.get(number)
-        if ours is None or theirs is None or not is_in_sync(theirs.match, ours.match):
+        leader, learner = (status.progress.get(status.id), status.progress.get(number))
+        if leader is None or learner is None or not is_in_sync(learner.match, leader.match):
             raise errors.LearnerNotReady
 
     async def _ask_leader_to_promote(self, number: int) -> bool:
-        """Ask the leader; False if it didn't answer, or isn't the leader any more."""
+        """Ask the leader to promote a learner. False if it didn't respond or no longer leads."""
         leader = self._membership.get(self._member.leader)
         for url in leader.peer_urls if leader else ():
             try:
@@ -153,7 +151,7 @@ class MemberChanges:
     # -- helpers
 
     def _connected(self) -> set[int]:
-        """Members with a link that has been up for a while, ourselves among them."""
+        """Return this member and the members that have been connected for a while."""
         members = self._membership.members()
         found = {member.id for member in members if self._network.is_stable(member.id)}
         return found | {self._member.member_id}

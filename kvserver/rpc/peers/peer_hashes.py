@@ -1,5 +1,5 @@
-"""HashKV among members: ours, and theirs over the peer port (spec/maintenance.md C4). The other
-side of the question is `http/peer_app.py`. Owner: the loop."""
+"""Computes this member's HashKV and requests those of others (spec/maintenance.md C4).
+`http/peer_app.py` serves these requests. Owner: the loop."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
 
 
-async def hash_here(member: MemberLoop, revision: int) -> KVHash:
+async def local_store_hash(member: MemberLoop, revision: int) -> KVHash:
     """The hash of this member's store at a revision; 0 is the current one. Raises `RequestError`,
     also if the store has been replaced meanwhile."""
     generation = member.sliced_reads.store_generation
@@ -34,18 +34,16 @@ async def hash_here(member: MemberLoop, revision: int) -> KVHash:
 
 
 class PeerHashes:
-    """Asks other members."""
-
     def __init__(self, network: PeerNetwork, log: Logger) -> None:
         self._network = network
         self._log = log
 
     async def ask_all(self, members: Iterable[Member], revision: int) -> dict[int, PeerHash | None]:
-        """By member id; None for those who could not say. We ourselves are not asked."""
-        own = self._network.identity.member_id
-        asked = [member for member in members if member.id != own]
-        hashes = await asyncio.gather(*(self.ask(member, revision) for member in asked))
-        return {member.id: found for member, found in zip(asked, hashes, strict=True)}
+        """Return the other members' hashes by member ID; None where the request failed."""
+        local_id = self._network.identity.member_id
+        peers = [member for member in members if member.id != local_id]
+        hashes = await asyncio.gather(*(self.ask(member, revision) for member in peers))
+        return {member.id: found for member, found in zip(peers, hashes, strict=True)}
 
     async def ask(self, member: Member, revision: int) -> PeerHash | None:
         """The hash of another member. If there is none, the reason is only logged: a member that

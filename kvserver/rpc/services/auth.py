@@ -1,8 +1,8 @@
 """The Auth service (spec/auth.md §3, §4, §7).
 
-Changes go through the log. Passwords are hashed by this member before anything is proposed, so that
-no password gets into a table or, unless a member may be of 3.4 (member/entry_forms.py), the log.
-The password of a login is checked here too, and the log only contains the user of the new token.
+Changes go through the Raft log. This member hashes passwords before it proposes them, so no
+password reaches a table, or the log unless a member may run etcd 3.4 (member/entry_forms.py). Login
+passwords are checked here too; the log contains only the user of the new token.
 """
 
 from __future__ import annotations
@@ -60,8 +60,6 @@ READS: dict[str, tuple[Kind, type[Message]]] = {
 
 
 class AuthService:
-    """Handlers of `etcdserverpb.Auth`."""
-
     def __init__(
         self,
         member: MemberLoop,
@@ -72,7 +70,7 @@ class AuthService:
         bcrypt_cost: int,
         choose: Callable[[str], str] = secrets.choice,
     ) -> None:
-        """`choose` returns a random letter that can't be predicted."""
+        """Create the service. `choose` must return a cryptographically random letter."""
         self._member = member
         self._applier = applier
         self._store = applier.store
@@ -90,8 +88,8 @@ class AuthService:
             "UserAdd": self.user_add,
             "UserChangePassword": self.user_change_password,
         }
-        unary |= {name: self._write(*what) for name, what in WRITES.items()}
-        unary |= {name: self._read(*what) for name, what in READS.items()}
+        unary |= {name: self._write(*spec) for name, spec in WRITES.items()}
+        unary |= {name: self._read(*spec) for name, spec in READS.items()}
         return self._interceptor.methods(PREFIX, unary, request_bytes_max)
 
     def _write(self, kind: Kind, message: type[Message]) -> UnaryHandler:
@@ -102,7 +100,7 @@ class AuthService:
         return handler
 
     def _read(self, kind: Kind, message: type[Message]) -> UnaryHandler:
-        """By ReadIndex instead of an entry (spec/raft-wire.md W3)."""
+        """Build a handler that uses ReadIndex instead of a log entry (spec/raft-wire.md W3)."""
 
         def handler(call: AnyCall, body: bytes) -> bytes | None:
             request = parse(message, body)
@@ -150,8 +148,8 @@ class AuthService:
         self._propose(kind, request, call, identity)
 
     def _propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
-        """Requests that stop etcd members, or that old ones apply although they are invalid, must
-        not reach the log (§4)."""
+        """Validate and propose a request. One that would crash etcd members, or that old ones would
+        apply although it is invalid, must not reach the log (§4)."""
         try:
             if kind is Kind.AUTH_ROLE_GRANT_PERMISSION:
                 checked_permission(request.perm if request.HasField("perm") else None)
@@ -171,7 +169,7 @@ class AuthService:
         self._tasks.start(call, self._authenticate, request)
 
     async def _authenticate(self, request: rpc_pb2.AuthenticateRequest) -> bytes:
-        """Starts again if users or roles have changed meanwhile (§7.1)."""
+        """Check the password and issue a token. Retries if users or roles changed (§7.1)."""
         store = self._store
         while True:
             await self._member.reads.readable()
@@ -191,7 +189,7 @@ class AuthService:
         return reply
 
     async def _check_password(self, user: auth_pb2.User | None, password: str) -> None:
-        """An unknown user takes as long as a wrong password and gets the same error."""
+        """Check a password. An unknown user gets the same delay and error as a wrong one."""
         if not self._store.is_enabled:
             raise errors.AuthNotEnabled
         if user is None:

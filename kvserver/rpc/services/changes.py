@@ -1,6 +1,6 @@
 """The Changes service: who wrote a revision, and which revision was the newest at a time.
 
-It is Keydeck's own. With authentication only users with role root may ask who it was.
+It is a Keydeck extension. With authentication, only users with the root role may read authors.
 """
 
 from __future__ import annotations
@@ -69,12 +69,12 @@ class ChangesService:
         return changes_pb2.AuthorsResponse(
             authors=[
                 changes_pb2.Author(
-                    revision=one.revision,
-                    time=one.seconds,
-                    address=one.address,
-                    user=one.user,
-                    request=one.request,
+                    revision=author.revision,
+                    time=author.seconds,
+                    address=author.address,
+                    user=author.user,
+                    request=author.request,
                 )
-                for one in self._authors.find(revisions)
+                for author in self._authors.find(revisions)
             ]
         )

@@ -1,7 +1,7 @@
 """The Clients service: who is connected to this member, and who causes its load.
 
-It is Keydeck's own. With authentication it is for users with role root. Connections are counted
-whether somebody asks or not; nothing else is done per request.
+It is a Keydeck extension; with authentication it requires the root role. Connections always keep
+counters; there is no other cost per request.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class ClientsService:
         return response.SerializeToString()
 
     def count_busy_keys(self, call: AnyCall, body: bytes) -> None:
-        """Responds after the time that the client asks for."""
+        """Count requests by key for the requested time, then respond with the busiest keys."""
         seconds = parse(clients_pb2.BusyKeysRequest, body).seconds
         if not 1 <= seconds <= COUNT_SECONDS_MAX:
             raise errors.RequestError(
@@ -103,7 +103,7 @@ class ClientsService:
         self._busy_keys.count(seconds, lambda counts: answer_late(call, lambda: answer(counts)))
 
     def disconnect(self, call: AnyCall, body: bytes) -> bytes:
-        """The client may connect again; most do so by themselves."""
+        """Close a client's connection. Most clients reconnect automatically."""
         address = parse(clients_pb2.DisconnectRequest, body).address
         connection = self._connection(address)
         if call.remote.address == address:
@@ -115,7 +115,7 @@ class ClientsService:
         return b""
 
     def cancel_watch(self, call: AnyCall, body: bytes) -> bytes:
-        """The client is told that its watch is cancelled. Most libraries don't renew it."""
+        """Cancel a client's watch and notify the client. Most libraries don't create it again."""
         request = parse(clients_pb2.CancelWatchRequest, body)
         for stream, watches in self._watch_streams()[self._connection(request.address).table]:
             if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:
@@ -146,7 +146,7 @@ class ClientsService:
         """The watch streams by the stream table of their connection."""
         found: defaultdict[object, list[tuple[StreamingCall, StreamState]]] = defaultdict(list)
         for watches in self._hub.streams:
-            if isinstance(watches.output, StreamingCall):  # or one of the JSON gateway
+            if isinstance(watches.output, StreamingCall):  # skip streams of the JSON gateway
                 found[watches.output.table].append((watches.output, watches))
         return found
 
@@ -171,7 +171,7 @@ class ClientsService:
             bytes_received=connection.bytes_received,
             bytes_sent=connection.writer.bytes_sent,
             open_calls=paths.total(),
-            watch_count=sum(len(each.watchers) for _, each in watches),
+            watch_count=sum(len(state.watchers) for _, state in watches),
             lease_streams=paths[KEEP_ALIVE],
         )
 

@@ -19,8 +19,6 @@ PREFIX = "/etcdserverpb.Cluster/"
 
 
 class ClusterService:
-    """Handlers of `etcdserverpb.Cluster`."""
-
     def __init__(
         self, member: MemberLoop, interceptor: Interceptor, changes: MemberChanges
     ) -> None:
@@ -94,8 +92,7 @@ class ClusterService:
         self._run(call, change)
 
     def _run(self, call: AnyCall, change: Callable[[], Awaitable[bytes]]) -> None:
-        """A change continues when its client disconnects, because a part of it may have been done
-        already."""
+        """Run a change in a task that outlives the call, because it may be partly done."""
         self._tasks.start(call, change, outlives_call=True)
 
     def _reply(self, response: Message) -> bytes:

@@ -1,6 +1,5 @@
-"""Maintenance.Downgrade: take the cluster version down by one minor version, so that members of the
-older release may take the places of ours (spec/maintenance.md §8, spec/cluster.md §6.4).
-"""
+"""Maintenance.Downgrade: lowers the cluster version by one minor version, so that members can be
+replaced by the older release (spec/maintenance.md §8, spec/cluster.md §6.4)."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ from kvserver.version import minor_version
 
 PATH = "/etcdserverpb.Maintenance/Downgrade"
 VERSION = re.compile(r"v?([0-9]{1,18})\.([0-9]{1,18})(?:\.[0-9]+(?:[-+].*)?)?")
-"""The patch release does not matter (W1)."""
+"""Matches a version. The patch release is ignored (W1)."""
 Action = rpc_pb2.DowngradeRequest.DowngradeAction
 
 

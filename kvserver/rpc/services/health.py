@@ -46,7 +46,7 @@ class HealthService:
     def set_serving(self, serving: bool) -> None:
         if serving != self._serving:
             self._serving = serving
-            # Everyone who waits has the old event; those who come later wait on a new one.
+            # Current waiters have the old event; later ones wait for a new one.
             self._changed.set()
             self._changed = asyncio.Event()
 

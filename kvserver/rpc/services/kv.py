@@ -1,4 +1,4 @@
-"""The KV service: validation, then the log or a read (spec/kv.md).
+"""The KV service: validates requests, then proposes writes and serves reads (spec/kv.md).
 
 Checks come in the order of spec/kv.md §4. A plain `Put` costs no task and no future: its call
 waits in the member's table until the entry is applied.
@@ -44,8 +44,6 @@ PREFIX: Final = "/etcdserverpb.KV/"
 
 
 class KVService:
-    """Handlers of `etcdserverpb.KV`."""
-
     def __init__(
         self,
         member: MemberLoop,
@@ -56,7 +54,6 @@ class KVService:
         turns: Turns,
         rules: PrefixRules | None = None,
     ) -> None:
-        """`rules` check what clients ask for."""
         self._read_ahead = member.sliced_reads.read_ahead
         self._member = member
         self._applier = member.applier
@@ -87,7 +84,7 @@ class KVService:
     # -- writes
 
     def put(self, call: AnyCall, body: bytes) -> None:
-        # Hot, as is `range_`: nothing here but what a put needs.
+        # Hot path, like `range_`: keep it minimal.
         request = plain_put(body) or parse(rpc_pb2.PutRequest, body)
         if self._applier.is_near_quota:
             self._member.quota.check(put_cost(request))
@@ -120,7 +117,7 @@ class KVService:
         request = parse(rpc_pb2.TxnRequest, body)
         if self._applier.is_near_quota:
             if max(len(request.success), len(request.failure)) > self._txn_ops_max:
-                raise errors.TooManyOps  # before anything looks at each of them
+                raise errors.TooManyOps  # before the operations are validated
             self._member.quota.check(txn_cost(request))
         if check_txn(request, self._txn_ops_max):
             if txn_is_serializable(request):
@@ -131,8 +128,8 @@ class KVService:
         return None
 
     def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
-        """etcd members before 3.7 drop the ranges from a transaction of another member. They would
-        apply its writes although a range makes it fail here (spec/raft-wire.md W4)."""
+        """Check a transaction's ranges before it is proposed. etcd members before 3.7 skip them,
+        and would apply the writes although a range fails here (spec/raft-wire.md W4)."""
         if self._member.membership.rules_version() >= (3, 7):
             return
         txn = request.message() if isinstance(request, PlainTxn) else request
@@ -190,8 +187,8 @@ class KVService:
         return reply
 
     def _read(self, call: AnyCall, answer: Callable[[], bytes | None]) -> bytes | None:
-        """A linearizable read. A ReadIndex round may confirm thousands of large ranges at the same
-        time, so they are answered one after the other, with pauses for other work."""
+        """Run a linearizable read. One ReadIndex round may confirm thousands of large ranges, so
+        they are answered one at a time, with pauses for other work."""
 
         def answer_in_turn() -> bytes | None:
             if not self._turns.count():
@@ -241,7 +238,7 @@ class KVService:
         return None
 
     def _permit_read(self, call: AnyCall | AnyStream, request: Any, is_new: bool = True) -> None:
-        """Authorization, then the rules. These count a read once, when it `is_new`."""
+        """Check permissions and prefix rules. Rate limits count the read only if `is_new`."""
         if self._auth.is_enabled:
             self._access.permit(call, request)
         if self._rules is not None and self._rules.limits_reads and is_new:

@@ -1,5 +1,5 @@
-"""The Lease service: grants and revokes go to the log, the rest asks the primary's lessor
-(spec/lease.md).
+"""The Lease service: proposes grants and revocations, and sends other requests to the primary
+lessor (spec/lease.md).
 
 A keep-alive is answered without a task or a future unless the lease is past its deadline, has a
 checkpoint to clear, or there is no primary here.
@@ -33,18 +33,18 @@ PREFIX: Final = "/etcdserverpb.Lease/"
 APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 """How long a lease request at the leader waits until committed entries are applied (K7, T3)."""
 RENEWALS_PER_BATCH_MAX: Final = 128
-"""Keep-alives of one stream that share their checks and one DATA frame."""
+"""Maximum number of keep-alives of a stream that are checked and answered together."""
 
 Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
-"""(call, "read" or "write", keys of the lease): raises `RequestError` when the caller may not.
-With no keys it asks only for a known caller (spec/lease.md G1, K11, T4, L2)."""
+"""A permission check: (call, "read" or "write", the lease's keys). Raises `RequestError`. Without
+keys it only requires a known caller (spec/lease.md G1, K11, T4, L2)."""
 
 
 class LeaderLeases(Protocol):
-    """The leader's lessor, as a member that is not the leader reaches it (K6, T1).
+    """A follower's interface to the leader's lessor (K6, T1).
 
-    Both raise `NoLeader` or `Timeout` when the leader cannot be asked, and return None when this
-    member has become the leader meanwhile.
+    Both methods raise `NoLeader` or `Timeout` if the leader is unreachable, and return None if this
+    member has become the leader.
     """
 
     async def renew(self, lease_id: int) -> int | None: ...
@@ -55,8 +55,6 @@ class LeaderLeases(Protocol):
 
 
 class LeaseService:
-    """Handlers of `etcdserverpb.Lease`."""
-
     def __init__(
         self,
         member: MemberLoop,
@@ -106,7 +104,7 @@ class LeaseService:
     # -- reads
 
     def leases(self, call: AnyCall, body: bytes) -> bytes:
-        """Answered from this member's state (L1)."""
+        """List the leases from this member's local state (L1)."""
         parse(rpc_pb2.LeaseLeasesRequest, body)
         member = self._member
         ids = member.lessor.leases()
@@ -161,8 +159,7 @@ class LeaseService:
     # -- renewals
 
     async def keep_alive(self, stream: AnyStream) -> None:
-        """One answer per request, in order (K1); ends without an error after the client's
-        half-close (K9)."""
+        """Answer each renewal in order (K1), until the client half-closes the stream (K9)."""
         interceptor = self._interceptor
         interceptor.open_stream(stream)
         if stream.metadata.get("hasleader") == "true":
@@ -215,7 +212,7 @@ class LeaseService:
         return bodies[len(answers) :]
 
     async def _renew(self, stream: AnyStream, lease_id: int) -> int:
-        """The granted TTL, or 0 for a lease that is not there (any more)."""
+        """Renew a lease. Return its granted TTL, or 0 if it doesn't exist."""
         member = self._member
         lessor = member.lessor
         if self._authorize is not None:
@@ -230,7 +227,7 @@ class LeaseService:
             await self._wait_until_primary()
 
     async def renew_here(self, lease_id: int) -> int | None:
-        """The same at the primary; None when this member's lessor is not it, or may not be."""
+        """Renew a lease locally. Return its TTL, or None if this member may not be primary."""
         member = self._member
         lessor = member.lessor
         if self._may_lack_commit():  # another member may have seen the lease's end
@@ -255,7 +252,7 @@ class LeaseService:
         return None
 
     async def _wait_until_renewable(self, lease_id: int) -> None:
-        """Wait until a lease that could not be renewed may be, or is gone (K4, K10)."""
+        """Wait until a lease whose renewal failed can be renewed or no longer exists (K4, K10)."""
         member = self._member
         waiter = FutureWaiter()
         if member.lessor.is_expired(lease_id, member.clock.monotonic()):
@@ -272,7 +269,7 @@ class LeaseService:
         """Wait until this member's lessor is primary; `NoLeader` after the request timeout (K6)."""
         if self._member.lessor.is_primary:
             return
-        if self._promotion is None:  # one for all who wait
+        if self._promotion is None:  # shared by all waiters
             self._promotion = asyncio.Event()
             self._member.lessor.when_primary(self._promotion.set)
         try:

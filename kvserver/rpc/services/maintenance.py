@@ -1,7 +1,7 @@
 """The Maintenance service of one member: Status, Alarm, Defragment, Hash, HashKV
 (spec/maintenance.md).
 
-Snapshot and Downgrade have files of their own.
+Snapshot and Downgrade are in separate modules.
 """
 
 from __future__ import annotations
@@ -29,8 +29,6 @@ PREFIX = "/etcdserverpb.Maintenance/"
 
 
 class MaintenanceService:
-    """Handlers of `etcdserverpb.Maintenance`."""
-
     def __init__(
         self,
         member: MemberLoop,
@@ -39,7 +37,7 @@ class MaintenanceService:
         access: Access,
         health: HealthService | None = None,
     ) -> None:
-        """`health` is set to NOT_SERVING during a defragmentation."""
+        """Create the service. `health` is set to NOT_SERVING during a defragmentation."""
         self._health = health
         self._member = member
         self._storage = storage
@@ -61,8 +59,8 @@ class MaintenanceService:
         return self._interceptor.methods(PREFIX, unary, request_bytes_max, {"Status"})
 
     def alarm(self, call: AnyCall, body: bytes) -> None:
-        """All three actions go through the log (spec/maintenance.md A5). Changes are for admins
-        (P1)."""
+        """Get, activate or deactivate alarms through the Raft log (spec/maintenance.md A5). Changes
+        require an admin (P1)."""
         request = parse(rpc_pb2.AlarmRequest, body)
         if request.action != rpc_pb2.AlarmRequest.GET:
             self._access.permit_admin(call)
@@ -98,7 +96,7 @@ class MaintenanceService:
             yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
 
     def defragment(self, call: AnyCall, body: bytes) -> None:
-        """Requests continue meanwhile. Concurrent calls share one defragmentation."""
+        """Defragment the database while requests continue. Concurrent calls share one run."""
         parse(rpc_pb2.DefragmentRequest, body)
         self._defragmenting.append(call)
         if len(self._defragmenting) == 1:
@@ -117,7 +115,7 @@ class MaintenanceService:
                 call.reply(b"")
 
     def move_leader(self, call: AnyCall, body: bytes) -> bytes | None:
-        """Transfer the leadership, as the leader only (spec/maintenance.md L1 to L4)."""
+        """Transfer the leadership. Only the leader accepts this (spec/maintenance.md L1 to L4)."""
         request = parse(rpc_pb2.MoveLeaderRequest, body)
         member = self._member
         if not member.is_leader:

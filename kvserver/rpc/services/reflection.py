@@ -1,8 +1,7 @@
-"""Server reflection: which services there are, and their descriptors.
+"""gRPC server reflection: lists the services and returns their descriptors.
 
-Real etcd does not register it (spec/wire-api.md §1.1); we do, so that `grpcurl` and its like work
-without .proto files. Both published versions are answered; their messages are the same on the
-wire, and the descriptor of v1alpha is derived from that of v1.
+etcd doesn't have it (spec/wire-api.md §1.1). It lets tools such as `grpcurl` work without .proto
+files. v1 and v1alpha have the same messages; the descriptor of v1alpha is derived from that of v1.
 """
 
 from __future__ import annotations
@@ -58,8 +57,8 @@ def _with_dependencies(file: FileDescriptor, seen: set[str]) -> list[bytes]:
 
 class ReflectionService:
     def __init__(self, service_names: Iterable[str]) -> None:
-        own = [f"{package}.ServerReflection" for package in _PACKAGES]
-        self._services = sorted({*service_names, *own})
+        reflection_names = [f"{package}.ServerReflection" for package in _PACKAGES]
+        self._services = sorted({*service_names, *reflection_names})
         self._pool = descriptor_pool.Default()
         self._alpha = _alpha_descriptor()
 
@@ -131,7 +130,7 @@ class ReflectionService:
         try:
             return self._pool.FindFileContainingSymbol(symbol)
         except KeyError:
-            # The pool knows no methods by their names, but services do.
+            # The pool can't look up a method by name, but its service can.
             parent, _, name = symbol.rpartition(".")
             service = self._pool.FindServiceByName(parent)
             if name not in service.methods_by_name:

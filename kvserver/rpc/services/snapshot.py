@@ -41,7 +41,7 @@ class SnapshotService:
         log: Logger = NULL_LOGGER,
         durations: Histogram | None = None,
     ) -> None:
-        """`durations` receives the duration of each backup in seconds."""
+        """Create the service. `durations` receives the duration of each backup in seconds."""
         self._loop = scheduler.loop
         self._queue = scheduler.maintenance
         self._durations = durations
@@ -88,14 +88,14 @@ class SnapshotService:
                 await self._build(builder, file)
                 await self._send(stream, builder, file)
             finally:
-                # After the thread has finished with it, because its number must not be reused
+                # Close only after the thread has finished, so that the descriptor isn't reused
                 # before.
                 self._thread.submit(file.close)
         finally:
             builder.close()
 
     async def _build(self, builder: ImageBuilder, file: SpoolFile) -> None:
-        """While the thread writes a megabyte, the next one is built; never more than that."""
+        """Build the image into `file`, one megabyte ahead of the thread that writes it."""
         started = self._loop.time()
         writing = None
         is_complete = False
@@ -148,7 +148,7 @@ class SnapshotMessages:
         return self._encode(blob)
 
     def digest(self, digest: bytes) -> bytes:
-        """The last message."""
+        """Encode the last message, which has the checksum."""
         return self._encode(digest)
 
     def _encode(self, blob: bytes) -> bytes:

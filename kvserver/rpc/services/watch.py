@@ -24,7 +24,7 @@ from kvserver.watch import WatchHub, WatchStream
 
 PATH: Final = "/etcdserverpb.Watch/Watch"
 PROGRESS_JITTER: Final = 0.1
-"""Each stream's interval is longer by a random part of this (G1)."""
+"""Maximum random fraction that is added to a stream's progress interval (G1)."""
 
 Authorize = Callable[[AnyStream, bytes, bytes], None]
 """Raises `RequestError` when the stream's user may not read [key, end) (spec/watch.md A1)."""
@@ -46,7 +46,7 @@ class WatchMember(Protocol):
     def loop(self) -> asyncio.AbstractEventLoop: ...
 
     def schedule_hub(self) -> None:
-        """Have the hub's `step` run soon, again and again while it returns True."""
+        """Schedule the hub's `step`, and repeat it while it returns True."""
 
 
 class WatchService:
@@ -118,8 +118,7 @@ class WatchService:
                 await stream.drain()
 
     def _refusals(self, stream: AnyStream) -> Callable[[bytes, bytes], str | None]:
-        """Returns the function that the hub calls to find out why the user may not watch a range
-        (A1)."""
+        """Return a function that gives the reason why a range may not be watched (A1)."""
         authorize = self._authorize
 
         def refusal(key: bytes, end: bytes) -> str | None:
@@ -136,7 +135,7 @@ class WatchService:
 
 
 def progress_interval(configured_seconds: float, log: Logger) -> float:
-    """The interval that `--watch-progress-notify-interval` stands for (G1)."""
+    """Return the effective value of `--watch-progress-notify-interval` (G1)."""
     if configured_seconds <= 0:
         return WATCH_PROGRESS_INTERVAL_SECONDS
     if configured_seconds < WATCH_PROGRESS_INTERVAL_SECONDS_MIN:
@@ -149,7 +148,7 @@ def progress_interval(configured_seconds: float, log: Logger) -> float:
 
 
 class ProgressTicker:
-    """Runs a stream's progress at its interval, from the stream's start on (G1)."""
+    """Triggers a stream's periodic progress notifications (G1)."""
 
     __slots__ = ("_handle", "_interval_seconds", "_loop", "_timer", "_watches")
 

@@ -1,10 +1,10 @@
-"""Deadlines of all calls, with a single timer.
+"""A timer wheel for the deadlines of all calls.
 
 Calls are in slots by their deadline; adding and removing one is a set operation. Only the next slot
 needs a timer, however many calls wait. A deadline fires at the end of its slot: never early, and at
 most one slot late. Owner: the event loop.
 
-The wheel reads a clock, because uvloop's time is that at which the iteration began.
+The wheel reads a clock, because uvloop updates its time only once per iteration.
 """
 
 from __future__ import annotations
@@ -19,14 +19,13 @@ from kvserver.transport.grpc.method import Method
 
 SLOTS_PER_SECOND: Final = 100
 TIMER_SECONDS: Final = 0.001
-"""uvloop rounds timers to this, so they may fire early."""
+"""The resolution of uvloop's timers, which may fire this much too early."""
 WRITE_GRACE_SECONDS: Final = 1.0
-"""A write ends this long after its deadline. Clients cancel it before, and report their own
-deadline."""
+"""Delay after its deadline until the server ends a write, so that the client times out first."""
 
 
 def expiry_seconds(method: Method, timeout_seconds: float) -> float:
-    """When a call with this timeout expires."""
+    """Return the seconds until a call with this timeout expires."""
     return timeout_seconds + WRITE_GRACE_SECONDS if method.write_timeout_text else timeout_seconds
 
 
@@ -51,7 +50,7 @@ class DeadlineWheel:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, deadline: float, call: Expiring) -> set[Expiring]:
-        """Puts `call` into the slot of `deadline` (by `clock`); discard it there when it ends."""
+        """Add `call` to its deadline's slot. Remove it from the returned slot when it ends."""
         number = int(deadline * SLOTS_PER_SECOND) + 1
         slot = self._slots.get(number)
         if slot is None:

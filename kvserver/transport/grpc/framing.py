@@ -18,7 +18,7 @@ _WINDOW_BITS: Final = {b"gzip": 16 + zlib.MAX_WBITS, b"deflate": zlib.MAX_WBITS}
 
 
 def parse_timeout(value: bytes) -> float:
-    """Seconds of a `grpc-timeout`: at most eight digits and one unit."""
+    """Parse a `grpc-timeout` (at most eight digits and a unit) into seconds."""
     digits = value[:-1]
     if not digits.isdigit() or len(digits) > 8:
         return MALFORMED_TIMEOUT
@@ -29,7 +29,7 @@ def parse_timeout(value: bytes) -> float:
 
 
 def message_head(size: int) -> bytes:
-    """What precedes an uncompressed message of `size` bytes."""
+    """Return the prefix of an uncompressed message of `size` bytes."""
     return b"\x00" + size.to_bytes(4)
 
 
@@ -55,7 +55,7 @@ def too_large(size: int, size_max: int) -> RpcError:
 
 
 def decompress(data: bytes, encoding: bytes, size_max: int) -> bytes:
-    """The message behind a set compressed flag; never more than `size_max` bytes are produced."""
+    """Decompress a message. At most `size_max` bytes are produced."""
     window_bits = _WINDOW_BITS.get(encoding)
     if window_bits is None:
         raise RpcError(INTERNAL, "grpc: compressed flag set with identity or empty encoding")
@@ -72,36 +72,36 @@ def decompress(data: bytes, encoding: bytes, size_max: int) -> bytes:
 
 
 class MessageReader:
-    """Cuts the DATA of one stream into messages, each checked before it is gathered.
+    """Splits the DATA of one stream into messages.
 
-    Bytes are held only up to the end of the message they belong to, and that is at most
-    `size_max` long, so a reader's memory is bounded by it and by one frame.
+    The length of each message is checked before it is buffered, so memory use is limited to
+    `size_max` plus one frame.
     """
 
-    __slots__ = ("_buffer", "_encoding", "_need", "_size_max")
+    __slots__ = ("_buffer", "_bytes_needed", "_encoding", "_size_max")
 
     def __init__(self, encoding: bytes, size_max: int) -> None:
         self._buffer = bytearray()
         self._encoding = encoding
         self._size_max = size_max
-        self._need = PREFIX_BYTES
+        self._bytes_needed = PREFIX_BYTES
 
     @property
     def held_bytes(self) -> int:
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Messages completed by `data`. Raises RpcError; the reader is of no use after that."""
+        """Return the messages that `data` completes. After an RpcError the reader is unusable."""
         buffer = self._buffer
         if buffer:
             buffer += data
-            if len(buffer) < self._need:
+            if len(buffer) < self._bytes_needed:
                 return []
             data = bytes(buffer)
             buffer.clear()
         messages = []
         position = 0
-        self._need = PREFIX_BYTES
+        self._bytes_needed = PREFIX_BYTES
         while position + PREFIX_BYTES <= len(data):
             size = message_length(data, position)
             if size > self._size_max:
@@ -110,7 +110,7 @@ class MessageReader:
                 raise RpcError(INTERNAL, f"grpc: unexpected payload format {data[position]}")
             end = position + PREFIX_BYTES + size
             if end > len(data):
-                self._need += size
+                self._bytes_needed += size
                 break
             body = data[position + PREFIX_BYTES : end]
             if data[position]:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 Handler = Callable[..., Any]
-"""`unary`: (call, body) -> bytes | None, or a coroutine function of the same that gives bytes.
-`stream`: a coroutine function of (stream)."""
+"""A method's handler. Unary: `(call, body) -> bytes | None`, or a coroutine function that returns
+bytes. Streaming: a coroutine function that takes the stream."""
 
 
 class MethodCounters:
@@ -31,7 +31,7 @@ class MethodCounters:
         self.messages_received = 0
         self.messages_sent = 0
         self.bytes_received = 0
-        """Of the messages, without compression and framing."""
+        """Size of the received messages, without compression and framing."""
         self.bytes_sent = 0
 
     def received(self, count: int, size: int) -> None:
@@ -81,7 +81,7 @@ class Method:
         assert self.is_unary or self.is_task, f"{path}: a stream handler is a coroutine function"
         self.counters = MethodCounters()
         self.on_handled: Callable[[float], None] | None = None
-        """If set, called with the duration of each unary call in seconds."""
+        """Optional callback for the duration of each unary call, in seconds."""
         self.write_timeout_text = ""
-        """If set, a call ends with UNAVAILABLE and this text after its deadline, because clients
-        would repeat it after DEADLINE_EXCEEDED."""
+        """Optional error text. If set, an expired call ends with UNAVAILABLE and this text, because
+        clients would retry it after DEADLINE_EXCEEDED."""

@@ -1,8 +1,8 @@
-"""HTTP/1.x on the same port: parsing by httptools, one worker task per connection.
+"""An HTTP/1.x connection, parsed by httptools and served by one task.
 
-Requests are answered in the order they came (pipelining); parsing and reading pause while enough of
-them wait. Invariants: the head and the body of a request are bounded while they are read; after a
-protocol error or an oversized request the connection closes behind its answer. Owner: the loop.
+Pipelined requests are answered in order; parsing and reading pause while too many wait. Invariants:
+the sizes of head and body are limited while they are read; after a protocol error or an oversized
+request, the connection sends the response and closes. Owner: the loop.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from kvserver.transport.turns import CLOCK_CHECK_BYTES
 
 WEBSOCKET = "kvserver.transport.http1.websocket"
 OPTIONS_MAX = 32
-"""Parts of a `Connection` header that are looked at."""
+"""Maximum number of options that are read from a `Connection` header."""
 Queued = tuple[HttpRequest | HttpResponse, bool]
-"""A request, or the refusal that stands in for one; and whether the connection stays open."""
+"""A request or its error response, and whether the connection stays open."""
 
 
 class Http1Connection(asyncio.Protocol):
@@ -59,9 +59,9 @@ class Http1Connection(asyncio.Protocol):
         self._is_streaming = False
         self._stream: BodyStream | None = None
         self._handshake: HttpRequest | None = None
-        self._asks_upgrade = False
+        self._wants_upgrade = False
         self._head_bytes = 0
-        """Input since the last head or part of a body. The parser may hold all of it."""
+        """Bytes received since the last head or body part. The parser may buffer all of them."""
         self._reset_message()
 
     def start(self) -> None:
@@ -89,8 +89,7 @@ class Http1Connection(asyncio.Protocol):
             self._input.feed(data)
 
     def _parse_bytes_max(self) -> int:
-        """The number of bytes that are parsed at once: the rest of a body, or a few request
-        heads."""
+        """Return how many bytes to parse at once: the rest of a body, or a few request heads."""
         limits = self.context.limits
         if len(self._queue) >= limits.http_pipelined_max:
             return 0
@@ -117,9 +116,9 @@ class Http1Connection(asyncio.Protocol):
             self._refuse(431, "Request Header Fields Too Large")
 
     def _decline_upgrade(self, rest: bytes) -> None:
-        """Goes on as if the request had asked for no other protocol, as HTTP allows. The parser has
-        skipped the body of such a request, so it is given the head again without that wish."""
-        self._asks_upgrade = False
+        """Ignore the request's `Upgrade` header, as HTTP allows. The parser has skipped the body,
+        so the head is parsed again without that header."""
+        self._wants_upgrade = False
         method = self._parser.get_method().decode("latin-1")
         if method == "CONNECT":
             self._refuse(405, "Method Not Allowed")
@@ -134,8 +133,8 @@ class Http1Connection(asyncio.Protocol):
     def eof_received(self) -> bool | None:
         if self._stream is not None:
             self._stream.fail()
-        # A client may half-close and still wait for its answers, but most that close have gone:
-        # an answer without an end stops at once, one that is long in coming does not come.
+        # A client may half-close and wait for its responses, but most have disconnected. So a
+        # streamed response stops at once, and others get a time limit.
         self._draining = True
         # TLS can't half-close.
         if self._is_streaming or not self.open_streams or self.remote.is_tls:
@@ -197,15 +196,15 @@ class Http1Connection(asyncio.Protocol):
             if _is_websocket_handshake(request):
                 self._handshake = request
                 return
-        self._asks_upgrade = self._parser.should_upgrade()
-        if self._asks_upgrade:
+        self._wants_upgrade = self._parser.should_upgrade()
+        if self._wants_upgrade:
             return
         length = self._headers.get("content-length", "")
         limits = self.context.limits
         method = self._parser.get_method().decode("latin-1")
         path = self._url.partition(b"?")[0].decode("latin-1")
         streamed = self.context.wants_body_stream(method, path)
-        self._body_left = int(length or 0)  # the parser has seen that it is a number
+        self._body_left = int(length or 0)  # validated by the parser
         if self._body_left > limits.http_body_bytes_max and not streamed:
             self._refuse(413, "Request Entity Too Large")
             return
@@ -229,7 +228,7 @@ class Http1Connection(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         self._head_bytes = 0
-        if self._handshake is not None or self._asks_upgrade:
+        if self._handshake is not None or self._wants_upgrade:
             return
         if self._stream is not None:
             self._stream.end()
@@ -262,8 +261,8 @@ class Http1Connection(asyncio.Protocol):
         return HttpRequest(method, path, query, self._headers, body, self.remote, chunks)
 
     def _upgrade(self, request: HttpRequest, rest: bytes) -> None:
-        """From here on the connection is a WebSocket's, unless it is refused. The first one imports
-        the module, in a thread: it takes 50 ms. Naming it before that ends would wait for it."""
+        """Start the upgrade to WebSocket. The first upgrade imports the module in a thread, because
+        that takes 50 ms; an `import` statement would block until then."""
         if self.context.has_websocket_module:
             self._become_websocket(request, rest)
             return
@@ -302,7 +301,7 @@ class Http1Connection(asyncio.Protocol):
         if rest:
             socket.data_received(rest)
 
-    # Answers
+    # Responses
 
     def _refuse(self, status: int, message: str) -> None:
         """Respond to the current request with an error; later input isn't read."""
@@ -356,7 +355,7 @@ class Http1Connection(asyncio.Protocol):
             keep_alive = await self._stream_body(response, head_only, keep_alive)
         await self._writable.wait()
         if isinstance(item, HttpRequest) and item.chunks is not None and self._stream is not None:
-            return False  # the handler did not want the rest of the body
+            return False  # the handler didn't read the whole body
         return keep_alive
 
     async def _stream_body(self, response: HttpResponse, head_only: bool, keep_alive: bool) -> bool:
@@ -374,7 +373,7 @@ class Http1Connection(asyncio.Protocol):
                 self.transport.write(b"0\r\n\r\n")
         except Exception as error:
             self.context.log("error", "http handler failed", {"error": repr(error)})
-            return False  # without the last chunk the client sees that something is missing
+            return False  # the missing last chunk shows that the body is incomplete
         finally:
             self._is_streaming = False
             await close_body(response.body)
@@ -392,7 +391,7 @@ class Http1Connection(asyncio.Protocol):
 
     def _write_piece(self, piece: bytes) -> bool:
         """Writes a part of a streamed body directly, before its iterator continues."""
-        # Hot: once per message between members.
+        # Hot path: runs for every message between members.
         if not (self._is_streaming and self._writable.is_set()) or self.transport.is_closing():
             return False
         self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
@@ -412,16 +411,16 @@ def _is_websocket_handshake(request: HttpRequest) -> bool:
 
 
 def _head(line: str, parser: httptools.HttpRequestParser, headers: Mapping[str, str]) -> bytes:
-    """The head of a request, written again from its parsed form."""
+    """Serialize a parsed request head."""
     lines = [f"{line} HTTP/{parser.get_http_version()}"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     return "\r\n".join([*lines, "", ""]).encode("latin-1")
 
 
 def _body_of(response: HttpResponse, head_only: bool) -> bytes:
-    hidden = head_only or response.status in BODILESS
+    omits_body = head_only or response.status in BODILESS
     assert isinstance(response.body, bytes)
-    return b"" if hidden else response.body
+    return b"" if omits_body else response.body
 
 
 def _title(name: str) -> str:

@@ -1,7 +1,7 @@
 """Input of an HTTP/1.1 or WebSocket connection, parsed in slices.
 
-Invariant: the socket is only read while nothing is held here, so a client that sends ahead is
-slowed down by the kernel's buffers. Owner: the event loop.
+Invariant: the socket is read only while no input is buffered here, so the kernel's buffers slow
+down a fast client. Owner: the event loop.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from kvserver.transport.turns import SLICE_BYTES, Turns
 class PacedInput:
     __slots__ = (
         "_awaits_turn",
+        "_bytes_max",
         "_handle",
         "_handled",
         "_held",
         "_is_reading",
         "_transport",
         "_turns",
-        "_wanted",
     )
 
     def __init__(
@@ -29,13 +29,13 @@ class PacedInput:
         turns: Turns,
         transport: asyncio.Transport,
         handle: Callable[[bytes], None],
-        wanted: Callable[[], int],
+        bytes_max: Callable[[], int],
     ) -> None:
-        """`handle` is given at most `wanted()` bytes at a time; 0 stops until `resume`."""
+        """Pass at most `bytes_max()` bytes at a time to `handle`; 0 pauses until `resume`."""
         self._turns = turns
         self._transport = transport
         self._handle = handle
-        self._wanted = wanted
+        self._bytes_max = bytes_max
         self._held = b""
         self._handled = 0
         self._awaits_turn = False
@@ -46,21 +46,21 @@ class PacedInput:
         self.resume()
 
     def take_rest(self) -> bytes:
-        """Returns the input that hasn't been processed, and removes it from here."""
+        """Remove and return the unprocessed input."""
         rest = self._held[self._handled :] if self._held else b""
         self._held, self._handled = b"", 0
         return rest
 
     def push_back(self, data: bytes) -> None:
-        """Called by `handle` to return input that it couldn't process yet."""
+        """Put back input that `handle` can't process yet."""
         self._held = data + self.take_rest()
 
     def resume(self) -> None:
-        """Process a slice, unless other connections come first."""
+        """Process the next slice of input, or wait for a turn."""
         if self._awaits_turn:
             return
         used = 0
-        while self._handled < len(self._held) and (size := self._wanted()):
+        while self._handled < len(self._held) and (size := self._bytes_max()):
             if used and (used >= SLICE_BYTES or self._turns.check_clock()):
                 self._awaits_turn = True
                 self._turns.add(self._take_turn)

@@ -1,10 +1,9 @@
 """Treats a WebSocket as a streamed HTTP request: the received messages are the body of a POST, and
 every line of the response is sent as a text message.
 
-The frames are the business of `websockets`' own protocol object, which does no I/O. It wants to
-parse the handshake itself, so it is fed the head that HTTP/1.1 has parsed already. Invariants: what
-a client sends ahead is bounded by a window; nothing is sent while the socket takes no more; the
-handler is cancelled when the client goes. Owner: the loop.
+The sans-I/O protocol object of `websockets` handles the frames. It must parse the handshake itself,
+so it gets the request head again. Invariants: unread input is limited by a window; nothing is sent
+while the socket is full; the handler is cancelled when the client disconnects. Owner: the loop.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ from kvserver.transport.http1.paced_input import PacedInput
 from kvserver.transport.http_message import HttpRequest, HttpResponse, close_body
 
 PARSED_BYTES = 128
-"""Input that is parsed at once. A frame may have only six bytes and costs as much as a request."""
+"""Bytes parsed at once. A frame may have only six bytes but costs as much as a request."""
 CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND = 20, 1.0
-"""Without content. Clients send a ping every few seconds, and each costs as much as a request."""
+"""Limits for frames without content, such as pings. Each costs as much as a request."""
 NORMAL, GOING_AWAY, POLICY_VIOLATION, TOO_BIG, INTERNAL = 1000, 1001, 1008, 1009, 1011
 BEARER = "Bearer"
 TOKEN_COOKIE = re.compile(r";[ \t]*token=([^;]*)")
@@ -40,8 +39,8 @@ PASSED = ("host", "origin", "referer", "sec-fetch-site")
 
 
 def as_post(request: HttpRequest) -> HttpRequest:
-    """The request that the handler sees, without its body. A page names its token as the second
-    subprotocol or in a cookie (spec/wire-api.md §4.3)."""
+    """Convert a handshake to the POST request for the handler, without a body. A web page sends its
+    token as the second subprotocol or in a cookie (spec/wire-api.md §4.3)."""
     headers = {name: request.headers[name] for name in PASSED if name in request.headers}
     headers["content-type"] = "application/json"
     token = _token(request)
@@ -51,7 +50,7 @@ def as_post(request: HttpRequest) -> HttpRequest:
 
 
 def handshake_fields(request: HttpRequest) -> dict[str, str]:
-    """The fields that `websockets` needs. It can't parse long ones, such as a token."""
+    """Return only the headers that `websockets` needs; it can't parse long ones, such as tokens."""
     headers = request.headers
     fields = {
         name: headers[name][:HANDSHAKE_FIELD_BYTES_MAX]
@@ -77,7 +76,7 @@ def _token(request: HttpRequest) -> str:
 
 
 class WebSocketConnection(asyncio.Protocol):
-    """A connection from its handshake on. Takes the transport over from `Http1Connection`."""
+    """A WebSocket connection, which takes over the transport from `Http1Connection`."""
 
     def __init__(
         self,
@@ -90,7 +89,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._transport = transport
         self._request = request
         self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
-        self._body = BodyStream(self._taken)
+        self._body = BodyStream(self._on_body_read)
         self._fragments: list[bytes] = []
         self._writable = asyncio.Event()
         self._writable.set()
@@ -105,7 +104,7 @@ class WebSocketConnection(asyncio.Protocol):
         )
         self._protocol.receive_data(head)
         self._task: asyncio.Task[None] | None = None
-        # There is none if this stricter parser rejects the head; the connection is then closed.
+        # There is no event if this stricter parser rejects the head; the connection then closes.
         for handshake in self._protocol.events_received():
             assert isinstance(handshake, Request)
             answer = self._protocol.accept(handshake)
@@ -163,7 +162,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._writable.set()
         self._input.resume()
 
-    # In
+    # Receiving
 
     def _on_frame(self, frame: Frame) -> None:
         if frame.opcode is Opcode.CLOSE:
@@ -183,15 +182,15 @@ class WebSocketConnection(asyncio.Protocol):
         self._body.feed(message)
 
     def _is_flooded(self) -> bool:
-        """Counts a frame without content; whether there are too many."""
+        """Count a frame without content. Return whether there are too many."""
         frames = self._control_frames
         return frames.add() and frames.exceeded(self._context.loop.time(), 0, 0)
 
-    def _taken(self, size: int) -> None:
+    def _on_body_read(self, size: int) -> None:
         if self._body.held_bytes <= self._context.limits.stream_window_bytes // 2:
             self._input.resume()
 
-    # Out
+    # Sending
 
     async def _serve(self) -> None:
         handler = self._context.http_handler
@@ -209,7 +208,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._close(code, reason)
 
     async def _whole_request(self) -> HttpRequest:
-        """A unary method's request is the first message; a stream's are all of them."""
+        """Build the handler's request: from the first message if it is unary, else from all."""
         post = as_post(self._request)
         if self._context.wants_body_stream("POST", post.path):
             return post._replace(chunks=self._body)
@@ -242,7 +241,7 @@ class WebSocketConnection(asyncio.Protocol):
             if data:
                 self._transport.write(data)
             else:
-                self._transport.close()  # behind what has been written
+                self._transport.close()  # after sending the buffered output
         if self._protocol.close_expected() and self._closing is None:
             seconds = self._context.limits.http_half_closed_seconds
             self._closing = self._context.loop.call_later(seconds, self._transport.close)

@@ -1,4 +1,4 @@
-"""One HTTP/2 connection (RFC 9113): splits its input into frames, and starts and ends it.
+"""An HTTP/2 connection (RFC 9113): its start, frame parsing and shutdown.
 
 `RequestReader` gets the frames of requests and runs their handlers at once; `ControlFrames` gets
 all others. `StreamTable` has the open streams, and `FrameWriter` sends. After a slice of input the
@@ -68,15 +68,14 @@ class Http2Connection(asyncio.Protocol):
         self._turns = context.turns
         self._held = b""
         self._handled = 0
-        """Number of bytes in `_held` that have been processed. The rest is copied once, not for
-        each slice."""
+        """Number of processed bytes in `_held`. It avoids copying the rest for each slice."""
         self._awaits_turn = False
         self._is_parsing = False
         self._has_settings = False
         self._linger: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Send the settings and the connection's window. The preface has been read."""
+        """Send the server's settings and connection window, after the preface has been read."""
         limits = self._context.limits
         self.writer.emit(
             frames.settings(
@@ -214,14 +213,14 @@ class Http2Connection(asyncio.Protocol):
                 self._control_frames.on_frame(kind, flags, stream_id, payload)
         return position
 
-    # The end of the connection
+    # Shutdown
 
     @property
     def open_streams(self) -> int:
         return len(self.table.streams)
 
     def fault(self, code: int, reason: str) -> None:
-        """Send the reason to the client and close the connection."""
+        """Send GOAWAY with this error, and close the connection."""
         if self.writer.closing:
             return
         fields = {"peer": self.remote.address, "code": code, "error": reason}
@@ -230,7 +229,7 @@ class Http2Connection(asyncio.Protocol):
         self._close()
 
     def begin_drain(self) -> None:
-        """Announce the end. New streams are refused once the client has answered the ping."""
+        """Start a graceful shutdown. New streams are refused once the client answers the ping."""
         if self.table.is_draining or self.writer.closing:
             return
         self.table.is_draining = True
@@ -252,7 +251,7 @@ class Http2Connection(asyncio.Protocol):
     def _end_calls(self) -> None:
         self.writer.flush()
         self.writer.closing = True  # nothing is sent from now on
-        self.table.is_accepting = False  # the client repeats streams after the one in GOAWAY
+        self.table.is_accepting = False  # the client retries streams after the one in GOAWAY
         self._keepalive.close()
         self._cancel_streams()
 

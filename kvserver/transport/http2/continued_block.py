@@ -17,21 +17,20 @@ class ContinuedBlock:
     def __init__(self, stream_id: int, flags: int, limits: TransportLimits) -> None:
         self.stream_id = stream_id
         self.flags = flags
-        """Of the HEADERS frame."""
         self._bytes_left = limits.header_block_bytes_max
         self._fields_left = 2 * limits.header_fields_max
         self._plain = bytearray()
         self._rest = b""
-        """An integer that the last fragment has cut off."""
+        """The start of an integer that continues in the next fragment."""
         self._strings_left = 0
-        """Of the current field."""
+        """Number of strings that the current field still needs."""
         self._string = bytearray()
         self._string_bytes_left = 0
         self._is_huffman = False
         self._huffman_state = 0
 
     def feed(self, fragment: bytes) -> None:
-        """Raises ConnectionFault."""
+        """Decode the next fragment. Raises ConnectionFault."""
         data, position = self._rest + fragment, 0
         try:
             while position < len(data):
@@ -51,13 +50,13 @@ class ContinuedBlock:
             raise ConnectionFault(ENHANCE_YOUR_CALM, "header block too long")
 
     def finish(self) -> bytes:
-        """Raises ConnectionFault."""
+        """Return the block without Huffman coding. Raises ConnectionFault."""
         if self._rest or self._strings_left:
             raise ConnectionFault(COMPRESSION_ERROR, "malformed header block")
         return bytes(self._plain)
 
     def _begin_field(self, data: bytes, position: int) -> int:
-        """The representations of RFC 7541 §6."""
+        """Parse the start of a header field (RFC 7541 §6)."""
         first = data[position]
         if first >= 0x80 or 0x20 <= first < 0x40:  # an index, or a new size of the table
             _, end = _integer(data, position, 0x7F if first >= 0x80 else 0x1F)

@@ -1,4 +1,4 @@
-"""Handles the frames that are no part of a request (RFC 9113 §6)."""
+"""Handles the frames that aren't part of a request (RFC 9113 §6)."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class ControlFrames:
             raise ConnectionFault(FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
         # A new initial window walks over all streams, so it costs more if there are many.
         self._table.count_control_frame(1 + len(self._table.streams) // 100)
-        # The peer counts with a new window from our acknowledgement on: it has to go first.
+        # The peer uses the new window after the acknowledgement, so send that first.
         self._writer.emit(frames.SETTINGS_ACK)
         for key, value in dict(frames.parse_settings(payload)).items():
             self._apply_setting(key, value)

@@ -1,13 +1,12 @@
 """The sending half of an HTTP/2 connection: one write per loop turn, under flow control.
 
-Frames are appended to a list and leave in one `transport.write`, or from a thread if they are long.
-DATA that the peer's windows do not admit, or that the socket has no room for, waits in its stream's
-queue and goes out round robin, a frame per stream, when there is room again.
+Frames are collected and sent with one `transport.write`, or by a thread if they are large. DATA
+that exceeds the peer's windows or the socket's buffer waits in its stream's queue. The queues are
+sent round robin, one frame per stream.
 
-Invariants: `send_window` is what the peer still admits on the connection and is never overdrawn;
-a stream is in `_sendable` exactly while it has something queued and its own window is open, so
-that streams which cannot send cost nothing however many they are; nothing of a stream follows its
-trailers. Owner: the loop.
+Invariants: `send_window` is the connection's remaining window and is never exceeded; a stream is in
+`_sendable` exactly while it has queued output and an open window, so blocked streams cost nothing;
+no frame of a stream follows its trailers. Owner: the loop.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads
 _RESPONSE: Final = hpack_encoder.GRPC_RESPONSE
 _TRAILERS: Final = hpack_encoder.GRPC_OK_TRAILERS
 
-# A whole reply is one pack call around the body instead of five frames glued together.
+# A reply is built with one pack call on each side of the body, not frame by frame.
 _REPLY_HEAD: Final = Struct(f">5sL{len(_RESPONSE)}sHBHLBL")
 _REPLY_TAIL: Final = Struct(f">5sL{len(_TRAILERS)}s")
 _HEADERS_START: Final = frames.frame(frames.HEADERS, frames.END_HEADERS, 0, _RESPONSE)[:5]
@@ -51,20 +50,20 @@ class FrameWriter:
         self._outbox = outbox
         self.limits = limits
         self.transport: asyncio.Transport | None = transport
-        """None once the connection is lost."""
+        """The socket's transport; None once the connection is lost."""
         self.send_window = frames.WINDOW_BYTES_DEFAULT
         self.initial_window = frames.WINDOW_BYTES_DEFAULT
         self.frame_bytes_max = frames.FRAME_BYTES_DEFAULT
         self.bytes_sent = 0
         self.stream_messages = 0
-        """Messages of streaming calls in both directions."""
+        """Number of messages that streaming calls have sent and received."""
         self.unsent_bytes = 0
         """Queued DATA of all streams."""
         self.closing = False
         self.write_paused = False
-        """The socket has no room, or a thread is writing to it."""
+        """Whether the socket is full or a thread is writing to it."""
         self.output_seen = False
-        """HEADERS or DATA left since the last ping: a ping then is no strike."""
+        """Whether HEADERS or DATA were sent since the last ping, which allows another ping."""
         self._out: list[bytes | memoryview] = []
         self.pending_bytes = 0
         self.is_flush_due = False
@@ -100,7 +99,7 @@ class FrameWriter:
             self.emit(frames.frame(frames.CONTINUATION, last, stream_id, piece))
 
     def emit_reply(self, stream: Http2Stream, body: bytes) -> bool:
-        """HEADERS, DATA and OK trailers in one piece; False if the windows do not admit it."""
+        """Emit HEADERS, DATA and OK trailers together. Return False if a window is too small."""
         size = len(body) + 5
         if (
             size > self.send_window
@@ -153,7 +152,7 @@ class FrameWriter:
         return True
 
     def flush(self) -> None:
-        """AuthAdmin the output of this turn to the socket in one write."""
+        """Write the collected output to the socket in one call."""
         self.is_flush_due = False
         out = self._out
         if not out or self.is_thread_sending:
@@ -168,7 +167,7 @@ class FrameWriter:
             self.transport.write(data)
 
     def _send_in_thread(self) -> bool:
-        """Like `flush`; False if the event loop has to send."""
+        """Pass the output to a sending thread. Return False if the event loop has to send it."""
         threads, transport = self._threads, self.transport
         if (
             threads is None
@@ -188,7 +187,7 @@ class FrameWriter:
         return True
 
     def _on_thread_done(self, rest: list[bytes | memoryview]) -> None:
-        """A thread has sent everything but `rest`, for which the socket had no room."""
+        """Continue after a thread has sent everything except `rest`."""
         self.is_thread_sending = False
         transport = self.transport
         if transport is None or transport.is_closing():
@@ -224,21 +223,20 @@ class FrameWriter:
         self.window_opened(stream)
 
     def discard_queue(self, stream: Http2Stream) -> None:
-        """Drop the queued output of the stream."""
         self._sendable.pop(stream.stream_id, None)
         self.unsent_bytes -= stream.queued_bytes
         stream.queued_bytes = 0
         stream.queue = None
 
     def window_opened(self, stream: Http2Stream) -> None:
-        """The stream may have something to send and a window for it."""
+        """Mark the stream as sendable if it has queued output and an open window."""
         if stream.queued_bytes and stream.send_window > 0:
             self._sendable.setdefault(stream.stream_id, stream)
             self.pump()
 
     def pump(self) -> None:
-        """Sends what the windows admit, a frame per stream and round. A single stream sends as
-        many as fill the next write."""
+        """Send as much queued DATA as the windows allow, one frame per stream and round. A single
+        stream may fill the whole write."""
         sendable = self._sendable
         limits, frame_bytes = self.limits, self.frame_bytes_max
         is_large = self._threads is not None and self.unsent_bytes >= limits.thread_bytes_min
@@ -285,7 +283,7 @@ class FrameWriter:
             room -= length - at
 
     def change_initial_window(self, streams: dict[int, Http2Stream], size: int) -> bool:
-        """SETTINGS_INITIAL_WINDOW_SIZE moves every open stream's window (RFC 9113 §6.9.2)."""
+        """Apply a new initial window size to all streams (RFC 9113 §6.9.2). False on overflow."""
         delta = size - self.initial_window
         self.initial_window = size
         for stream in streams.values():
@@ -300,7 +298,7 @@ class FrameWriter:
         return True
 
     def change_header_table(self, size: int) -> None:
-        """We insert nothing, but a lowered maximum must be acknowledged in the next block."""
+        """Apply SETTINGS_HEADER_TABLE_SIZE. The next header block must acknowledge a lower size."""
         if size < self._encoder_table_bytes:
             self._encoder_table_bytes = 0
             self._table_update_due = True

@@ -1,4 +1,4 @@
-"""HTTP/2 frames as bytes (RFC 9113 §4, §6): constants and builders, no state."""
+"""Constants and builders for HTTP/2 frames (RFC 9113 §4, §6)."""
 
 from __future__ import annotations
 
@@ -52,13 +52,11 @@ def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
 
 
 def header(kind: int, flags: int, stream_id: int, length: int) -> bytes:
-    """The header of a frame with a payload of `length` bytes."""
     return FRAME_HEADER.pack(length >> 8, length & 0xFF, kind, flags, stream_id)
 
 
 def uint31_at(data: bytes, at: int) -> int:
-    """A stream ID or window increment, without the reserved bit. When compiled, this creates no
-    objects, unlike `struct`."""
+    """Read a stream ID or window increment. When compiled, it avoids `struct`'s allocations."""
     return (data[at] & 0x7F) << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 

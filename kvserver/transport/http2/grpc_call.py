@@ -18,9 +18,9 @@ from kvserver.transport.remote import Remote
 
 class GrpcCall(Http2Stream):
     deadline: float | None = None
-    """Monotonic time, or None."""
+    """The deadline in monotonic time, if there is one."""
     on_cancel: Callable[[], object] | None = None
-    """Called once if the call ends before its answer: reset, disconnect or deadline."""
+    """Callback for a call that ends before its response: by reset, disconnect or deadline."""
     _slot: set[Expiring] | None = None
     _task: asyncio.Task[Any] | None = None
 
@@ -64,7 +64,7 @@ class GrpcCall(Http2Stream):
             self.table.finish(self, hpack_encoder.grpc_trailers_only(code, message))
 
     def expire(self) -> None:
-        """The deadline has passed (called by the wheel)."""
+        """End the call because its deadline has passed."""
         self._slot = None
         self.table.writer.discard_queue(self)
         code, message = expiry_status(self.method)
@@ -104,8 +104,7 @@ class GrpcCall(Http2Stream):
             self.fail(code, message)
 
     def _settle(self, code: int) -> None:
-        """The result is known: count it, remove the deadline, and delete references that could form
-        cycles."""
+        """Count the call's result, remove its deadline and break reference cycles."""
         self.done = True
         if self._slot is not None:
             self._slot.discard(self)
@@ -115,7 +114,6 @@ class GrpcCall(Http2Stream):
         self.method.counters.ended(code)
 
     def _run(self, *request: bytes) -> None:
-        """Runs the method's handler as a task."""
         self.context.turns.charge_task()
         task = self.context.loop.create_task(self.method.handler(self, *request))
         if not task.done():
@@ -125,7 +123,7 @@ class GrpcCall(Http2Stream):
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         self._task = None
         if task.cancelled():
-            # Unless the call has ended, it wasn't the client. It would repeat it after CANCELLED.
+            # If the call is still open, the server cancelled it. Clients retry after CANCELLED.
             self.fail(UNAVAILABLE, "the server interrupted the call")
             return
         error = task.exception()

@@ -1,4 +1,4 @@
-"""Decodes request header blocks (RFC 7541), remembering what blocks and field lists meant.
+"""Decodes request header blocks (RFC 7541), and caches the results.
 
 Every field has a number that never changes its meaning during a connection: 1-61 for the static
 table, and 62 + n for the n-th entry ever inserted into the dynamic table. HPACK's own indexes
@@ -9,10 +9,10 @@ construction:
   themselves), always means the same `RequestHead`: never invalidated, only bounded;
 - a block that did not change the table means the same until the table changes.
 
-`grpc-timeout` is kept apart from the list, because clients with deadlines send a new one with
-every call, most of them inserting it: such a call costs one walk over a few bytes and one lookup.
+`grpc-timeout` isn't part of the list, because clients send a new value with every call. Such a call
+costs one pass over a few bytes and one lookup.
 
-Not here: what a field list means (`request_head.py`). Owner: the connection.
+`request_head.py` interprets the fields. Owner: the connection.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ Field = tuple[bytes, bytes]
 Decoded = tuple[RequestHead, float | None]
 
 TABLE_BYTES: Final = 4096
-"""The decoder's table; the protocol's default, so it is never announced."""
+"""Size of the decoder's table. It is the protocol's default, so it isn't announced."""
 FIELD_OVERHEAD_BYTES: Final = 32
 BLOCKS_MAX: Final = 128
 BLOCK_BYTES_MAX: Final = 4096
-"""Longer blocks are decoded each time, so that the caches stay below a megabyte or two."""
+"""Maximum size of a cached block, which keeps the caches below about 2 MB."""
 HEADS_MAX: Final = 256
 _STATIC_LENGTH: Final = 61
 _STATIC: Final[list[Field]] = [(b"", b""), *HeaderTable.STATIC_TABLE]
 _FIRST_DYNAMIC: Final = _STATIC_LENGTH + 1
 EVICTED_MAX: Final = 64
-"""Evicted entries that are kept, to remove several at a time."""
+"""Maximum number of evicted entries that wait to be removed together."""
 EVICTING_BYTES: Final = 256
-"""A longer block may insert long entries, and removes those that have been evicted."""
+"""Block size above which evicted entries are removed at once, because they may be long."""
 _TIMEOUT: Final = b"grpc-timeout"
 _VARINT_SHIFT_MAX: Final = 21
 
 
 def long_integer(block: bytes, position: int, value: int) -> tuple[int, int]:
-    """The continuation bytes of an integer whose prefix was full (RFC 7541 §5.1)."""
+    """Decode the continuation bytes of an integer (RFC 7541 §5.1)."""
     shift = 0
     while True:
         byte = block[position]
@@ -90,10 +90,9 @@ class HeaderDecoder:
     def __init__(self, build: HeadBuilder) -> None:
         self._build = build
         self._entries: list[Field] = []
-        """The dynamic table, and before it some entries that have been evicted. Those that a block
-        evicts are needed until its list is resolved."""
+        """The dynamic table, preceded by evicted entries that the current block may need."""
         self._sizes: list[int] = []
-        """Of the entries: reading them from there would fetch each from memory once more."""
+        """The sizes of the entries, kept separately to avoid cache misses."""
         self._first = _FIRST_DYNAMIC
         """The number of the first entry."""
         self._oldest = _FIRST_DYNAMIC
@@ -110,7 +109,7 @@ class HeaderDecoder:
         return None if decoded is None else decoded[0]
 
     def decode(self, block: bytes) -> Decoded:
-        """The head and the deadline in seconds, if any. Raises ConnectionFault."""
+        """Return the request head and its timeout in seconds, if any. Raises ConnectionFault."""
         known = self._blocks.get(block)
         if known is not None:
             return known
@@ -137,8 +136,7 @@ class HeaderDecoder:
         return decoded
 
     def _walk(self, block: bytes) -> tuple[list[int | Field], bytes | None]:
-        # One loop instead of a method per representation: with a fresh deadline in each call this
-        # runs for every call, and saves about 2 us of it.
+        # One loop instead of a method per representation saves about 2 us per call with a deadline.
         numbers: list[int | Field] = []
         timeout = None
         position = 0

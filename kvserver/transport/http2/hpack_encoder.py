@@ -15,7 +15,7 @@ _STATUS_INDEXES: Final = {200: 8, 204: 9, 206: 10, 304: 11, 400: 12, 404: 13, 50
 _STATUS_NAME_INDEX: Final = 8
 
 TABLE_SIZE_ZERO: Final = b"\x20"
-"""Dynamic table size update to 0: what a peer must see first once it has lowered its maximum."""
+"""A dynamic table size update to 0, which must be sent after a peer lowers its maximum."""
 
 # Everything printable but "%"; `quote` leaves letters, digits and "_.-~" alone by itself.
 _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
@@ -51,7 +51,7 @@ def block(status: int, fields: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 
 def percent_encoded(message: str) -> bytes:
-    """grpc-message: UTF-8, with everything outside printable ASCII and `%` escaped."""
+    """Encode a `grpc-message`: escape `%` and all bytes that aren't printable ASCII."""
     return quote(message, safe=_MESSAGE_SAFE, errors="replace").encode("ascii")
 
 

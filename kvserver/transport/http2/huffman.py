@@ -1,8 +1,7 @@
-"""Huffman strings of HPACK (RFC 7541 §5.2), a byte per step.
+"""Decodes the Huffman strings of HPACK (RFC 7541 §5.2), one byte per step.
 
-The `hpack` library walks its state table a nibble at a time. Here two of its steps are composed
-and remembered the first time a (state, byte) pair is met, which halves the time of the strings
-that are new in every request: the deadlines. The memory is bounded by 256 states x 256 bytes.
+The `hpack` library decodes four bits per step. This module combines two steps and caches them by
+state and byte (at most 256 x 256 entries), which halves the time to decode a `grpc-timeout`.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ Step = tuple[int, bytes, bool]
 
 
 class HuffmanError(ValueError):
-    """Not a valid Huffman string: unknown code, or padding that is not the start of EOS."""
+    """An invalid Huffman string: an unknown code, or padding that isn't the start of EOS."""
 
 
 _FAILED: Final = (-1, b"", False)
 _steps: Final[list[list[Step | None]]] = [[] for _ in range(256)]
-"""By state, then by byte; a row is empty until its state is reached."""
+"""Cached steps by state and byte. A row is empty until its state is reached."""
 
 
 def _compose(state: int, byte: int) -> Step:
@@ -46,7 +45,7 @@ def decode(data: bytes) -> bytes:
 
 
 def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
-    """The text, and the state for the next part of the string. The first part begins with 0."""
+    """Decode a part of a string; return its text and the next state. The first state is 0."""
     complete = True
     parts = []
     for byte in data:

@@ -1,9 +1,8 @@
 """Limits the pings of clients, and sends pings to clients that are silent.
 
-spec/wire-api.md §3.3. A peer gets a strike for a ping that comes sooner than the minimum after
-its last one, or, without an open stream, sooner than two hours; the third ends the connection.
-Strikes are forgotten when we have sent HEADERS or DATA in between, because clients measure the
-bandwidth of what they receive with pings.
+A client gets a strike for a ping that follows its last one within the minimum interval, or within
+two hours if no stream is open. The third strike ends the connection. Sending HEADERS or DATA resets
+the strikes, because clients use pings to measure bandwidth (spec/wire-api.md §3.3).
 """
 
 from __future__ import annotations
@@ -28,22 +27,22 @@ class PingPolicy:
         self._strikes = 0
 
     def too_many(self, now: float, output_seen: bool, has_streams: bool) -> bool:
-        """A ping has come at `now`."""
+        """Record a ping. Return whether the client has too many strikes."""
         last, self._last = self._last, now
         if output_seen:
             self._strikes = 0
             return False
         if has_streams or self._without_stream:
-            wanted = self._interval_min
+            interval_min = self._interval_min
         else:
-            wanted = IDLE_PING_SECONDS_MIN
-        if now - last < wanted:
+            interval_min = IDLE_PING_SECONDS_MIN
+        if now - last < interval_min:
             self._strikes += 1
         return self._strikes > STRIKES_MAX
 
 
 class Keepalive:
-    """Asks a silent peer after `idle_seconds`, gives up `timeout_seconds` later."""
+    """Pings a peer after `idle_seconds` of silence, and drops it `timeout_seconds` later."""
 
     __slots__ = ("_idle_seconds", "_last_read", "_loop", "_lost", "_ping", "_timeout", "_timer")
 
@@ -70,16 +69,18 @@ class Keepalive:
         self._timer.cancel()
 
     def _check_idle(self) -> None:
-        silent = self._loop.time() - self._last_read
-        if silent < self._idle_seconds:
-            self._timer = self._loop.call_later(self._idle_seconds - silent, self._check_idle)
+        silent_seconds = self._loop.time() - self._last_read
+        if silent_seconds < self._idle_seconds:
+            self._timer = self._loop.call_later(
+                self._idle_seconds - silent_seconds, self._check_idle
+            )
             return
-        asked_at = self._loop.time()
+        pinged_at = self._loop.time()
         self._ping()
-        self._timer = self._loop.call_later(self._timeout, self._check_response, asked_at)
+        self._timer = self._loop.call_later(self._timeout, self._check_response, pinged_at)
 
-    def _check_response(self, asked_at: float) -> None:
-        if self._last_read < asked_at:
+    def _check_response(self, pinged_at: float) -> None:
+        if self._last_read < pinged_at:
             self._lost()
         else:
             self._check_idle()

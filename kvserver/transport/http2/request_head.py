@@ -27,7 +27,7 @@ MetadataValue = str | bytes
 _FIELD_OVERHEAD_BYTES: Final = 32
 _LENGTH_DIGITS_MAX: Final = 18
 _ECHOED_BYTES_MAX: Final = 256
-"""Of a field that an error message repeats."""
+"""Maximum length of a header value that is quoted in an error message."""
 _CONNECTION_FIELDS: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
@@ -72,7 +72,7 @@ class RequestHead:
 
     @property
     def metadata(self) -> Mapping[str, MetadataValue]:
-        """Names to values, the first of each name; do not change it: it is shared."""
+        """The first value of each header, by name. The mapping is shared: don't change it."""
         if self._metadata is None:
             self._metadata = _metadata(self.fields)
         return self._metadata
@@ -123,8 +123,8 @@ def _pseudo_fields(fields: Sequence[Field]) -> dict[bytes, bytes] | None:
     return pseudo
 
 
-def _first(fields: Sequence[Field], wanted: bytes, default: bytes = b"") -> bytes:
-    return next((value for name, value in fields if name == wanted), default)
+def _first(fields: Sequence[Field], field_name: bytes, default: bytes = b"") -> bytes:
+    return next((value for name, value in fields if name == field_name), default)
 
 
 def is_grpc(content_type: bytes) -> bool:
@@ -161,13 +161,13 @@ class HeadFactory:
     def __call__(self, fields: Sequence[Field]) -> RequestHead:
         limits = self._limits
         size = list_bytes(fields)
-        for name, found, most in (
+        for name, found, limit in (
             ("header list", size, limits.header_list_bytes_max),
             ("number of header fields", len(fields), limits.header_fields_max),
             ("path", len(_first(fields, b":path")), limits.target_bytes_max),
         ):
-            if found > most:
-                message = f"{name} larger than max ({found} vs. {most})"
+            if found > limit:
+                message = f"{name} larger than max ({found} vs. {limit})"
                 return _refused(RESOURCE_EXHAUSTED, message, status=431)
         head = self._head(fields)
         head.counted_bytes = max(0, size - limits.uncounted_head_bytes)

@@ -40,7 +40,7 @@ class RequestReader:
         self._on_first_request = on_first_request
         self._window = table.limits.connection_window_bytes
         self._large_heads: dict[int, int] = {}
-        """Counted bytes by stream ID. Streams that have ended are removed when room is needed."""
+        """Counted header bytes by stream ID. Ended streams are removed at the limit."""
         self._large_head_bytes = 0
 
     # Header blocks
@@ -115,7 +115,7 @@ class RequestReader:
             self._deliver(call, b"", True)
 
     def _hold_head(self, stream_id: int, size: int) -> bool:
-        """Counts a large header list; False if the open streams have too many."""
+        """Count a large header list. Return False if the connection's limit is exceeded."""
         bytes_max = self._limits.received_bytes_max
         held = self._large_heads
         if self._large_head_bytes + size > bytes_max or len(held) > 2 * len(self._table.streams):
@@ -130,7 +130,7 @@ class RequestReader:
         return True
 
     def _on_later_headers(self, stream_id: int, ended: bool) -> None:
-        """A header block for a stream that is not new: request trailers, or a fault."""
+        """Handle a second header block of a stream: request trailers, or a protocol error."""
         stream = self._table.streams.get(stream_id)
         if stream is None:
             if stream_id in self._table.half_open:

@@ -1,7 +1,7 @@
 """The state of one HTTP/2 stream; the base class of gRPC calls and HTTP exchanges.
 
-Life: open → the peer half-closes (`ended`) → we send trailers (`done`), in any order; or a reset.
-The connection keeps a stream in its table until our last frame of it has been emitted.
+A stream ends when the peer has half-closed it (`ended`) and the response is complete (`done`), or
+when it is reset. It stays in the stream table until its last frame has been emitted.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ class Http2Stream:
     # No __slots__: class attributes serve as initial values, so that the hot path creates a call
     # with four assignments instead of fifteen.
     ended = False
-    """The peer has half-closed."""
+    """Whether the peer has half-closed the stream."""
     done = False
-    """The response is complete: nothing more is accepted from the handler."""
+    """Whether the response is complete. Further output of the handler is ignored."""
     cancelled = False
     headers_sent = False
     queued_bytes = 0
     unacknowledged_bytes = 0
     """DATA bytes since the last stream WINDOW_UPDATE."""
     body_bytes = 0
-    """All DATA so far, counted only where content-length was given."""
+    """Received DATA bytes, counted only if the request has a content-length."""
     queue: deque[bytes | memoryview] | None = None
     trailers: bytes | None = None
-    """Set when they wait for the queue. Empty for a response that has none."""
+    """Trailers that wait behind the queued output. Empty for a response without trailers."""
 
     def __init__(self, stream_id: int, head: RequestHead, send_window: int) -> None:
         self.stream_id = stream_id
@@ -35,16 +35,15 @@ class Http2Stream:
         self.send_window = send_window
 
     def data(self, payload: bytes, ended: bool) -> None:
-        """DATA arrived; `ended` with END_STREAM."""
+        """Handle a DATA frame. `ended` is its END_STREAM flag."""
         raise NotImplementedError
 
     def closed(self) -> None:
-        """The stream was reset by either side, or the connection has ended: no more frames are sent
-        or received."""
+        """Handle a reset or the end of the connection. No more frames are sent or received."""
         raise NotImplementedError
 
     def take(self, size: int) -> list[bytes | memoryview]:
-        """The next `size` queued bytes, at most `queued_bytes`."""
+        """Remove and return the next `size` queued bytes, at most `queued_bytes`."""
         queue = self.queue
         assert queue is not None
         self.queued_bytes -= size
@@ -60,5 +59,5 @@ class Http2Stream:
         return parts
 
     def drained(self) -> None:
-        """The queue has become empty."""
+        """Called when the output queue has become empty."""
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""The open streams of one connection: their request bytes, and how they end.
+"""Tracks the open streams of one connection and their buffered input, and ends them.
 
 Invariants: `streams` contains exactly the streams on which a frame may still be sent; stream IDs
 only grow. Owner: the event loop.
@@ -30,7 +30,7 @@ class StreamTable:
         writer: FrameWriter,
         on_drained: Callable[[], None],
     ) -> None:
-        """`on_drained` is called when no stream is left and no new one is accepted."""
+        """Create the table. `on_drained` is called when the last stream ends during shutdown."""
         limits = self.limits = context.limits
         self.context = context
         self.remote = remote
@@ -55,7 +55,7 @@ class StreamTable:
         return stream_id > self.last_stream_id or not stream_id & 1
 
     def hold(self, stream: Http2Stream, growth: int, code: int) -> bool:
-        """Counts request bytes that have to wait; False if that was too much for the stream."""
+        """Count buffered request bytes. Over the limit, reset the stream and return False."""
         self.held_bytes += growth
         if self.held_bytes <= self.limits.received_bytes_max:
             return True
@@ -63,8 +63,7 @@ class StreamTable:
         return False
 
     def consumed(self, stream: Http2Stream, size: int) -> None:
-        """The stream can accept `size` more bytes; the peer is told when half of the window is
-        used."""
+        """Return `size` bytes to the stream's window, with one WINDOW_UPDATE per half window."""
         stream.unacknowledged_bytes += size
         if stream.unacknowledged_bytes * 2 >= self.limits.stream_window_bytes:
             if not stream.ended:
@@ -99,7 +98,6 @@ class StreamTable:
             self._on_drained()
 
     def reset(self, stream: Http2Stream, code: int) -> None:
-        """Ends the stream with RST_STREAM."""
         self.reject(stream.stream_id, code, False)
         self.drop(stream)
 

@@ -1,8 +1,8 @@
 """A server-streaming or bidirectional call, run by one task: the handler.
 
-Reading: the peer may send one window ahead of the handler; its window grows as messages are taken.
-Sending never blocks: what the peer's windows do not admit is queued, and a handler that cares for
-memory looks at `writable`, `on_writable` or `drain`.
+The client may send one window more than the handler has read. Sending never blocks: output that
+exceeds the client's windows is queued. A handler limits the queue with `writable`, `on_writable` or
+`drain`.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from kvserver.transport.http2.grpc_call import GrpcCall
 MESSAGES_PER_TURN: Final = 32
 """Number of messages that a handler gets without a pause for other connections."""
 UNJOINED_BYTES_MIN: Final = 1024
-"""Parts that are shorter on average take less time to join than to queue."""
+"""Average size below which joining the parts of a message is faster than queueing them."""
 
 
 class StreamingCall(GrpcCall):
     on_writable: Callable[[], None] | None = None
-    """Called (in a later turn) once the queue has fallen below the low-water mark again."""
+    """Callback for when the queue has fallen below the low-water mark. Runs in a later turn."""
     _reader: MessageReader | None = None
     _waiter: asyncio.Future[None] | None = None
     _drained: asyncio.Future[None] | None = None
     _uncredited = 0
     _held_bytes = 0
     _full = False
-    _taken = 0
+    _messages_read = 0
     """Messages since the handler last waited."""
     _messages: deque[bytes]
 
@@ -47,12 +47,12 @@ class StreamingCall(GrpcCall):
         return self
 
     async def __anext__(self) -> bytes:
-        self._taken += 1
-        if self._taken > MESSAGES_PER_TURN and self._messages:
-            self._taken = 0
+        self._messages_read += 1
+        if self._messages_read > MESSAGES_PER_TURN and self._messages:
+            self._messages_read = 0
             await self.table.handlers.next_turn()
         while not self._messages:
-            self._taken = 0
+            self._messages_read = 0
             if self.ended or self.done:
                 raise StopAsyncIteration
             self._waiter = self.context.loop.create_future()
@@ -62,15 +62,15 @@ class StreamingCall(GrpcCall):
         return body
 
     def take_received(self, count_max: int) -> list[bytes]:
-        """Further messages that have arrived already, for a handler that works in batches."""
+        """Return up to `count_max` messages that have already arrived, without waiting."""
         take = self._messages.popleft
         bodies = [take() for _ in range(min(count_max, len(self._messages)))]
-        self._taken += len(bodies)
+        self._messages_read += len(bodies)
         self._release(len(bodies), sum(map(len, bodies)))
         return bodies
 
     def _release(self, count: int, size: int) -> None:
-        """The handler has taken `count` messages of `size` bytes in total."""
+        """Release the buffer and window of `count` messages that the handler has read."""
         self._hold(-size)
         credit = self._uncredited
         if self._messages:
@@ -125,7 +125,7 @@ class StreamingCall(GrpcCall):
 
     @property
     def writable(self) -> bool:
-        """False from the high-water mark on, until the queue is below the low-water mark."""
+        """Whether to send more: False from the high-water mark down to the low-water mark."""
         return not self._full
 
     def send(self, body: bytes) -> None:
@@ -140,7 +140,7 @@ class StreamingCall(GrpcCall):
             self._queue_message([framed])
 
     def send_parts(self, parts: list[bytes]) -> None:
-        """The same as `send` for the joined `parts`, but long ones are not copied."""
+        """Send the concatenation of `parts` as one message, without copying long parts."""
         size = sum(map(len, parts))
         if size < UNJOINED_BYTES_MIN * len(parts):
             self.send(b"".join(parts))
@@ -155,7 +155,7 @@ class StreamingCall(GrpcCall):
             self._full = True
 
     def send_many(self, bodies: list[bytes]) -> None:
-        """The same as `send` for each, in one DATA frame if it fits."""
+        """Send several messages, in one DATA frame if they fit."""
         if self.done:
             return
         if not self.headers_sent:
@@ -174,7 +174,6 @@ class StreamingCall(GrpcCall):
             self.table.writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, False)
 
     async def drain(self) -> None:
-        """Returns when the stream is writable; after a full queue, below the low-water mark."""
         if not self._full or self.done:
             return
         if self._drained is None:
@@ -203,7 +202,7 @@ class StreamingCall(GrpcCall):
         if drained is not None and not drained.done():
             drained.set_result(None)
 
-    # The end
+    # Completion
 
     def _returned(self, result: Any) -> None:
         self._settle(OK)

@@ -20,14 +20,14 @@ class UnaryCall(GrpcCall):
     _reader: MessageReader | None = None
     _body: bytes | None = None
     request = b""
-    """The request's message, once it is whole."""
+    """The request message, once it is complete."""
     _held_bytes = 0
     is_monitored = False
-    """Whether its end will be reported (slow_calls.py)."""
+    """Whether the end of the call will be reported (slow_calls.py)."""
     on_end: Callable[[int, Sequence[bytes]], None] | None = None
     """Called once with the status code and, for OK, the response's parts (slow_calls.py)."""
     item_count = 0
-    """Repeated items of a response in several parts, for the log."""
+    """Number of repeated items in a multi-part response, for the log."""
 
     def report_duration(self, report: Callable[[float], None]) -> None:
         """Report the seconds from now to the end of the call."""
@@ -36,7 +36,6 @@ class UnaryCall(GrpcCall):
         self.on_end = lambda code, parts: report(loop.time() - started)
 
     def dispatch(self, body: bytes) -> None:
-        """The request is complete: runs the handler."""
         self.request = body
         method = self.method
         method.counters.received(1, len(body))
@@ -94,10 +93,10 @@ class UnaryCall(GrpcCall):
             self.fail(error.code, error.message)
             return
         if ended:
-            whole, self._body, self._reader = self._body, None, None
+            request_body, self._body, self._reader = self._body, None, None
             self._release_held()
-            assert whole is not None
-            self.dispatch(whole)
+            assert request_body is not None
+            self.dispatch(request_body)
             return
         self._held_bytes += len(payload)
         if self.table.hold(self, len(payload), REFUSED_STREAM):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvserver.tls import TlsSettings
 from kvserver.tools.operator.certificates import issue, new_authority
-from tests.tls.handshakes import shake
+from tests.tls.handshakes import handshake
 
 
 def test_member_certificate_passes_strict_verification(tmp_path: Path) -> None:
@@ -22,4 +22,4 @@ def test_member_certificate_passes_strict_verification(tmp_path: Path) -> None:
     client = ssl.create_default_context(cadata=authority.certificate.decode())
     client.verify_flags |= ssl.VERIFY_X509_STRICT
     server = TlsSettings(cert_file=str(cert), key_file=str(key)).server_context()
-    shake(server, client)
+    handshake(server, client)
