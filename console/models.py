@@ -47,7 +47,7 @@ class Account(AbstractBaseUser):
         self.save()
         return password
 
-    def check_password(self, raw_password: str) -> bool:
+    def check_password(self, raw_password: str | None) -> bool:
         """Reject every password of an account that uses single sign-on."""
         return super().check_password(raw_password) and not self.identity
 

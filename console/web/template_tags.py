@@ -14,6 +14,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.timezone import localtime
 
+from console.cluster_api.limited_reader import LimitedReader
 from console.domain.byte_size import bytesize
 from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
@@ -266,11 +267,12 @@ def op_range(operation: Operation) -> str:
     return f"[{show(operation.key)}, {'∞' if end == FROM_NUL else show(end)})"
 
 
-@register.simple_tag
-def under(keys: KeyRange) -> SafeString | str:
+@register.simple_tag(takes_context=True)
+def under(context: Context, keys: KeyRange) -> SafeString | str:
     """A range in a sentence: `under /config/`, with the exact interval as a tooltip."""
     if keys.is_everything:
-        return "in the whole cluster"
+        reader = getattr(context.get("request"), "reader", None)
+        return "in your ranges" if isinstance(reader, LimitedReader) else "in the whole cluster"
     start, end = show(keys.start), show(keys.end) if keys.has_end else "∞"
     if keys.is_prefix:
         return format_html('under <code title="[{}, {})">{}</code>', start, end, start)

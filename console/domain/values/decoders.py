@@ -47,6 +47,7 @@ class Decoded:
     shown: int
     size: int
     html: str | None = None
+    is_masked: bool = False
 
     @property
     def is_cut(self) -> bool:
@@ -312,5 +313,5 @@ def fitting(value: bytes) -> list[Decoder]:
     shown = masked(value)
     if shown != value:
         best = next(decoder for decoder in DECODERS if decoder.fits(shown))
-        return [replace(best, decode=lambda _: best.decode(shown))]
+        return [replace(best, decode=lambda _: replace(best.decode(shown), is_masked=True))]
     return [decoder for decoder in DECODERS if decoder.fits(value)]

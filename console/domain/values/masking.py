@@ -7,9 +7,11 @@ Masking prevents accidental exposure; permissions decide who may read a key.
 
 from __future__ import annotations
 
+import base64
 import re
+import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -60,6 +62,11 @@ _TOKEN = re.compile(
     rb"(?P<label>)(?P<secret>(?:eyJhbGci|gh[pousr]_|github_pat_|glpat-|xox[abps]-|[sr]k_live_"
     rb"|hvs\.|AKIA|Bearer )[\w.+/=-]{16,}+)"
 )
+_MESSAGEPACK_FIELD = re.compile(rb"%s[\xa1-\xbf\xc4\xc5\xd9\xda]" % _NAME, re.IGNORECASE)
+_BASE64 = re.compile(rb"[\w+/\r\n-]{8,}+={0,2}\s*")
+UNPACKED_BYTES_MAX = 4 * 1024 * 1024
+ENCODINGS_MAX = 3
+"""The number of nested encodings that are searched, such as gzip inside base64."""
 
 
 class SecretValue(bytes):
@@ -155,13 +162,36 @@ def _masked(value: bytes, replacement: Replacement) -> bytes:
 def _replace_secrets(value: bytes, replacement: Replacement) -> bytes:
     if value.startswith(MAGIC) and (text := _kubernetes_text(value, replacement)):
         return text
-    if _is_all_secret(value):
+    if _is_all_secret(value) or _has_encoded_secret(value):
         return replacement(b"", value)
     return _replace_in_text(value, replacement)
 
 
 def _is_all_secret(value: bytes) -> bool:
     return bool(value and (isinstance(value, SecretValue) or _SECRET_MANIFEST.search(value)))
+
+
+def _has_encoded_secret(value: bytes) -> bool:
+    """Whether a secret appears once gzip, base64 or MessagePack is decoded."""
+    for _ in range(ENCODINGS_MAX):
+        if value[:1] >= b"\x80" and _MESSAGEPACK_FIELD.search(value):
+            return True
+        value = _unpacked(value)
+        if not value:
+            break
+        if _is_all_secret(value) or _replace_in_text(value, lambda label, secret: MASK) != value:
+            return True
+    return False
+
+
+def _unpacked(value: bytes) -> bytes:
+    """The content of gzip or base64 data; empty for other values."""
+    with suppress(zlib.error, ValueError):
+        if value.startswith(b"\x1f\x8b"):
+            return zlib.decompressobj(wbits=31).decompress(value, UNPACKED_BYTES_MAX)
+        if _BASE64.fullmatch(value):
+            return base64.urlsafe_b64decode(value + b"==")
+    return b""
 
 
 def _replace_in_text(text: bytes, replacement: Replacement) -> bytes:
@@ -192,8 +222,8 @@ def _kubernetes_text(value: bytes, replacement: Replacement) -> bytes | None:
     if is_secret:
         # kubectl copies the values into an annotation.
         annotations = (content.get("metadata") or {}).get("annotations")
-        for fields in (content.get("data"), content.get("stringData"), annotations):
-            for name, text in (fields or {}).items():
+        for fields in filter(None, (content.get("data"), content.get("stringData"), annotations)):
+            for name, text in fields.items():
                 fields[name] = replacement(name.encode(), str(text).encode()).decode()
     elif isinstance(value, SecretValue):
         return None

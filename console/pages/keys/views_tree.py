@@ -12,7 +12,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def tree(request: ConsoleRequest) -> HttpResponse:
     """Render the tree around a prefix or key as an HTML fragment, or with `level` only the rows of
     one branch. Requests that don't come from htmx are redirected to the key browser."""

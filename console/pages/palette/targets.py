@@ -82,6 +82,12 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
         if role >= Role.OPERATOR:
             url = reverse("clients", args=slug)
             targets.append(Target("Clients", url, "members", "who is connected"))
+    if cluster and role and role >= Role.ADMIN and not cluster.is_read_only:
+        for label, route, note in (
+            ("Give a team access", "team_access", "role, prefix and users"),
+            ("Enable authentication", "enable_auth", "Access"),
+        ):
+            targets.append(Target(label, reverse(route, args=[cluster.slug]), "roles", note))
     if account.is_admin:
         targets.append(Target("New connection", reverse("new_cluster"), "plus", "Console"))
         targets.append(Target("New account", reverse("new_account"), "plus", "Console"))

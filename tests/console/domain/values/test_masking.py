@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import gzip
 import json
 
 import pytest
@@ -26,6 +28,9 @@ SECRETS = [
     b"<password>hunter2</password>",
     b"ghp_hunter2aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
     b"certificate\n-----BEGIN RSA PRIVATE KEY-----\nhunter2\n",
+    b"\x81\xa8password\xa7hunter2",
+    base64.b64encode(b'{"password": "hunter2"}'),
+    base64.b64encode(gzip.compress(b"token=hunter2")),
     encode({"apiVersion": "v1", "kind": "ConfigMap", "data": {"a": "password=hunter2"}}),
 ]
 
