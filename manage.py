@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""The command `keydeck` in a checkout: `manage.py serve`, `manage.py migrate`, ..."""
+"""The `keydeck` command in a checkout, plus Django's commands such as `makemigrations`."""
 
-from console.main import main
+from console.main import manage
 
 if __name__ == "__main__":
-    main()
+    manage()

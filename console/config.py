@@ -1,11 +1,14 @@
 """Reading the console's configuration from environment and files."""
 
+import math
 import os
+import re
 import secrets
+from importlib.util import find_spec
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 
 def flag(name: str) -> bool:
@@ -16,6 +19,32 @@ def flag(name: str) -> bool:
 def listed(name: str, default: str) -> list[str]:
     """A comma-separated variable as a list without empty words."""
     return [word.strip() for word in os.environ.get(name, default).split(",") if word.strip()]
+
+
+def positive_number(name: str, default: float) -> float:
+    try:
+        number = float(os.environ.get(name) or default)
+    except ValueError:
+        number = 0
+    if not 0 < number < math.inf:
+        raise ValueError(f"{name} must be a positive number")
+    return number
+
+
+def base_path(name: str) -> str:
+    """Read a URL path such as /keydeck. It has no trailing slash, so the root is empty."""
+    path = f"/{os.environ.get(name, '').strip('/')}".rstrip("/")
+    if not re.fullmatch(r"(/[\w~-][\w.~-]*)*", path, re.ASCII):
+        raise ValueError(f"{name} must be a path such as /keydeck, without scheme and host")
+    return path
+
+
+def origins(name: str) -> list[str]:
+    """Read a comma-separated list of origins such as https://example.com."""
+    found = [word.rstrip("/") for word in listed(name, "")]
+    if not all(re.fullmatch(r"https?://[^/]+", word) for word in found):
+        raise ValueError(f"{name} must list origins such as https://example.com, without a path")
+    return found
 
 
 Network = IPv4Network | IPv6Network
@@ -57,20 +86,36 @@ def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
     """Django's database settings: SQLite in `directory` unless `url` names something else."""
     if not url:
         return sqlite(directory / "console.sqlite3")
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+        port = parts.port
+    except ValueError:  # its message could contain a part of the password
+        raise ValueError(
+            "KEYDECK_DATABASE_URL is not a valid URL; percent-encode special characters in the"
+            " password"
+        ) from None
     if parts.scheme == "sqlite":
         return sqlite(Path(unquote(parts.path)))
     if parts.scheme not in {"postgres", "postgresql"}:
         raise ValueError(
             f"KEYDECK_DATABASE_URL: {parts.scheme!r} is not supported; use sqlite or postgresql"
         )
+    if find_spec("psycopg") is None:
+        raise ValueError(
+            "KEYDECK_DATABASE_URL selects PostgreSQL, but its driver is not installed. Install"
+            " Keydeck with the postgres extra: pip install '.[postgres]'"
+        )
+    if not parts.path.strip("/"):
+        raise ValueError("KEYDECK_DATABASE_URL needs a database name: postgresql://HOST/NAME")
+    timeouts = {"connect_timeout": "5", "tcp_user_timeout": "15000", "keepalives_idle": "5"}
     return {
         "ENGINE": "django.db.backends.postgresql",
         "NAME": unquote(parts.path.lstrip("/")),
         "USER": unquote(parts.username or ""),
         "PASSWORD": unquote(parts.password or ""),
         "HOST": parts.hostname or "",
-        "PORT": str(parts.port or ""),
+        "PORT": str(port or ""),
+        "OPTIONS": timeouts | dict(parse_qsl(parts.query)),
     }
 
 

@@ -1,19 +1,69 @@
-"""The command `keydeck`, which is `manage.py` in a checkout: `keydeck serve`, `keydeck migrate`."""
+"""The `keydeck` command, and `manage.py`, which also has Django's commands for developers."""
 
 from __future__ import annotations
 
 import os
 import sys
+from argparse import ArgumentParser
+from importlib import import_module
+from importlib.metadata import version
+
+COMMANDS = {
+    "serve": "start the web console, with or without local members",
+    "reset-password": "give an account a temporary password",
+}
 
 
 def main() -> None:
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "console.settings")
-    # The settings depend on the data directory and are read before the command parses its options.
+    parser = ArgumentParser(
+        prog="keydeck",
+        description="The web console for Keydeck and etcd.",
+        epilog="Related commands: kvserver (the server), kvctl (the client), kvutl (data files).",
+    )
+    parser.add_argument("--version", action="version", version=f"keydeck {version('keydeck')}")
+    commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
+    for name, summary in COMMANDS.items():
+        commands.add_parser(name, help=summary, add_help=False)
+    chosen, arguments = parser.parse_known_args(sys.argv[1:] or ["--help"])
+    _run(chosen.command, arguments)
+
+
+def _run(name: str, arguments: list[str]) -> None:
+    """Run one of console/management/commands without the options that Django adds."""
+    import django
+    from django.core.management import CommandError
+
+    _load_settings()
+    django.setup()
+    command = import_module(f"console.management.commands.{name.replace('-', '_')}").Command()
+    parser = ArgumentParser(prog=f"keydeck {name}", description=command.help, allow_abbrev=False)
+    command.add_arguments(parser)
+    try:
+        command.handle(**vars(parser.parse_args(arguments)))
+    except CommandError as error:
+        sys.exit(f"Error: {error}")
+
+
+def manage() -> None:
+    if sys.argv[1:2] and sys.argv[1] in COMMANDS:
+        main()
+        return
+    from django.core.management import execute_from_command_line
+
+    _load_settings()
+    execute_from_command_line(sys.argv)
+
+
+def _load_settings() -> None:
+    # The settings depend on --data-dir, but are needed before a command can parse its options.
     for position, word in enumerate(sys.argv):
         if word == "--data-dir" and position + 1 < len(sys.argv):
             os.environ["KEYDECK_DATA_DIR"] = sys.argv[position + 1]
         elif word.startswith("--data-dir="):
             os.environ["KEYDECK_DATA_DIR"] = word.partition("=")[2]
-    from django.core.management import execute_from_command_line
-
-    execute_from_command_line(sys.argv)
+    try:
+        import_module(os.environ.setdefault("DJANGO_SETTINGS_MODULE", "console.settings"))
+    except ValueError as error:
+        sys.exit(f"Error: {error}")
+    except OSError as error:
+        sys.exit(f"Error: {error}. Check --data-dir or KEYDECK_DATA_DIR, and its permissions.")

@@ -6,6 +6,7 @@ random secret that ends with it.
 
     KEYDECK_DATA_DIR          where everything is kept (./data)
     KEYDECK_DATABASE_URL      sqlite:///path or postgresql://... (SQLite in the data dir)
+    KEYDECK_BASE_PATH         the sub-path under which a proxy serves the console, e.g. /keydeck
     KEYDECK_HTTPS             1 behind TLS: secure cookies, HSTS, redirect
     KEYDECK_BEHIND_PROXY      1 when X-Forwarded-Proto comes from a proxy that sets it itself
     KEYDECK_TRUSTED_PROXIES   addresses or networks whose X-Forwarded-For is trusted, with commas
@@ -31,7 +32,16 @@ random secret that ends with it.
 import os
 from pathlib import Path
 
-from console.config import database_from_url, flag, listed, networks, read_or_random
+from console.config import (
+    base_path,
+    database_from_url,
+    flag,
+    listed,
+    networks,
+    origins,
+    positive_number,
+    read_or_random,
+)
 from console.domain.accounts.group_roles import parse_roles
 
 PACKAGE = Path(__file__).resolve().parent
@@ -54,7 +64,8 @@ DEBUG = flag("KEYDECK_DEBUG")
 HTTPS = flag("KEYDECK_HTTPS")
 TRUSTED_PROXIES = networks("KEYDECK_TRUSTED_PROXIES")
 ALLOWED_HOSTS = listed("KEYDECK_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]")
-CSRF_TRUSTED_ORIGINS = listed("KEYDECK_TRUSTED_ORIGINS", "")
+CSRF_TRUSTED_ORIGINS = origins("KEYDECK_TRUSTED_ORIGINS")
+BASE_PATH = base_path("KEYDECK_BASE_PATH")
 
 INSTALLED_APPS = [
     "django.contrib.auth",
@@ -69,6 +80,8 @@ INSTALLED_APPS = [
 
 MIDDLEWARE = [
     "console.web.middleware.SecurityHeadersMiddleware",
+    "console.web.probes.ProbesMiddleware",
+    "console.web.setup_errors.ProxyMiddleware",
     "console.web.middleware.CompressionMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
@@ -138,7 +151,7 @@ OIDC_NAME = os.environ.get("KEYDECK_OIDC_NAME", "Single sign-on")
 OIDC_ROLES = parse_roles(os.environ.get("KEYDECK_OIDC_ROLES", ""))
 
 # A session ends this long after sign-in.
-SESSION_COOKIE_AGE = int(float(os.environ.get("KEYDECK_SESSION_HOURS", "10")) * 3600)
+SESSION_COOKIE_AGE = int(positive_number("KEYDECK_SESSION_HOURS", 10) * 3600)
 SESSION_COOKIE_NAME = "keydeck_session"
 SESSION_COOKIE_SAMESITE = "Lax"
 SESSION_COOKIE_SECURE = HTTPS
@@ -162,9 +175,9 @@ if flag("KEYDECK_BEHIND_PROXY"):
 DATA_UPLOAD_MAX_MEMORY_SIZE = 16 * 1024 * 1024
 
 # The limit for an uploaded backup; etcd advises against databases of more than 8 GiB.
-UPLOAD_BYTES_MAX = int(os.environ.get("KEYDECK_UPLOAD_MIB", "2048")) * 1024 * 1024
+UPLOAD_BYTES_MAX = int(positive_number("KEYDECK_UPLOAD_MIB", 2048) * 1024 * 1024)
 
-STATIC_URL = "/static/"
+STATIC_URL = f"{BASE_PATH}/static/"
 STATICFILES_DIRS = [FILES_DIR / "static"]
 STORAGES = {
     "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},

@@ -1,5 +1,6 @@
 """The console's URLs. None has a trailing slash."""
 
+from django.conf import settings
 from django.urls import include, path
 
 from console.pages.accounts import single_sign_on
@@ -69,6 +70,8 @@ urlpatterns = [
     path("accounts/<int:pk>", accounts_admin.account, name="account"),
     path("accounts/<int:pk>/password", accounts_admin.reset_password, name="reset_password"),
 ]
+if settings.BASE_PATH:
+    urlpatterns = [path(f"{settings.BASE_PATH[1:]}/", include(urlpatterns))]
 
 handler400 = "console.web.errors.bad_request"
 handler403 = "console.web.errors.permission_denied"

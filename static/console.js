@@ -216,6 +216,21 @@
     if (code >= 4500) setTimeout(event.detail.socketWrapper.reconnect, POLL_MS);
   });
 
+  // If the console answers HTTP requests but no WebSocket ever opens, a proxy is in the way.
+  let failedHandshakes = 0;
+  const socketHint = () => document.querySelector("main [data-state=no-websockets]");
+  document.addEventListener("htmx:wsOpen", () => {
+    failedHandshakes = -Infinity;
+    socketHint()?.remove();
+  });
+  document.addEventListener("htmx:wsClose", async () => {
+    if (++failedHandshakes < 2 || socketHint()) return;
+    const hint = document.getElementById("no-websockets");
+    const response = await fetch(hint.dataset.probe).catch(() => null);
+    if (response?.ok && failedHandshakes > 0 && !socketHint())
+      document.getElementById("main").prepend(hint.content.cloneNode(true));
+  });
+
   // --- keyboard ----------------------------------------------------------------------------------
   let goPressedAt = -Infinity;
   document.addEventListener("keydown", (event) => {

@@ -15,6 +15,7 @@ from console.pages.maintenance.consumer import JobConsumer  # noqa: E402
 from console.pages.overview.consumer import OverviewConsumer  # noqa: E402
 from console.pages.transfer.consumer import KeyJobConsumer  # noqa: E402
 from console.pages.watch.consumer import WatchConsumer  # noqa: E402
+from console.serving.base_path import BasePath  # noqa: E402
 from console.serving.handler import Handler  # noqa: E402
 from console.web.live import NoSuchSocket  # noqa: E402
 
@@ -26,6 +27,6 @@ sockets = [
     path("<path:anything>", NoSuchSocket.as_asgi()),
 ]
 
-application = ProtocolTypeRouter(
-    {"http": Handler(), "websocket": CookieMiddleware(URLRouter(sockets))}
+application = BasePath(
+    ProtocolTypeRouter({"http": Handler(), "websocket": CookieMiddleware(URLRouter(sockets))})
 )

@@ -14,7 +14,13 @@ from console.monitoring.background import lease, lease_renewal
 from console.monitoring.notifier import notifications
 from console.monitoring.recorder import recorder
 from console.serving.certificate_files import certificate_files, read_certificates
-from console.serving.first_start import bootstrap_admin, migrate, register_connection
+from console.serving.first_start import (
+    bootstrap_admin,
+    check_keys,
+    migrate,
+    register_connection,
+    setup_lock,
+)
 
 
 def serve(
@@ -28,13 +34,15 @@ def serve(
 ) -> None:
     """Run the console until SIGINT or SIGTERM. `name` and `endpoints` describe the first cluster.
     `first_password` is called with the admin's password if the database is new."""
-    migrate()
     try:
-        password = bootstrap_admin()
-        register_connection(name, endpoints)
-        read_certificates()
-        if password:
-            first_password(password)
+        with setup_lock():
+            migrate()
+            check_keys()
+            password = bootstrap_admin()
+            register_connection(name, endpoints)
+            read_certificates()
+            if password:
+                first_password(password)
         _run_server(host, port, ready)
     finally:
         clients.close()

@@ -11,27 +11,85 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from django.conf import settings
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
+from django.db import DatabaseError, connection
+from django.db.migrations.exceptions import MigrationSchemaMissing
 
-from console.encryption import create_key, write_secret
+from console.config import read_or_random
+from console.encryption import create_key, encrypt, write_secret
 from console.models import LOCAL, Account, Cluster
+from console.monitoring.background import holder_with_other_key
 
 ADMIN = "admin"
 
 
 def create_files(data_dir: Path, console_dir: Path) -> None:
-    for directory in (data_dir, console_dir):
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # Save the key that this process already uses.
-    write_secret(settings.SECRET_KEY_FILE, settings.SECRET_KEY)
-    create_key(settings.ENCRYPTION_KEY_FILE)
+    try:
+        for directory in (data_dir, console_dir):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with _locked(console_dir):
+            write_secret(settings.SECRET_KEY_FILE, settings.SECRET_KEY)
+            create_key(settings.ENCRYPTION_KEY_FILE)
+    except OSError as error:
+        raise CommandError(
+            f"{error}. Choose a writable directory with --data-dir or KEYDECK_DATA_DIR."
+        ) from None
+    if not os.environ.get("KEYDECK_SECRET_KEY"):
+        # Another process may have created the file since this one read its settings.
+        settings.SECRET_KEY = read_or_random(settings.SECRET_KEY_FILE)
     _find_place_for_temporary_files(console_dir / "tmp")
+
+
+@contextlib.contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    handle = os.open(directory, os.O_RDONLY)
+    try:
+        with contextlib.suppress(OSError):  # some network filesystems can't lock directories
+            fcntl.flock(handle, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(handle)
+
+
+@contextlib.contextmanager
+def setup_lock() -> Iterator[None]:
+    """Make processes that start together set up the database one after the other."""
+    with _locked(settings.CONSOLE_DIR), contextlib.closing(connection):
+        if connection.vendor == "postgresql":
+            connection.cursor().execute("SELECT pg_advisory_lock(hashtext('keydeck setup'))")
+        yield
+
+
+def check_database() -> None:
+    try:
+        connection.ensure_connection()
+    except DatabaseError as error:
+        reason = str(error).partition("\n")[0]
+        raise CommandError(
+            f"Can't open the console's database: {reason}. Check KEYDECK_DATABASE_URL."
+        ) from None
+
+
+def check_keys() -> None:
+    """Reject keys with which sessions or stored secrets would not work."""
+    try:
+        encrypt("test")
+    except ValueError:
+        raise CommandError(
+            "KEYDECK_ENCRYPTION_KEY must be 32 bytes in base64: openssl rand -base64 32"
+        ) from None
+    if other := holder_with_other_key():
+        raise CommandError(
+            f"The console process {other} uses this database with another secret key. Give both"
+            " the same KEYDECK_DATA_DIR, and the same KEYDECK_SECRET_KEY if it is set."
+        )
 
 
 def _find_place_for_temporary_files(otherwise: Path) -> None:
@@ -45,7 +103,13 @@ def _find_place_for_temporary_files(otherwise: Path) -> None:
 
 
 def migrate() -> None:
-    call_command("migrate", verbosity=0, interactive=False)
+    try:
+        call_command("migrate", verbosity=0, interactive=False)
+    except (DatabaseError, MigrationSchemaMissing) as error:
+        raise CommandError(
+            f"Can't create the console's tables: {error}\nCheck KEYDECK_DATABASE_URL and the"
+            " database user's permissions."
+        ) from None
     database = settings.DATABASES["default"]
     if "sqlite3" in database["ENGINE"] and Path(database["NAME"]).exists():
         # Only the owner may change the mode, and a volume's files can belong to another user.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django.db import DataError, OperationalError
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.utils.deprecation import MiddlewareMixin
@@ -20,6 +22,7 @@ from console.cluster_api import (
     Unreachable,
 )
 from console.encryption import SecretLost
+from console.web import setup_errors
 from console.web.key_urls import BadAddress
 
 STATES: dict[type[ClusterError], tuple[str, int, str]] = {
@@ -168,6 +171,9 @@ class ErrorPagesMiddleware(MiddlewareMixin):
             return cluster_error(request, error.error, error.tried, **error.context)
         if isinstance(error, ClusterError):
             return cluster_error(request, error, _tried(request))
+        if isinstance(error, DataError):  # PostgreSQL rejects NUL characters and overlong text
+            text = "A field is too long or contains a NUL character."
+            return plain(request, "Invalid input", text, 400)
         if isinstance(error, SecretLost):
             return plain(request, "A secret cannot be read", str(error), 500)
         return None
@@ -194,11 +200,15 @@ def not_found(request: HttpRequest, exception: Exception | None = None) -> HttpR
 
 
 def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
+    if reason.startswith("Origin checking failed"):
+        return setup_errors.rejected_origin(request)
     text = "The form was opened in another session. Nothing was changed: open it again."
     return plain(request, "This form has expired", text, 403)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
+    if isinstance(sys.exception(), OperationalError):
+        return setup_errors.database_unavailable()
     text = "The console failed on this page. The details are in its log."
     outcome = _outcome(request)
     # The request may have started a job, which has a separate writer.

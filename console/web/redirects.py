@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from django.http import HttpRequest
+from django.urls import reverse
 from django.utils.http import url_has_allowed_host_and_scheme
 
 PATH_CHARACTERS_MAX = 4000
@@ -14,5 +15,7 @@ def next_path(request: HttpRequest) -> str:
     Without its leading slash `redirect` would take it for the name of a view.
     """
     path = request.POST.get("next") or request.GET.get("next", "")
-    is_ours = path.startswith("/") and url_has_allowed_host_and_scheme(path, allowed_hosts=None)
+    is_ours = path.startswith(reverse("home")) and url_has_allowed_host_and_scheme(
+        path, allowed_hosts=None
+    )
     return path if is_ours and len(path) <= PATH_CHARACTERS_MAX else ""

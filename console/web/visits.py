@@ -13,10 +13,18 @@ from console.models import Account, Cluster, VisitedKey
 RECENT_MAX = 20
 """Recent keys kept per account and cluster."""
 FAVOURITES_MAX = 100
+KEY_BYTES_MAX = 2000
+"""PostgreSQL can't index much longer text."""
+
+
+def can_store(key: bytes) -> bool:
+    return len(show(key).encode()) <= KEY_BYTES_MAX
 
 
 def remember(account: Account, cluster: Cluster, key: bytes) -> None:
     """Add a key to the account's recent keys, and drop the oldest beyond the limit."""
+    if not can_store(key):
+        return
     visited, _ = VisitedKey.objects.update_or_create(
         defaults={"at": timezone.now()},
         account=account,

@@ -16,7 +16,7 @@ RUN python3 -m venv /tools && /tools/bin/pip install --quiet --no-cache-dir -c /
     && python3 -m venv --without-pip /opt/keydeck \
     && KEYDECK_COMPILED=${KEYDECK_COMPILED} SSL_CERT_FILE=${PIP_CERT:-/etc/ssl/certs/ca-certificates.crt} \
         /tools/bin/uv pip install --quiet --no-cache --python /opt/keydeck/bin/python --compile-bytecode \
-        ${PIP_INDEX_URL:+--default-index ${PIP_INDEX_URL}} -c /source/constraints.txt "/source[operator]"
+        ${PIP_INDEX_URL:+--default-index ${PIP_INDEX_URL}} -c /source/constraints.txt "/source[operator,postgres]"
 
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Keydeck" \

@@ -76,7 +76,7 @@ spec:
             - {name: KEYDECK_CLUSTER_CERTIFICATES, value: /etc/etcd/tls}
             - {name: KEYDECK_BEHIND_PROXY, value: "0"}
           ports: [{name: http, containerPort: 8000}]
-          readinessProbe: {tcpSocket: {port: http}, periodSeconds: 5}
+          readinessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
           livenessProbe: {tcpSocket: {port: http}, periodSeconds: 20, failureThreshold: 6}
           resources: {"limits":{"memory":"1Gi"},"requests":{"cpu":"50m","memory":"256Mi"}}
           securityContext:

@@ -8,7 +8,8 @@ from console.config import database_from_url
 
 
 def test_postgresql_url_selects_the_postgresql_backend() -> None:
-    database = database_from_url("postgresql://ann:p%40ss@db:5433/keydeck", Path())
+    database = database_from_url("postgresql://ann:p%40ss@db:5433/keydeck?sslmode=require", Path())
+    assert database.pop("OPTIONS")["sslmode"] == "require"
     assert database == {
         "ENGINE": "django.db.backends.postgresql",
         "NAME": "keydeck",

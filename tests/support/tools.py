@@ -43,7 +43,8 @@ def system_program(name: str) -> str:
     """The path of a program that is listed in `tests/system-packages.txt`."""
     rows = (line.split() for line in SYSTEM_PACKAGES.read_text().splitlines())
     (package,) = (row[0] for row in rows if name in row[1:] and row[0] != "#")
-    return shutil.which(name) or missing(name, f"run `apt-get install {package}` as root")
+    found = shutil.which(name) or shutil.which(name, path="/usr/sbin")
+    return found or missing(name, f"run `apt-get install {package}` as root")
 
 
 def kubernetes_programs() -> Path:

@@ -35,6 +35,10 @@ def result_of(number: int, batch: list[Change], result: TxnResult) -> BatchResul
     return _result(number, batch, "conflict", revision=result.revision, conflicts=tuple(conflicts))
 
 
+def already_applied(number: int, batch: list[Change]) -> BatchResult:
+    return _result(number, batch, "done", detail="already applied when the job was resumed")
+
+
 def failed(number: int, batch: list[Change], state: str, detail: str) -> BatchResult:
     return _result(number, batch, state, detail=detail)
 

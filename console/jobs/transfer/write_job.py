@@ -15,7 +15,7 @@ from console.cluster_api import ClusterError, Reader, Unreachable, Writer
 from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.byte_text import show
 from console.domain.roles import Role
-from console.domain.transfer.batches import BatchResult
+from console.domain.transfer.batches import BatchResult, already_applied
 from console.domain.transfer.plan import Plan
 from console.domain.transfer.revert import Revert, rewind_of
 from console.domain.transfer.rewind import Rewind
@@ -149,13 +149,40 @@ class _WriteJob(_KeysJob):
     def process(self, step: Step) -> None:
         writer = _RetryingReader(self.job.cluster)
         actor = Actor.of(self.job)
-        for number, batch in enumerate(batched(self.changes(writer)), 1):
-            result = write_batch(actor, writer, self.action, self.target, number, batch)
+        last = self.job.batches.last()  # only a resumed job starts with batches
+        changes = _after(bytes(last.last), self.changes(writer)) if last else self.changes(writer)
+        is_in_doubt = "resumes" in self.params
+        for number, batch in enumerate(batched(changes), last.number + 1 if last else 1):
+            if is_in_doubt and _is_applied(writer, batch):
+                result = already_applied(number, batch)
+            else:
+                is_in_doubt = False
+                result = write_batch(actor, writer, self.action, self.target, number, batch)
             keep_result(self.job, result)
             if result.state in {"failed", "unknown"}:
                 raise Stopped(_failure_text(result))
             self.count(step, step["done"] + len(batch))
         self.finish(step)
+
+
+def _after(key: bytes, changes: Iterator[Change]) -> Iterator[Change]:
+    """Skip the changes up to and including `key`. They are computed at the plan's revision, so
+    every run has the same order."""
+    if not any(change.key == key for change in changes):
+        raise Stopped("The plan has changed, so the job can't be resumed.")
+    return changes
+
+
+def _is_applied(reader: Reader, batch: list[Change]) -> bool:
+    """Check whether the keys are as the batch leaves them. An interrupted job may have written a
+    batch without recording it."""
+    current = reader.keys_at([change.key for change in batch], 0)
+    return all(
+        key is None
+        if change.value is None
+        else key is not None and key.value == change.value and key.mod_revision != change.base
+        for change, key in zip(batch, current, strict=True)
+    )
 
 
 def _failure_text(result: BatchResult) -> str:
@@ -183,7 +210,9 @@ class ImportJob(_WriteJob):
 
     def run(self) -> None:
         super().run()
-        Source(**self.params["source"]).forget()
+        self.job.refresh_from_db(fields=["state"])
+        if self.job.state != Job.State.INTERRUPTED:  # resuming needs the file
+            Source(**self.params["source"]).forget()
 
     @property
     def target(self) -> str:

@@ -14,8 +14,9 @@ from typing import Any
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connection
 
-from console.serving.first_start import create_files
+from console.serving.first_start import check_database, create_files
 from console.serving.ports import taken
 from console.serving.supervisor import (
     HOST,
@@ -74,6 +75,8 @@ class Command(BaseCommand):
         endpoints = self._endpoints(options, cluster)
         self._check_ports(options, cluster)
         create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
+        check_database()
+        connection.close()
         if cluster:
             self._supervise(options, cluster, endpoints)
             return
@@ -166,6 +169,7 @@ class Command(BaseCommand):
     def _announce(self, options: dict[str, Any], endpoints: list[str]) -> None:
         host = options["console_host"]
         address = f"http://{f'[{host}]' if ':' in host else host}:{options['console_port']}"
+        address += settings.BASE_PATH
         self.stdout.write("")
         self.stdout.write(f"  Console   {address}")
         self.stdout.write(f"  Cluster   {', '.join(endpoints)}")

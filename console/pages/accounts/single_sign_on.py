@@ -46,7 +46,7 @@ def _provider() -> ModuleType:
 def sso_start(request: HttpRequest) -> HttpResponse:
     """Redirect to the provider's sign-in page."""
     provider = _provider()
-    request.session[NEXT_URL_SESSION_KEY] = next_path(request) or "/"
+    request.session[NEXT_URL_SESSION_KEY] = next_path(request) or reverse("home")
     try:
         response: HttpResponse = provider.redirect_to_provider(
             request, request.build_absolute_uri(reverse("sso_end"))

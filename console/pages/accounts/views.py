@@ -12,6 +12,7 @@ from django.contrib.auth.password_validation import validate_password
 from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
+from django.urls import reverse
 from django.utils import timezone
 
 from console.audit_log import Outcome, client_address, note
@@ -27,7 +28,7 @@ from console.web.redirects import next_path
 
 @allow(Who.ANYONE, "GET", "POST")
 def sign_in(request: HttpRequest) -> HttpResponse:
-    next_url = next_path(request) or "/"
+    next_url = next_path(request) or reverse("home")
     if request.method != "POST":
         if request.user.is_authenticated:
             return redirect(next_url)
@@ -117,7 +118,7 @@ def _change_password(request: HttpRequest) -> dict[str, list[str]]:
 
 @allow(Who.ANYONE, "POST")
 def theme(request: HttpRequest) -> HttpResponse:
-    response = redirect(next_path(request) or "/")
+    response = redirect(next_path(request) or reverse("home"))
     chosen = request.POST.get("theme", "")
     if chosen in THEMES:
         response.set_cookie(THEME_COOKIE, chosen, max_age=31_536_000, samesite="Lax", httponly=True)

@@ -32,7 +32,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import key_of, key_url, list_url
-from console.web.visits import FAVOURITES_MAX, is_favourite, remember
+from console.web.visits import FAVOURITES_MAX, can_store, is_favourite, remember
 
 
 @allow(Role.VIEWER)
@@ -108,6 +108,8 @@ def favourite(request: ConsoleRequest) -> HttpResponse:
         account=request.user, cluster=request.cluster, is_favourite=True
     )
     if not favourites.filter(key=show(name), is_prefix=is_prefix).delete()[0]:
+        if not can_store(name):
+            return plain(request, "This key is too long to be a favorite", "", 400)
         if favourites.count() >= FAVOURITES_MAX:
             message = f"There are {FAVOURITES_MAX} already. Remove one from them first."
             return plain(request, "Too many favourites", message, 409)

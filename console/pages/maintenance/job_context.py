@@ -142,9 +142,18 @@ def job_context(job: Job) -> dict[str, Any]:
         "counts_bytes": job.kind == Job.Kind.SNAPSHOT,
         "phases": phases_of(job, steps),
         "region": f"maintenance/{'_space_job' if job.kind == Job.Kind.SPACE else '_job'}.html",
+        "again_url": _again_url(job) if state == Job.State.INTERRUPTED else "",
         "result_words": link_text,
         "result_url": _result_url(job, name),
     }
+
+
+def _again_url(job: Job) -> str:
+    """Return the page that starts this kind of job, with a preview of the current state."""
+    if job.kind == Job.Kind.DEFRAGMENT:
+        return query_url(reverse("defragment", args=[job.cluster.slug]), member=job.steps[0]["id"])
+    pages: dict[str, str] = {Job.Kind.ROLLING: "defragment_all", Job.Kind.SPACE: "free_space"}
+    return _result_url(job, pages.get(job.kind) or RESULTS.get(job.kind, ("", ""))[1])
 
 
 def _result_url(job: Job, name: str) -> str:

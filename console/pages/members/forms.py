@@ -65,7 +65,7 @@ def urls_in(request: ConsoleRequest) -> list[str]:
 def next_in(request: ConsoleRequest) -> str:
     """Return the redirect target `next` if it is a cluster page of this console, or ""."""
     path = next_path(request)
-    return path if path.startswith("/c/") else ""
+    return path if path.startswith(f"{reverse('home')}c/") else ""
 
 
 def back(request: ConsoleRequest) -> str:

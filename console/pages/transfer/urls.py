@@ -18,4 +18,5 @@ pages = [
     path("/keys/jobs/<int:job>", views_job.key_job, name="key_job"),
     path("/keys/jobs/<int:job>/live", views_job.key_job_live, name="key_job_live"),
     path("/keys/jobs/<int:job>/stop", views_job.stop_key_job, name="stop_key_job"),
+    path("/keys/jobs/<int:job>/resume", views_job.resume_key_job, name="resume_key_job"),
 ]

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.db import transaction
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import note
 from console.domain.roles import Role
-from console.models import Job
+from console.jobs import runner, worker
+from console.models import Job, JobBatch
 from console.pages.keys.context import keys_context
 from console.pages.transfer.job_context import job_context
-from console.web.access import ConsoleRequest, allow
+from console.pages.transfer.jobs import busy
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.visibility import visible_jobs
 
 
@@ -40,6 +44,41 @@ def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     else:
         messages.info(request, f"Job {found.pk} had ended before: nothing to stop.")
     return redirect("key_job", request.cluster.slug, found.pk)
+
+
+@allow(Role.EDITOR, "POST", writes=True)
+def resume_key_job(request: WriteRequest, job: int) -> HttpResponse:
+    """Continue an interrupted job as a new one, with the same plan and the same guards."""
+    found = job_of(request, job)
+    if found.account != request.user:
+        raise PermissionDenied(f"Only {found.account_name}, who reviewed the plan, can resume it.")
+    try:
+        resumed = _successor(request, found.pk)
+    except worker.Busy:
+        return busy(request)
+    if resumed is None:
+        messages.info(request, "This job was not interrupted, or has already been resumed.")
+        return redirect("key_job", request.cluster.slug, found.pk)
+    note(request, "resume job", f"job {found.pk} as job {resumed.pk}", cluster=request.cluster)
+    runner.launch_and_wait(resumed)
+    return redirect("key_job", request.cluster.slug, resumed.pk)
+
+
+@transaction.atomic
+def _successor(request: ConsoleRequest, pk: int) -> Job | None:
+    old = Job.objects.select_for_update().get(pk=pk)
+    if old.state != Job.State.INTERRUPTED or "resumed_as" in old.result:
+        return None
+    batches = list(old.batches.filter(state__in=["done", "conflict"]))
+    fresh = {"state": "waiting", "detail": "", "done": sum(batch.changes for batch in batches)}
+    steps = [step | fresh for step in old.steps]
+    new = worker.create(request, old.kind, steps, result=old.result | {"resumes": old.pk})
+    for batch in batches:
+        batch.pk, batch.job = None, new
+    JobBatch.objects.bulk_create(batches)
+    old.result["resumed_as"] = new.pk
+    old.save(update_fields=["result"])
+    return new
 
 
 def job_of(request: ConsoleRequest, pk: int) -> Job:

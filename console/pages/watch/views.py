@@ -8,6 +8,7 @@ from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import render
+from django.urls import reverse
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Reader
@@ -134,7 +135,8 @@ def _events_context(
         "position": position,
         "packed": pack(position),
         "socket_url": url(
-            f"/ws/c/{request.cluster.slug}/watch", _ranges_and_filters(scope).query(start=False)
+            f"{reverse('home')}ws/c/{request.cluster.slug}/watch",
+            _ranges_and_filters(scope).query(start=False),
         ),
         "export_url": export_url(request.cluster, scope, position.since, read_to)
         if shown

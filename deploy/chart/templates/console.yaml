@@ -57,7 +57,7 @@ spec:
             {{- end }}
             - {name: KEYDECK_BEHIND_PROXY, value: {{ ternary "1" "0" $console.https | quote }}}
           ports: [{name: http, containerPort: 8000}]
-          readinessProbe: {tcpSocket: {port: http}, periodSeconds: 5}
+          readinessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
           livenessProbe: {tcpSocket: {port: http}, periodSeconds: 20, failureThreshold: 6}
           resources: {{ toJson $console.resources }}
           securityContext: {{- include "keydeck.containerSecurity" . | nindent 12 }}

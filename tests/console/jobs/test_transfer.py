@@ -24,6 +24,7 @@ from kvserver.client import batches
 from kvserver.client.batches import Change
 from kvserver.client.key_files import encode_entry
 from kvserver.client.key_ranges import prefix_range
+from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import (
     Page,
@@ -265,3 +266,31 @@ def test_plan_stored_as_json_is_restored_except_for_large_values(prefix) -> None
     assert kept.first_batch == [plan.sample[0].change]
     rewind = Rewind(prefix_range(b"\xff\xff"), 2**62 + 7)
     assert Rewind.from_json(rewind.to_json()) == rewind
+
+
+@pytest.mark.also_on_etcd
+def test_resumed_job_writes_the_rest_once_and_keeps_its_guards(
+    as_editor, store: Store, prefix, monkeypatch
+) -> None:
+    real = write_job.write_batch
+
+    def interrupt_at_second_batch(*args):
+        result = real(*args)
+        if result.number == 2:
+            jobs.mark_interrupted()
+        return result
+
+    monkeypatch.setattr(write_job, "write_batch", interrupt_at_second_batch)
+    job = imported(as_editor, lines(prefix, 8))
+    assert (job.state, store.get(prefix + b"004")) == ("interrupted", None)
+    job.batches.filter(number=2).delete()  # written, but not recorded
+    store.put(prefix + b"007", b"changed meanwhile")
+
+    resume = reverse("resume_key_job", args=["one", job.pk])
+    assert browser_of(make_account("root")).post(resume).status_code == 403
+    for _ in range(2):
+        as_editor.post(resume)
+    resumed = Job.objects.exclude(pk=job.pk).get()
+    assert [batch.state for batch in resumed.batches.all()] == ["done", "done", "done", "conflict"]
+    assert [store.get(prefix + b"%03d" % n).version for n in range(6)] == [1] * 6
+    assert store.get(prefix + b"007").value == b"changed meanwhile"

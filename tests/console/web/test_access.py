@@ -58,6 +58,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "key_job": (Role.EDITOR, False),
     "key_job_live": (Role.EDITOR, False),
     "stop_key_job": (Role.EDITOR, False),
+    "resume_key_job": (Role.EDITOR, True),
     "key_history": (Role.VIEWER, False),
     "restore_key": (Role.EDITOR, True),
     "history": (Role.VIEWER, False),

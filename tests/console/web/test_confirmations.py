@@ -57,7 +57,13 @@ DANGER_LEVELS: dict[str, Action] = {
             *("notifications", "test_notification", "remove_notification"),
             *("sizes", "schedule_snapshots", "save_snapshot", "download_snapshot"),
             *("download_saved", "browse_snapshot", "upload_snapshot", "remove_upload"),
-            *("abort_job", "stop_key_job", "check_value", "copy_keys", "favourite"),
+            *(
+                "abort_job",
+                "stop_key_job",
+                "check_value",
+                "copy_keys",
+                "favourite",
+            ),
             *("export_selected",),
         ),
         Action(CONSOLE_ONLY),
@@ -73,6 +79,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "duplicate_key": Action(1, "?key=/guarded/key"),
     "grant_lease": Action(1, fields={"seconds": "600"}),
     "keep_alive": Action(1),
+    "resume_key_job": Action(1),  # its plan has been confirmed already
     "new_user": Action(1, fields={"name": "eve", "with": "password", **PASSWORDS}),
     "new_role": Action(1, fields={"name": "writers"}),
     "try_passwords": Action(1),
@@ -306,7 +313,7 @@ NO_FORM = {
     # requests.
     *("undo_put", "keep_alive", "snapshot_key", "restore_key", "grant_lease", "import_keys"),
     # Jobs: their steps are audited one by one (tests/console/jobs).
-    *("defragment", "defragment_all", "rewind"),
+    *("resume_key_job", "defragment", "defragment_all", "rewind"),
     # The console's own check rejects these before the cluster can (test_members.py).
     *("add_member", "promote_member", "move_leader", "remove_member"),
     *("enable_auth", "disable_auth"),

@@ -1,0 +1,96 @@
+"""The `keydeck` command: its help, `reset-password`, and errors in the settings."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from console.management.commands import reset_password
+from console.models import Account, AuditRow
+from kvserver import __version__
+from tests.console.support.accounts import browser_of, make_account
+
+SERVE = ("serve", "--no-member", "--endpoints=http://127.0.0.1:1", "--console-port=0")
+
+
+def keydeck(*arguments: str, before: str = "", **settings: str) -> tuple[int, str]:
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-c",
+            f"import sys, console.main\n{before}\nconsole.main.main()",
+            *arguments,
+        ],
+        env=os.environ | settings,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert "Traceback" not in done.stderr
+    return done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.processes
+def test_command_offers_nothing_of_django() -> None:
+    assert keydeck("--version") == (0, f"keydeck {__version__}\n")
+    assert re.findall(r"^    ([a-z-]+)", keydeck()[1], re.MULTILINE) == ["serve", "reset-password"]
+    assert keydeck("flush")[0] == 2
+    status, output = keydeck("serve", "--help")
+    assert status == 0 and "--endpoints" in output and "--settings" not in output
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2@127.0.0.1:1/keydeck"),
+        ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2/x@db/keydeck"),
+        ("KEYDECK_BASE_PATH", "https://example.com/keydeck"),
+        ("KEYDECK_TRUSTED_ORIGINS", "example.com"),
+        ("KEYDECK_SESSION_HOURS", "ten"),
+        ("KEYDECK_DATA_DIR", "/proc/keydeck"),
+    ],
+)
+def test_unusable_setting_is_named(tmp_path: Path, name: str, value: str) -> None:
+    status, output = keydeck(*SERVE, **{"KEYDECK_DATA_DIR": str(tmp_path), name: value})
+    assert status == 1 and name in output and "hunter2" not in output
+
+
+@pytest.mark.processes
+def test_missing_driver_names_the_extra() -> None:
+    url = "postgresql://db/keydeck"
+    status, output = keydeck(
+        *SERVE, before="sys.modules['psycopg'] = None", KEYDECK_DATABASE_URL=url
+    )
+    assert status == 1 and "[postgres]" in output
+
+
+@pytest.mark.processes
+def test_reset_password_in_the_wrong_directory_creates_nothing(tmp_path: Path) -> None:
+    status, output = keydeck("reset-password", "--data-dir", str(tmp_path))
+    assert status == 1 and str(tmp_path) in output and "--data-dir" in output
+    assert not any(tmp_path.iterdir())
+
+
+def test_reset_password_ends_sessions_and_is_audited(db, monkeypatch) -> None:
+    monkeypatch.setattr(reset_password, "_require_existing_database", lambda: None)
+    browser, output = browser_of(make_account("admin")), io.StringIO()
+    assert browser.get("/password").status_code == 200
+    call_command("reset_password", stdout=output)
+    account = Account.objects.get()
+    assert account.check_password(output.getvalue().splitlines()[0].split()[-1])
+    assert account.must_change_password
+    assert browser.get("/password").status_code == 302
+    assert list(AuditRow.objects.values_list("action", "target")) == [("reset password", "admin")]
+    Account.objects.update(identity="https://issuer subject")
+    for name in ("admin", "nobody"):
+        with pytest.raises(CommandError, match=name):
+            call_command("reset_password", name)
