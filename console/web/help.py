@@ -116,7 +116,7 @@ PAGES: dict[str, tuple[str, ...]] = {
     ),
     "copy_keys": (
         "Compares the keys of another prefix, cluster, revision or backup with these, and copies "
-        "what differs. To restore a prefix from a backup, choose the backup and the same prefix "
+        "the ones you select. To restore a prefix from a backup, choose the backup and the same prefix "
         "on both sides.",
     ),
     "delete_selected": (

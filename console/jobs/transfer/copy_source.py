@@ -52,4 +52,4 @@ def source_of(keys: Iterable[Key], prefix: bytes, target: bytes, name: str) -> S
         if not count:
             raise KeyFileError("there are no keys under this prefix")
 
-    return keep(lines(), "ndjson", name)
+    return replace(keep(lines(), "ndjson", name), is_copy=True)

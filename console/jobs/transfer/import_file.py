@@ -40,12 +40,19 @@ class Source:
     takes_leases: bool = False
     deletes_under: str | None = None
     """The prefix under which keys that aren't in the file are deleted, as byte text."""
+    is_copy: bool = False
+    """Whether the keys come from a cluster or a backup, and the user selects among them."""
 
     @property
     def path(self) -> Path:
         return _directory() / self.token
 
+    @property
+    def differences_path(self) -> Path:
+        return self.path.with_suffix(".differences")
+
     def forget(self) -> None:
+        self.differences_path.unlink(missing_ok=True)
         self.path.unlink(missing_ok=True)
 
 

@@ -20,7 +20,7 @@ from console.domain.transfer.plan import Plan
 from console.domain.transfer.revert import Revert, rewind_of
 from console.domain.transfer.rewind import Rewind
 from console.encryption import decrypt, encrypt
-from console.jobs.transfer import import_file
+from console.jobs.transfer import differences, import_file
 from console.jobs.transfer.import_file import Source
 from console.jobs.transfer.write_batch import write_batch
 from console.jobs.worker import Actor, Step, Stopped, Worker, stage
@@ -107,13 +107,17 @@ def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int
     """Compares the entries of a file, and reports the progress."""
     plan = Plan(base)
     yield 0, plan
-    for number, (entry, now, change) in enumerate(import_file.compared(reader, source, base), 1):
-        plan.with_lease += bool(entry.lease)
-        if change:
-            plan.add(entry.key, change.kind, change)
-        else:
-            plan.counts["same" if now and now.value == entry.value else "skipped"] += 1
-        yield number, plan
+    with differences.recording(source) as record:
+        for number, (entry, now, change) in enumerate(
+            import_file.compared(reader, source, base), 1
+        ):
+            plan.with_lease += bool(entry.lease)
+            if change:
+                plan.add(entry.key, change.kind, change)
+                record(change)
+            else:
+                plan.counts["same" if now and now.value == entry.value else "skipped"] += 1
+            yield number, plan
 
 
 def reader_for(rewind: Rewind, reader: Reader) -> Reader:
@@ -220,6 +224,9 @@ class ImportJob(_WriteJob):
 
     def changes(self, reader: Reader) -> Iterator[Change]:
         source = Source(**self.params["source"])
+        if source.is_copy:
+            yield from differences.selected(source, int(self.params["selection"], 16))
+            return
         for _, _, change in import_file.compared(reader, source, int(self.params["base"])):
             if change:
                 yield change

@@ -38,7 +38,7 @@ def job_context(job: Job) -> dict[str, Any]:
     return {
         "job": job,
         "cluster": job.cluster,
-        "kind": "Revert" if _is_revert(job) and job.kind == Job.Kind.REWIND else "",
+        "kind": _kind(job),
         "about": _description(job),
         "state": state,
         "headline": "partly done" if is_partly_done else ENDED.get(state, state),
@@ -56,6 +56,13 @@ def job_context(job: Job) -> dict[str, Any]:
         "undo_url": _undo_url(job) if written and state != Job.State.RUNNING else None,
         "back_url": list_url(job.cluster, b""),
     }
+
+
+def _kind(job: Job) -> str:
+    """The job's name, if it is more specific than its kind."""
+    if "selection" in job.result:
+        return "Copy"
+    return "Revert" if _is_revert(job) and job.kind == Job.Kind.REWIND else ""
 
 
 def _is_revert(job: Job) -> bool:

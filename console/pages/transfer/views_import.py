@@ -32,11 +32,12 @@ from console.jobs.transfer.write_job import import_plan, kept_plan, stages
 from console.jobs.worker import Busy
 from console.models import Cluster, Job, Snapshot
 from console.pages.keys.context import keys_context
+from console.pages.transfer.comparison import Comparison, go_to_page, posted_selection, render_page
 from console.pages.transfer.jobs import begin, busy, planned
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import cluster_error
-from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
+from console.web.errors import cluster_error, plain
+from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, page_url
 from console.web.visibility import sees_all_results
 from kvserver.client.backup import BackupError
 from kvserver.client.batches import OPS_MAX
@@ -62,6 +63,8 @@ def import_keys(request: WriteRequest) -> HttpResponse:
     }
     try:
         if request.method == "POST":
+            if "comparison" in request.POST:
+                return _comparison(request, may_start=True)
             if request.POST.get("step") == "start":
                 return _start(request, page)
             return _upload(request, page)
@@ -149,6 +152,10 @@ def _stored_plan(request: ConsoleRequest) -> tuple[Source, Plan]:
 def _show(
     request: ConsoleRequest, page: dict[str, Any], source: Source, plan: Plan, **extra: Any
 ) -> HttpResponse:
+    if source.is_copy:
+        result = {"base": plan.base, "counts": dict(plan.counts)}
+        request.session[SESSION_KEY] |= {"result": result}
+        return go_to_page(request, source)
     first = plan.first_batch
     context = {
         **page,
@@ -185,6 +192,8 @@ def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]
 def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     pending = _pending_import(request)
     source = _with_form_options(request, Source(**pending["source"]))
+    if source.is_copy:  # a comparison in another tab has replaced the upload
+        raise KeyFileError("the file is not here any more: send it again")
     try:
         base = number_of(request.POST.get("base", ""))
         total = number_of(request.POST.get("changes", ""))
@@ -202,9 +211,51 @@ def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     return redirect("key_job", request.cluster.slug, job.pk)
 
 
+def _comparison(request: ConsoleRequest, *, may_start: bool = False) -> HttpResponse:
+    """Show a page of the session's comparison, change its selection, or copy the selected keys."""
+    comparison = _pending_comparison(request)
+    if comparison is None:
+        text = "Comparisons last an hour, or until you start another. Compare the keys again."
+        back = page_url(request.cluster, "copy_keys")
+        return plain(request, "This comparison has expired", text, 410, back=back)
+    if request.method != "POST":
+        kept = request.session[SESSION_KEY].get("selection")
+        return render_page(request, comparison, int(kept, 16) if kept else comparison.everything)
+    selection = posted_selection(request, comparison)
+    request.session[SESSION_KEY] |= {"selection": f"{selection:x}"}
+    if not may_start or request.POST.get("step") != "start":
+        page = comparison.page(request.POST.get("go") or request.POST.get("page"))
+        return go_to_page(request, comparison.source, str(page.number))
+    if not selection:
+        return render_page(request, comparison, selection, is_nothing_selected=True)
+    if not is_confirmed(request):
+        return render_page(request, comparison, selection, confirm_error=WRONG_NAME)
+    parameters = {
+        "source": asdict(comparison.source),
+        "base": str(comparison.base),
+        "selection": f"{selection:x}",
+    }
+    job = begin(request, Job.Kind.IMPORT, parameters, stages("Keys written", selection.bit_count()))
+    del request.session[SESSION_KEY]
+    return redirect("key_job", request.cluster.slug, job.pk)
+
+
+def _pending_comparison(request: ConsoleRequest) -> Comparison | None:
+    """The comparison that the request names, if it is still the session's."""
+    pending = request.session.get(SESSION_KEY) or {}
+    if pending.get("cluster") != request.cluster.pk or "result" not in pending:
+        return None
+    source = Source(**pending["source"])
+    token = request.POST.get("comparison") or request.GET.get("comparison")
+    is_current = source.token == token and source.differences_path.exists()
+    return Comparison(source, **pending["result"]) if is_current else None
+
+
 @allow(Role.EDITOR, "GET", "POST")
 def copy_keys(request: ConsoleRequest) -> HttpResponse:
     params = request.POST if request.method == "POST" else request.GET
+    if "comparison" in params:
+        return _comparison(request)
     fields = {name: params.get(name, "") for name in ("source", "prefix", "revision", "target")}
     page: dict[str, Any] = {
         **keys_context("Compare and copy"),
@@ -281,4 +332,7 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
         keys = keys_under(Reader(cluster), prefix, revision)
         text = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
     note_read(request, "compare keys", f"{text}: {show(prefix) or 'all keys'}")
-    return source_of(keys, prefix, target, f"{text}: {show(prefix) or 'all keys'}")
+    origin, destination = show(prefix) or "all keys", show(target) or "all keys"
+    if kind == "backup" or text != request.cluster.name:
+        origin, destination = f"{text}: {origin}", f"{request.cluster.name}: {destination}"
+    return source_of(keys, prefix, target, f"{origin} → {destination}")

@@ -9,8 +9,9 @@ from console.cluster_api import Reader
 from console.domain.byte_text import show
 from console.jobs import runner as work
 from console.models import Cluster, Snapshot
+from console.pages.transfer import comparison, views_import
 from kvserver.client.key_ranges import prefix_range
-from tests.console.support.pages import counts, errors, hidden
+from tests.console.support.pages import counts, errors, fact, hidden, links, select, texts
 from tests.console.support.store import Store
 
 
@@ -27,13 +28,18 @@ def synchronous_jobs(monkeypatch) -> None:
 
 def compare(browser, prefix: bytes, target: bytes, **more: str):
     form = {"source": "cluster:one", "prefix": show(prefix), "target": show(target), **more}
-    return browser.post(reverse("copy_keys", args=["one"]), form)
+    return browser.post(reverse("copy_keys", args=["one"]), form, follow=True)
 
 
-def apply(browser, plan) -> None:
-    form = {**hidden(plan.text), "step": "start"}
-    response = browser.post(reverse("import_keys", args=["one"]), form, follow=True)
-    assert response.status_code == 200
+def submit(browser, page, route: str = "copy_keys", **fields):
+    """Send the form of a comparison with its checkboxes as they are, unless `fields` has others."""
+    checked = [box["value"] for box in select(page, "[name=difference][checked]")]
+    form = {**hidden(page.text), "difference": checked, **fields}
+    return browser.post(reverse(route, args=["one"]), form, follow=True)
+
+
+def apply(browser, page, status: int = 200, **fields) -> None:
+    assert submit(browser, page, "import_keys", step="start", **fields).status_code == status
 
 
 def values(prefix: bytes) -> dict[bytes, bytes | None]:
@@ -93,3 +99,52 @@ def test_copy_from_an_empty_source_is_rejected(as_editor, store: Store) -> None:
     response = compare(as_editor, b"/nothing/", b"/nothing/", revision=str(store.revision()))
     assert response.status_code == 422
     assert errors(response) == {"source"}
+
+
+@pytest.mark.also_on_etcd
+@pytest.mark.parametrize("is_job", [False, True])
+def test_selection_survives_paging_and_only_selected_keys_are_written(
+    as_editor, store: Store, prefix: bytes, monkeypatch, is_job: bool
+) -> None:
+    monkeypatch.setattr(comparison, "PAGE_DIFFERENCES", 2)
+    source, target = prefix + b"staging/", prefix + b"prod/"
+    for key in (b"a", b"b", b"c"):
+        store.put(source + key, b"new")
+    for key in (b"a", b"x", b"y"):
+        store.put(target + key, b"old")
+    if is_job:
+        monkeypatch.setattr(views_import, "AT_ONCE_BYTES_MAX", 0)
+    page = compare(as_editor, source, target, deletes="on")
+    if is_job:
+        page = as_editor.get(next(link for link in links(page) if "plan=" in link), follow=True)
+    assert fact(page, "direction") == f"{show(source)} → {show(target)}"
+    listed = []
+    for checked, following in ((["1"], 2), (["2"], 3), (["4"], 1)):
+        listed += texts(page, ".differences .check .mono")
+        page = submit(as_editor, page, difference=checked, go=following)
+    assert listed == [show(target) + name for name in "abcxy"]
+    apply(as_editor, page)
+    assert values(target) == {b"a": b"old", b"b": b"new", b"c": b"new", b"x": b"old"}
+
+
+@pytest.mark.also_on_etcd
+def test_copy_keeps_a_key_that_changed_after_the_comparison(
+    as_editor, store: Store, prefix
+) -> None:
+    store.put(prefix + b"a/key", b"copied")
+    page = compare(as_editor, prefix + b"a/", prefix + b"b/")
+    store.put(prefix + b"b/key", b"theirs")
+    apply(as_editor, page)
+    assert values(prefix + b"b/") == {b"key": b"theirs"}
+
+
+def test_replaced_comparison_and_empty_selection_write_nothing(
+    as_editor, store: Store, prefix: bytes
+) -> None:
+    store.put(prefix + b"a/key", b"v")
+    replaced = compare(as_editor, prefix + b"a/", prefix + b"b/")
+    page = compare(as_editor, prefix + b"a/", prefix + b"c/")
+    apply(as_editor, replaced, 410)
+    apply(as_editor, page, 400, selection="-1")
+    apply(as_editor, submit(as_editor, page, select="none"), 422)
+    assert values(prefix) == {b"a/key": b"v"}
