@@ -225,10 +225,18 @@
   });
   document.addEventListener("htmx:wsClose", async () => {
     if (++failedHandshakes < 2 || socketHint()) return;
-    const hint = document.getElementById("no-websockets");
-    const response = await fetch(hint.dataset.probe).catch(() => null);
-    if (response?.ok && failedHandshakes > 0 && !socketHint())
-      document.getElementById("main").prepend(hint.content.cloneNode(true));
+    const url = document.querySelector("[data-health-url]").dataset.healthUrl;
+    const response = await fetch(url).catch(() => null);
+    if (!response?.ok || failedHandshakes < 0 || socketHint()) return;
+    const hint = Object.assign(document.createElement("p"), {
+      className: "banner warn",
+      role: "alert",
+      textContent:
+        "Live updates can't connect. If the console is behind a reverse proxy, configure it to " +
+        "forward the Upgrade and Connection headers.",
+    });
+    hint.dataset.state = "no-websockets";
+    document.getElementById("main").prepend(hint);
   });
 
   // --- keyboard ----------------------------------------------------------------------------------

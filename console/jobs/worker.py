@@ -127,16 +127,16 @@ def mark_interrupted(older_than_seconds: float = 0, among: Iterable[int] | None 
             for step in job.steps:
                 if step["state"] == "running":
                     step["state"], step["detail"] = _unfinished(job)
-            close(job, Job.State.INTERRUPTED, "The console stopped or lost its database.")
+            close(job, Job.State.INTERRUPTED, "The console stopped or lost its database connection.")
     return len(jobs)
 
 
 def _unfinished(job: Job) -> tuple[str, str]:
     if job.kind in READS_ONLY:
-        return "interrupted", "the console stopped meanwhile"
+        return "interrupted", ""
     if LANES.get(Job.Kind(job.kind)) == Job.Lane.KEYS:
-        return "unknown", "the console stopped meanwhile: the batch it was at may have been written"
-    return "unknown", "the console stopped meanwhile: the member may have finished"
+        return "unknown", "one more batch may have been written"
+    return "unknown", "the member may have finished"
 
 
 def close(job: Job, state: str, detail: str) -> None:
