@@ -119,7 +119,9 @@ def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") ->
     """Record that the account sees secrets, and stop masking them for the rest of the request."""
     state = masking.current()
     if not state.is_revealed:
-        note_read(request, action, target, detail=request.path)
+        query = request.GET.copy()
+        query.pop("q", None)  # a search text may be a secret
+        note_read(request, action, target, f"{request.path}?{query.urlencode(safe='/')}")
         state.is_revealed = True
 
 

@@ -127,7 +127,9 @@ def mark_interrupted(older_than_seconds: float = 0, among: Iterable[int] | None 
             for step in job.steps:
                 if step["state"] == "running":
                     step["state"], step["detail"] = _unfinished(job)
-            close(job, Job.State.INTERRUPTED, "The console stopped or lost its database connection.")
+            close(
+                job, Job.State.INTERRUPTED, "The console stopped or lost its database connection."
+            )
     return len(jobs)
 
 

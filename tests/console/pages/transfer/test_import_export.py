@@ -124,13 +124,13 @@ def test_export_can_be_imported_into_another_cluster(
     assert counts(plan) == {"created": 22, "changed": 0, "same": 0, "with-lease": 22}
     assert "leases-ignored" in states(plan)
     assert store.revision() == before  # a dry run writes nothing
-    assert AuditRow.objects.count() == 0
+    assert AuditRow.objects.get().action == "export keys"
     done = apply(as_editor, plan)
     assert fact(done, "written") == "22"
     for key, value in values.items():
         found = store.get(key)
         assert (found.value, found.lease) == (value, 0)
-    row = AuditRow.objects.get()
+    row = AuditRow.objects.exclude(action="export keys").get()
     assert (row.action, row.outcome) == ("import keys", "done")
     assert numbers(row.target)[-2:] == [1, 22]
     assert fact(upload(as_editor, data, kind), "same") == "22"
