@@ -13,6 +13,7 @@ from console.cluster_api.errors import (
     Denied,
     NoLeader,
     OutcomeUnknown,
+    RuleViolation,
     TooLarge,
     Unreachable,
 )
@@ -26,6 +27,7 @@ __all__ = [
     "NoLeader",
     "OutcomeUnknown",
     "Reader",
+    "RuleViolation",
     "TooLarge",
     "Unreachable",
     "Writer",

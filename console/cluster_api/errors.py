@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvserver.client import CallFailed
 from kvserver.client.errors import DEFINITE_FAILURES
 from kvserver.errors import Code
+
+RULE_MESSAGE = re.compile(r"keydeck: (?:rule |.* is not a rule: )")
 
 
 class ClusterError(Exception):
@@ -36,6 +39,10 @@ class Denied(ClusterError):
     """The connection's etcd user may not do this, or could not sign in."""
 
 
+class RuleViolation(ClusterError):
+    """A prefix rule has rejected the request, or the request would store an invalid rule."""
+
+
 class TooLarge(ClusterError):
     """The response exceeds the console's maximum message size."""
 
@@ -59,6 +66,8 @@ def domain_error(error: CallFailed) -> ClusterError:
     is_response_dropped = error.is_write and "Received message larger" in error.message
     if error.is_outcome_unknown or is_response_dropped:
         kind = OutcomeUnknown
+    elif RULE_MESSAGE.match(error.message):
+        kind = RuleViolation
     elif error.message in DEFINITE_FAILURES:
         kind = ClusterError
     elif error.code in {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED}:

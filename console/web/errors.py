@@ -18,6 +18,7 @@ from console.cluster_api import (
     Denied,
     NoLeader,
     OutcomeUnknown,
+    RuleViolation,
     TooLarge,
     Unreachable,
 )
@@ -45,6 +46,11 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "The cluster refuses this connection",
         403,
         "The etcd user of this connection may not do this, or could not sign in.",
+    ),
+    RuleViolation: (
+        "Rejected by a rule",
+        422,
+        "The request doesn't meet the cluster's rules for these keys.",
     ),
     TooLarge: (
         "The answer is too large for a page",

@@ -114,10 +114,18 @@ PAGES: dict[str, tuple[str, ...]] = {
         "Stores a file as a value, byte for byte. An existing key is replaced only if it hasn't "
         "changed since this page was opened.",
     ),
+    **dict.fromkeys(
+        ("rules", "edit_rule"),
+        (
+            "A rule restricts the values, deletions and request rates under a prefix. It is stored "
+            "as a key under keydeck/rules/; delete that key to remove the rule.",
+            "Only Keydeck members enforce rules. With authentication, only root can change them.",
+        ),
+    ),
     "copy_keys": (
         "Compares the keys of another prefix, cluster, revision or backup with these, and copies "
-        "the ones you select. To restore a prefix from a backup, choose the backup and the same prefix "
-        "on both sides.",
+        "the ones you select. To restore a prefix from a backup, choose the backup and the same "
+        "prefix on both sides.",
     ),
     "delete_selected": (
         "Deletes the selected keys in one transaction, unless one of them has changed since this "

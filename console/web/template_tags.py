@@ -10,7 +10,7 @@ from typing import Any
 from django import template
 from django.template import Context
 from django.urls import reverse
-from django.utils.html import format_html, format_html_join
+from django.utils.html import escape, format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.timezone import localtime
 
@@ -20,6 +20,9 @@ from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
 from console.domain.keys.search import Excerpt
 from console.domain.values import masking
+from console.domain.values.decoders import Decoded
+from console.domain.values.diff import Row
+from console.domain.values.invisible import mark_invisible
 from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.authors import Change, changes_of
@@ -62,6 +65,23 @@ def highlight(found: Excerpt) -> SafeString:
 def tree_id(path: bytes) -> str:
     """The id of a folder's rows in the tree."""
     return f"t{blake2s(path, digest_size=8).hexdigest()}"
+
+
+@register.filter
+def value_html(value: Decoded | str) -> SafeString:
+    """A decoded value or a text, with its invisible characters marked."""
+    html = escape(value) if isinstance(value, str) else value.html or escape(value.text)
+    return mark_safe(mark_invisible(html))
+
+
+@register.filter
+def diff_line(row: Row) -> SafeString:
+    """A line of a diff, with its changed words and invisible characters marked."""
+    html, at = "", 0
+    for start, end in row.changed:
+        html += f"{escape(row.text[at:start])}<mark>{escape(row.text[start:end])}</mark>"
+        at = end
+    return mark_safe(mark_invisible(html + escape(row.text[at:])))
 
 
 @register.filter

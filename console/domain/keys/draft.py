@@ -29,12 +29,17 @@ class Draft:
     """The ID of the lease to attach, in hex. For an existing key it is only used if `attaches`."""
     duration_text: str = ""
     """The duration of a lease that is granted for a new key."""
+    line_endings: str = ""
+    """Either "crlf" or "lf" if the value had CRLF line endings when the edit began, else empty."""
 
     @classmethod
     def from_post(cls, post: Mapping[str, str], key_text: str | None = None) -> Draft:
+        endings = post.get("line_endings", "")
+        line_end = "\r\n" if endings == "crlf" else "\n"
         return cls(
+            line_endings=endings,
             key_text=post.get("key", "") if key_text is None else key_text,
-            value_text=submitted_bytes(post.get("value", "")).decode(),
+            value_text=submitted_bytes(post.get("value", ""), line_end).decode(),
             base=_number(post.get("base", "")),
             held_lease=_number(post.get("held_lease", "")),
             detaches=bool(post.get("detach")) or post.get("choice") == "detach",

@@ -7,10 +7,12 @@ decoder that fits the value and links to the others.
 from __future__ import annotations
 
 import base64
+import codecs
 import json
 import re
 import unicodedata
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from html import escape
 from typing import Any
@@ -20,6 +22,8 @@ from pygments import highlight
 from pygments.formatters import HtmlFormatter
 from pygments.lexers import JsonLexer
 
+from console.domain.values import message_pack
+from console.domain.values.encodings import GZIP_MAGIC, INFLATED_BYTES_MAX, from_base64, from_gzip
 from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
 from kvserver.kubernetes.errors import ObjectError
@@ -41,12 +45,14 @@ YamlReader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 @dataclass(frozen=True, slots=True)
 class Decoded:
     """A decoded value. `text` is plain text; `html` is highlighted, escaped markup, or None. They
-    contain `shown` of the value's `size` bytes."""
+    contain `shown` of the value's `size` bytes. `size` is a lower bound unless
+    `is_size_known`."""
 
     text: str
     shown: int
     size: int
     html: str | None = None
+    is_size_known: bool = True
     is_masked: bool = False
 
     @property
@@ -65,10 +71,11 @@ class Decoder:
 def editable_text(value: bytes) -> str | None:
     """The value as text, if a browser's text area gives back exactly these bytes; else None.
 
-    Form submission rewrites line ends and an HTML parser replaces NUL, so a value with a carriage
-    return or a NUL would be saved back changed.
+    Form submission rewrites line ends and an HTML parser replaces NUL, so the value must have no
+    NUL, and its lines must all end with LF or all with CRLF.
     """
-    if b"\r" in value or b"\0" in value:
+    endings = {value.count(ending) for ending in (b"\r", b"\n", b"\r\n")}
+    if (b"\r" in value and len(endings) > 1) or b"\0" in value:
         return None
     try:
         return value.decode()
@@ -76,9 +83,9 @@ def editable_text(value: bytes) -> str | None:
         return None
 
 
-def submitted_bytes(text: str) -> bytes:
-    """The text of a text area without the CRLF that browsers send for line ends."""
-    return text.replace("\r\n", "\n").replace("\r", "\n").encode()
+def submitted_bytes(text: str, line_end: str = "\n") -> bytes:
+    """The text of a text area, with `line_end` instead of the CRLF that browsers always send."""
+    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\n", line_end).encode()
 
 
 def why_not_editable(value: bytes) -> str:
@@ -89,7 +96,7 @@ def why_not_editable(value: bytes) -> str:
         return f"byte {error.start} is not UTF-8"
     if b"\0" in value:
         return "it contains a NUL byte, which a web form cannot carry"
-    return "it contains carriage returns, which a web form would rewrite"
+    return "it has mixed line endings or a lone carriage return, which a web form would rewrite"
 
 
 def is_text(value: bytes) -> bool:
@@ -113,8 +120,8 @@ def is_json(value: bytes) -> bool:
 
 def visible(text: str) -> str:
     r"""Escape control characters and bidirectional overrides (as `\u202e`), so that a value can't
-    change how the page is displayed."""
-    return text.translate(_shown)
+    change how the page is displayed. CRLF is kept; pages mark it (invisible.py)."""
+    return "\r\n".join(part.translate(_shown) for part in text.split("\r\n"))
 
 
 HIDDEN = frozenset({"Cc", "Cf", "Zl", "Zp"})
@@ -297,11 +304,54 @@ def _object_text(content: dict[str, Any], value: bytes) -> Decoded:
     return _highlighted_yaml(text, len(value))
 
 
+def decode_gzip(value: bytes) -> Decoded:
+    content = from_gzip(value) or b""
+    if len(content) <= INFLATED_BYTES_MAX:
+        return _decode_content(content)
+    with suppress(UnicodeDecodeError):  # drop an incomplete last character of a text
+        content = codecs.getincrementaldecoder("utf-8")().decode(content).encode()
+    decoded = _decode_content(content)
+    shown = min(decoded.shown, INFLATED_BYTES_MAX - 1)
+    return replace(decoded, shown=shown, size=INFLATED_BYTES_MAX, is_size_known=False)
+
+
+def is_base64(value: bytes) -> bool:
+    """Whether the value is base64 with padding or of a known format. Many words are valid too."""
+    content = from_base64(value)
+    if not content:
+        return False
+    is_known = is_text(content) or content.startswith((GZIP_MAGIC, MAGIC))
+    return is_known or value.rstrip().endswith(b"=") or message_pack.to_json(content) is not None
+
+
+def decode_base64(value: bytes) -> Decoded:
+    content = from_base64(value) or b""
+    return fitting(content)[0].decode(content)
+
+
+def decode_message_pack(value: bytes) -> Decoded:
+    return _decode_content(message_pack.to_json(value) or b"")
+
+
+def _decode_content(content: bytes) -> Decoded:
+    """Decode and mask what an encoded value contains. Nested gzip stays compressed, because it may
+    be nested without end."""
+    return next(item for item in fitting(content) if item.name != "gzip").decode(content)
+
+
 DECODERS = (
     Decoder("kubernetes", "Kubernetes", is_kubernetes, decode_kubernetes),
+    Decoder("gzip", "gzip", lambda value: from_gzip(value) is not None, decode_gzip),
     Decoder("json", "JSON", is_json, decode_json),
     Decoder("yaml", "YAML", is_yaml, decode_yaml),
     Decoder("text", "Text", is_text, decode_text),
+    Decoder("base64", "Base64", is_base64, decode_base64),
+    Decoder(
+        "msgpack",
+        "MessagePack",
+        lambda value: bool(message_pack.to_json(value)),
+        decode_message_pack,
+    ),
     Decoder("protobuf", "Protobuf guess", is_message, decode_protobuf),
     Decoder("hex", "Hex", lambda value: True, decode_hex),
 )
@@ -312,6 +362,8 @@ def fitting(value: bytes) -> list[Decoder]:
     masked secrets has only one decoder, which shows the masked text."""
     shown = masked(value)
     if shown != value:
-        best = next(decoder for decoder in DECODERS if decoder.fits(shown))
+        best = next(
+            decoder for decoder in DECODERS if decoder.name != "gzip" and decoder.fits(shown)
+        )
         return [replace(best, decode=lambda _: replace(best.decode(shown), is_masked=True))]
     return [decoder for decoder in DECODERS if decoder.fits(value)]

@@ -2,21 +2,34 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
+from difflib import SequenceMatcher
+from itertools import accumulate, groupby, pairwise
 
+from console.domain.values import message_pack
 from console.domain.values.decoders import (
     decode_hex,
+    decode_json,
     decode_kubernetes,
+    is_json,
     is_kubernetes,
     is_text,
     visible,
 )
-from console.domain.values.masking import masked_pair
+from console.domain.values.encodings import INFLATED_BYTES_MAX, from_gzip
+from console.domain.values.masking import SecretValue, masked_pair
 from kvserver.client.line_diff import hunks
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
 LINES_MAX = 5_000
 """The maximum number of lines per side; longer texts would take seconds to compare."""
+MARKED_PAIRS_MAX = 200
+MATCHED_WORDS_MAX = 80
+"""Limits on marking changes within lines, because matching words takes more than linear time."""
+WORD = re.compile(r"\w+|[ \t]+|.")
+NO_NEWLINE = "\n"
+"""Appended to a last line without a newline, so that it differs from the same line with one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +38,9 @@ class Row:
 
     kind: str
     text: str
+    changed: tuple[tuple[int, int], ...] = ()
+    """The start and end of each part of `text` that differs from the line's other version."""
+    lacks_newline: bool = False
 
     @property
     def sign(self) -> str:
@@ -46,27 +62,86 @@ class Diff:
 def compare(before: str, after: str) -> Diff:
     """The differences between `before` and `after`, with three lines of context."""
     old, new = _lines(before), _lines(after)
+    if old and new and before.endswith("\n") != after.endswith("\n"):
+        (new if before.endswith("\n") else old)[-1] += NO_NEWLINE
     if max(len(old), len(new)) > LINES_MAX:
         return Diff((), 0, 0, is_too_long=before != after)
     rows: list[Row] = []
     shown = 0
     for hunk in hunks(old, new):
         _gap(rows, hunk.old.start - shown)
-        rows += [Row(KINDS[sign], line) for sign, line in hunk.lines]
+        rows += [
+            Row(KINDS[sign], line.removesuffix(NO_NEWLINE), (), line.endswith(NO_NEWLINE))
+            for sign, line in hunk.lines
+        ]
         shown = hunk.old.stop
     if rows:
         _gap(rows, len(old) - shown)
     added, removed = (sum(row.kind == kind for row in rows) for kind in ("add", "del"))
+    _mark_changes(rows)
     return Diff(tuple(rows), added, removed)
+
+
+def _mark_changes(rows: list[Row]) -> None:
+    """Pair removed lines with the added lines that follow, and mark the words that differ."""
+    runs = [list(run) for _, run in groupby(range(len(rows)), lambda at: rows[at].kind)]
+    pairs = [
+        pair
+        for first, second in pairwise(runs)
+        if (rows[first[0]].kind, rows[second[0]].kind) == ("del", "add")
+        for pair in zip(first, second, strict=False)
+    ]
+    for pair in pairs[:MARKED_PAIRS_MAX]:
+        sides = [WORD.findall(rows[at].text) for at in pair]
+        for at, words, spans in zip(pair, sides, _changed_words(*sides), strict=True):
+            offsets = [0, *accumulate(map(len, words))]
+            changed = tuple((offsets[start], offsets[end]) for start, end in spans if start < end)
+            if changed != ((0, offsets[-1]),):  # the row's colour shows that all of it differs
+                rows[at] = replace(rows[at], changed=changed)
+
+
+def _changed_words(old: list[str], new: list[str]) -> list[list[tuple[int, int]]]:
+    """For each of two lines, the ranges of words that the other doesn't have."""
+    start = _common_length(old, new)
+    end = _common_length(old[start:][::-1], new[start:][::-1])
+    old, new = old[start : len(old) - end], new[start : len(new) - end]
+    edits = [(0, len(old), 0, len(new))]
+    if max(len(old), len(new)) <= MATCHED_WORDS_MAX:
+        edits = [op[1:] for op in SequenceMatcher(None, old, new).get_opcodes() if op[0] != "equal"]
+    return [[(start + edit[at], start + edit[at + 1]) for edit in edits] for at in (0, 2)]
+
+
+def _common_length(old: list[str], new: list[str]) -> int:
+    pairs = enumerate(zip(old, new, strict=False))
+    return next((at for at, (a, b) in pairs if a != b), min(len(old), len(new)))
 
 
 def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
     """Compare two values line by line: as text if both are text or Kubernetes objects, otherwise as
-    hex dumps. None counts as empty. Secrets are masked."""
-    sides = masked_pair(before or b"", after or b"")
+    hex dumps. None counts as empty. Secrets are masked, and gzip and MessagePack are decoded."""
+    sides = masked_pair(*_contents(before or b"", after or b""))
     if all(is_text(value) or is_kubernetes(value) for value in sides):
         return compare(*map(_readable, sides))
     return compare(*(decode_hex(value).text + "\n" if value else "" for value in sides))
+
+
+def _contents(before: bytes, after: bytes) -> tuple[bytes, bytes]:
+    """Decode both values, unless that would hide a difference or the name of a secret."""
+    if isinstance(before, SecretValue) or isinstance(after, SecretValue):
+        return before, after
+    for decode in (from_gzip, _message_pack_text):
+        old, new = (decode(value) if value else b"" for value in (before, after))
+        if old is None or new is None or max(len(old), len(new)) > INFLATED_BYTES_MAX:
+            continue
+        if old != new:
+            before, after = old, new
+    return before, after
+
+
+def _message_pack_text(value: bytes) -> bytes | None:
+    content = message_pack.to_json(value)
+    decoded = decode_json(content) if content and is_json(content) else None
+    return None if decoded is None or decoded.is_cut else decoded.text.encode()
 
 
 def _readable(value: bytes) -> str:
@@ -79,10 +154,4 @@ def _gap(rows: list[Row], lines: int) -> None:
 
 
 def _lines(text: str) -> list[str]:
-    """Lines without line ends. A missing newline at the end of the text counts as a difference."""
-    if not text:
-        return []
-    lines = text.split("\n")
-    if lines[-1] == "":
-        return lines[:-1]
-    return [*lines[:-1], lines[-1] + "  (no newline at the end)"]
+    return text.removesuffix("\n").split("\n") if text else []

@@ -15,6 +15,7 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, recorded, reveal
 from console.cluster_api import ClusterError, Compacted
+from console.cluster_api.rules import violation_of
 from console.domain.byte_text import show
 from console.domain.durations import parse_seconds
 from console.domain.keys.draft import Draft
@@ -73,7 +74,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         if errors or request.POST.get("step") == "edit":
             context = {**page, "draft": draft, "errors": errors}
             return render(request, "keys/form.html", context, status=422 if errors else 200)
-        step = _put if request.POST.get("step") == "put" else _review
+        step = _put if request.POST.get("step") == "put" else review
         return step(request, draft, page)
     with attempt(f"Reading the key {show(name)}", **page):
         found, _ = request.reader.key(name)
@@ -86,7 +87,11 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         return render(request, "keys/not_editable.html", context, status=409)
     _reveal_for_editing(request, found)
     draft = Draft(
-        key_text=show(name), value_text=text, base=found.mod_revision, held_lease=found.lease
+        key_text=show(name),
+        value_text=text,
+        base=found.mod_revision,
+        held_lease=found.lease,
+        line_endings="crlf" if "\r\n" in text else "",
     )
     context = {
         **page,
@@ -106,11 +111,11 @@ def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
             reveal(request, show(version.key), "open secret in editor")
 
 
-def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
+def review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     """Show the diff of an edit without writing it."""
     with attempt(f"Reading the key {draft.key_text}", **page):
         current, newest = request.reader.key(draft.key)
-    if current is None or current.mod_revision != draft.base:
+    if (current.mod_revision if current else 0) != draft.base:
         return _conflict(request, draft, current, newest, page)
     _reveal_for_editing(request, current)
     context = {
@@ -118,7 +123,10 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
         "draft": draft,
         "found": current,
         "diff": compare(_text(current), visible(draft.value_text)),
-        "problem": problem_of(draft.key, current.value, draft.value_text),
+        "problem": problem_of(draft.key, current.value if current else None, draft.value_text),
+        "violation": violation_of(
+            request.reader, request.cluster.user_name, draft.key, draft.value
+        ),
         "command": put_command(request, draft.put, draft.base),
     }
     return render(request, "keys/review.html", context)

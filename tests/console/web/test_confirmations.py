@@ -64,7 +64,10 @@ DANGER_LEVELS: dict[str, Action] = {
                 "copy_keys",
                 "favourite",
             ),
-            *("export_selected",),
+            *(
+                "edit_rule",
+                "export_selected",
+            ),
         ),
         Action(CONSOLE_ONLY),
     ),

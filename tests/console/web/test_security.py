@@ -42,7 +42,7 @@ def test_templates_have_no_inline_scripts_or_styles(path: Path) -> None:
     text = path.read_text()
     assert not re.search(r"<script(?![^>]*\bsrc=)", text)
     assert not re.search(r"<style|\sstyle=|\son[a-z]+=|javascript:", text)
-    assert "|safe" not in text.replace("{{ decoded.html|safe }}", "")
+    assert "|safe" not in text
 
 
 def test_pages_load_nothing_from_other_hosts(client: Browser, db) -> None:

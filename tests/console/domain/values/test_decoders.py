@@ -18,7 +18,8 @@ from console.domain.values.decoders import (
 
 def form_round_trip(text: str) -> bytes:
     """Return the bytes that are saved after a browser submits the text with CRLF line ends."""
-    return submitted_bytes(text.replace("\n", "\r\n"))
+    sent = text.replace("\r\n", "\n").replace("\n", "\r\n")
+    return submitted_bytes(sent, "\r\n" if "\r\n" in text else "\n")
 
 
 @given(st.one_of(st.binary(max_size=50), st.text(max_size=50).map(str.encode)))
@@ -30,7 +31,12 @@ def test_editable_value_is_unchanged_after_a_round_trip(value: bytes) -> None:
 
 @pytest.mark.parametrize(
     ("value", "why"),
-    [(b"a\xff", "byte 1 is not UTF-8"), (b"a\0b", "NUL"), (b"a\r\nb", "carriage return")],
+    [
+        (b"a\xff", "byte 1 is not UTF-8"),
+        (b"a\0b", "NUL"),
+        (b"a\rb", "carriage return"),
+        (b"a\r\nb\n", "mixed"),
+    ],
 )
 def test_value_that_is_not_editable_has_a_reason(value: bytes, why: str) -> None:
     assert editable_text(value) is None

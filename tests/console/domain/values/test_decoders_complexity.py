@@ -18,6 +18,7 @@ minute."""
 MEMORY_BYTES_MAX = 1024**3
 
 READ_ALL = r"""
+import gzip
 from console.domain.values import decoders, diff, merge
 
 size = 60_000
@@ -27,6 +28,8 @@ values = [
     b"a: 1\nb: [" + b"x, " * (size // 3) + b"]\n",
     b"[" * 900 + b"1," * 700_000 + b"1" + b"]" * 900,
     b" " * 1_000_000,
+    gzip.compress(bytes(10_000_000)) * 150,
+    b"\xdd\x00\x07\x00\x00" * 1000 + bytes(500_000),
 ]
 for value in values:
     for decoder in decoders.fitting(value):

@@ -1,4 +1,9 @@
-from console.domain.values.diff import LINES_MAX, compare
+import gzip
+
+import msgpack
+import pytest
+
+from console.domain.values.diff import LINES_MAX, compare, compare_bytes
 
 
 def test_changed_line_is_shown_with_context() -> None:
@@ -34,3 +39,28 @@ def test_very_long_texts_are_not_compared() -> None:
     long = "x\n" * (LINES_MAX + 1)
     assert compare(long, "y\n").is_too_long
     assert not compare(long, long).is_too_long
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "noted"),
+    [("true", "false", []), ("", "a", []), ("a\n", "a", ["add"]), ("a", "b\n", ["del"])],
+)
+def test_missing_newline_is_noted_only_if_it_differs(before: str, after: str, noted: list) -> None:
+    assert [row.kind for row in compare(before, after).rows if row.lacks_newline] == noted
+
+
+def test_changed_words_of_a_line_are_marked() -> None:
+    diff = compare("host=db1 tls=on port=1", "host=db2 tls=on port=22")
+    marked = [[row.text[start:end] for start, end in row.changed] for row in diff.rows]
+    assert marked == [["db1", "1"], ["db2", "22"]]
+
+
+def test_encoded_values_are_compared_by_their_masked_content() -> None:
+    values = (gzip.compress(msgpack.packb({"size": n, "password": "hunter2"})) for n in (1, 2))
+    rows = compare_bytes(*values).rows
+    assert [row.text.strip() for row in rows if row.kind == "add"] == ['"size": 2,']
+    assert not any("hunter2" in row.text for row in rows)
+
+
+def test_values_that_differ_only_in_compression_are_different() -> None:
+    assert not compare_bytes(*(gzip.compress(b"a", mtime=time) for time in (1, 2))).is_empty

@@ -1,0 +1,36 @@
+"""Removes gzip and base64 encoding from values, with a limit on the size of the result."""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import io
+import zlib
+
+GZIP_MAGIC = b"\x1f\x8b"
+INFLATED_BYTES_MAX = 2 * 1024 * 1024
+BASE64_BYTES_MIN = 8
+"""Shorter values are too often valid base64 by accident."""
+
+
+def from_gzip(value: bytes) -> bytes | None:
+    """Decompress a value, or return None if it isn't gzip. A result of more than
+    INFLATED_BYTES_MAX is only the beginning of the content."""
+    if not value.startswith(GZIP_MAGIC):
+        return None
+    try:
+        with gzip.GzipFile(fileobj=io.BytesIO(value)) as file:
+            return file.read(INFLATED_BYTES_MAX + 1)
+    except (OSError, EOFError, zlib.error):
+        return None
+
+
+def from_base64(value: bytes) -> bytes | None:
+    """Decode standard or URL-safe base64, which may have line breaks. None if it is neither."""
+    letters = value.translate(bytes.maketrans(b"-_", b"+/"), b"\r\n")
+    if len(letters) < BASE64_BYTES_MIN:
+        return None
+    try:
+        return base64.b64decode(letters + b"=" * (-len(letters) % 4), validate=True)
+    except ValueError:
+        return None
