@@ -381,7 +381,7 @@ def test_saving_an_unchanged_value_keeps_every_byte(as_editor, store, prefix, va
     assert store.get(prefix).value == value
 
 
-@pytest.mark.parametrize("value", [b"\xff", b"a\x00b", b"a\r\nb"])
+@pytest.mark.parametrize("value", [b"\xff", b"a\x00b", b"a\r\nb\n"])
 def test_value_that_does_not_round_trip_as_text_is_not_editable(
     as_editor, store, prefix, value
 ) -> None:
