@@ -95,7 +95,7 @@ def test_container_image_has_all_programs_and_serves_requests(builder: Builder) 
 
     assert "uid=65532 gid=65532" in inside("id")
     assert "Run" in inside("python", "-m", "kvserver.tools.operator", "--help")
-    assert "serve" in inside("keydeck", "help")
+    assert "serve" in inside("keydeck", "--help")
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     flags = [
         f"--listen-client-urls={client}",
