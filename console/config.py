@@ -1,5 +1,6 @@
 """Reading the console's configuration from environment and files."""
 
+import logging
 import math
 import os
 import re
@@ -29,6 +30,13 @@ def positive_number(name: str, default: float) -> float:
     if not 0 < number < math.inf:
         raise ValueError(f"{name} must be a positive number")
     return number
+
+
+def log_level(name: str) -> str:
+    level = (os.environ.get(name) or "WARNING").upper()
+    if level not in logging.getLevelNamesMapping():
+        raise ValueError(f"{name} must be DEBUG, INFO, WARNING or ERROR")
+    return level
 
 
 def base_path(name: str) -> str:

@@ -37,6 +37,7 @@ from console.config import (
     database_from_url,
     flag,
     listed,
+    log_level,
     networks,
     origins,
     positive_number,
@@ -197,5 +198,5 @@ LOGGING = {
     "disable_existing_loggers": False,
     "formatters": {"line": {"format": "{asctime} {levelname} {name}: {message}", "style": "{"}},
     "handlers": {"stderr": {"class": "logging.StreamHandler", "formatter": "line"}},
-    "root": {"handlers": ["stderr"], "level": os.environ.get("KEYDECK_LOG_LEVEL", "WARNING")},
+    "root": {"handlers": ["stderr"], "level": log_level("KEYDECK_LOG_LEVEL")},
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from django.core.management import CommandError
 from django.db import OperationalError
 
 from console.cluster_api.client_pool import clients
@@ -40,9 +41,12 @@ def serve(
             check_keys()
             password = bootstrap_admin()
             register_connection(name, endpoints)
-            read_certificates()
             if password:
                 first_password(password)
+        try:
+            read_certificates()
+        except OSError as error:
+            raise CommandError(f"KEYDECK_CLUSTER_CERTIFICATES: {error}") from None
         _run_server(host, port, ready)
     finally:
         clients.close()

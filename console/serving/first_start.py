@@ -62,6 +62,7 @@ def _locked(directory: Path) -> Iterator[None]:
 def setup_lock() -> Iterator[None]:
     """Make processes that start together set up the database one after the other."""
     with _locked(settings.CONSOLE_DIR), contextlib.closing(connection):
+        check_database()
         if connection.vendor == "postgresql":
             connection.cursor().execute("SELECT pg_advisory_lock(hashtext('keydeck setup'))")
         yield

@@ -75,9 +75,9 @@ class Command(BaseCommand):
         endpoints = self._endpoints(options, cluster)
         self._check_ports(options, cluster)
         create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
-        check_database()
-        connection.close()
         if cluster:
+            check_database()  # before any member starts
+            connection.close()
             self._supervise(options, cluster, endpoints)
             return
         from console.serving.console import serve  # not needed by the supervisor

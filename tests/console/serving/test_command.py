@@ -56,6 +56,8 @@ def test_command_offers_nothing_of_django() -> None:
         ("KEYDECK_BASE_PATH", "https://example.com/keydeck"),
         ("KEYDECK_TRUSTED_ORIGINS", "example.com"),
         ("KEYDECK_SESSION_HOURS", "ten"),
+        ("KEYDECK_LOG_LEVEL", "loud"),
+        ("KEYDECK_ENCRYPTION_KEY", "hunter2"),
         ("KEYDECK_DATA_DIR", "/proc/keydeck"),
     ],
 )

@@ -124,6 +124,12 @@ def test_process_with_another_secret_key_is_rejected(consoles, postgres, server,
     assert "KEYDECK_DATA_DIR" in stranger.output()
 
 
+def make_backup_due(console: ServeProcess, postgres: Postgres, admin: Admin) -> None:
+    form = {"is_on": "on", "every": "1", "unit": "days", "keep_count": "7", "keep_days": "0"}
+    assert admin.submit(console, "/c/local/maintenance/snapshots/schedule", **form).ok
+    postgres.query(f"UPDATE console_snapshotschedule SET next_at = {LONG_AGO}")
+
+
 def test_background_work_recovers_from_a_database_restart_and_runs_once(
     consoles: list[ServeProcess], postgres: Postgres, admin: Admin
 ) -> None:
@@ -137,9 +143,7 @@ def test_background_work_recovers_from_a_database_restart_and_runs_once(
     finally:
         postgres.start()
     [(restarted,)] = postgres.query("SELECT now()")
-    form = {"is_on": "on", "every": "1", "unit": "days", "keep_count": "7", "keep_days": "0"}
-    assert admin.submit(first, "/c/local/maintenance/snapshots/schedule", **form).ok
-    postgres.query(f"UPDATE console_snapshotschedule SET next_at = {LONG_AGO}")
+    make_backup_due(first, postgres, admin)
 
     snapshots = "SELECT state FROM console_snapshot"
     first.wait_until(lambda: ("verified",) in postgres.query(snapshots))
