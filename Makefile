@@ -16,7 +16,7 @@ BIOME := $(PY) -m tests.support.biome
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run cluster tools test quick processes alone check format lock compile bench \
-  bench-kubernetes chaos differential takeover sim fuzz proto image manifests clean
+  bench-console bench-kubernetes chaos differential takeover sim fuzz proto image manifests clean
 
 help: ## List the targets; their options are described in the Makefile
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "make %-17s %s\n", $$1, $$2 }' Makefile
@@ -80,6 +80,10 @@ compile: $(STAMP) ## Compile the server's busiest modules
 
 bench: compile ## Compare Keydeck's speed with etcd's
 	$(PY) -m bench $(if $(QUICK),--quick) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
+
+# For example, ARGS="--keys 100000 --etcd"
+bench-console: $(STAMP) ## Measure the console's processor time with a million keys
+	$(PY) -m bench.console $(ARGS)
 
 # For example, ARGS="--objects 10000"
 bench-kubernetes: compile ## Compare them as the storage of kube-apiserver

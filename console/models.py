@@ -203,6 +203,7 @@ class Job(models.Model):
         COMPARE = "compare", "Comparison"
         IMPORT = "import", "Import"
         REWIND = "rewind", "Rewind"
+        MOVE = "move", "Move"
         SPACE = "space", "Free up space"
 
     class Lane(models.TextChoices):

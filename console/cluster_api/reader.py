@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from dataclasses import replace
 from typing import Any
 
@@ -30,6 +31,8 @@ STATUS_SECONDS = 2.0
 class Reader:
     """Sends requests that don't change the cluster."""
 
+    _is_in_series = False
+
     def __init__(self, cluster: Cluster, *, is_serializable: bool = False) -> None:
         self.cluster = cluster
         self.is_serializable = is_serializable
@@ -39,6 +42,12 @@ class Reader:
     def reading(self, *, is_serializable: bool) -> Reader:
         """Return a reader of the same cluster with the given consistency."""
         return Reader(self.cluster, is_serializable=is_serializable)
+
+    def in_series(self) -> Reader:
+        """Return a copy for many short reads that follow a successful one."""
+        reader = copy(self)
+        reader._is_in_series = True
+        return reader
 
     @property
     def _client(self) -> Client:
@@ -229,4 +238,5 @@ class Reader:
 
     def _read(self, method: MethodSelector, request: Any) -> Any:
         with cluster_errors():
-            return self._client.read(method, request, READ_SECONDS)
+            read = self._client.read_again if self._is_in_series else self._client.read
+            return read(method, request, READ_SECONDS)

@@ -34,7 +34,9 @@ def describe_range(keys: KeyRange) -> str:
 def show(data: bytes) -> str:
     """Convert bytes to text, escaping everything that is not visible UTF-8."""
     # Invalid UTF-8 becomes surrogates, which are not visible and so are escaped.
-    text = "".join(map(_shown, data.decode(errors="surrogateescape")))
+    text = data.decode(errors="surrogateescape")
+    if not text.isprintable() or "\\" in text:
+        text = "".join(map(_shown, text))
     # Leading and trailing spaces would be lost on screen and in a search field.
     if text.startswith(" "):
         text = r"\x20" + text[1:]

@@ -36,6 +36,7 @@ LANES = {
     # One at a time, because concurrent writes would conflict.
     Job.Kind.COMPARE: Job.Lane.KEYS,
     Job.Kind.IMPORT: Job.Lane.KEYS,
+    Job.Kind.MOVE: Job.Lane.KEYS,
     Job.Kind.REWIND: Job.Lane.KEYS,
 }
 """The lane of each kind of job. Other kinds use the lane `MEMBERS`."""

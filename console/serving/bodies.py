@@ -19,6 +19,7 @@ from daphne.http_protocol import HTTPFactory, WebRequest
 from django.conf import settings
 
 from console.domain.roles import Role
+from console.serving.long_urls import allow_long_urls
 from console.web.live import account_of, admit
 
 MIB = 2**20
@@ -162,4 +163,5 @@ class BodyFactory(HTTPFactory):
     def buildProtocol(self, addr: Any) -> Any:
         protocol = super().buildProtocol(addr)
         protocol.requestFactory = BodyRequest
+        allow_long_urls(protocol._channel)
         return protocol

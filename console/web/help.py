@@ -87,10 +87,13 @@ PAGES: dict[str, tuple[str, ...]] = {
         'revision" you can choose the separator of folders; without one, the list is flat.',
         "There you can also choose a revision to display, and whether the quorum or a single "
         "member answers. The address contains these settings, so you can share or bookmark it.",
+        "The tree, the first page of the list and an open key update as other clients write. Later "
+        "pages stay at one revision, so that no key is skipped or repeated.",
     ),
     "key_search": (
         "etcd has no index for searching, so the console reads the keys in steps, all at the same "
-        "revision, and shows how far it has got.",
+        "revision, until it has read all of them or you stop it. A prefix makes it faster.",
+        "A star matches any characters, including the separator: /config/*/db.json.",
     ),
     "delete_range": (
         "Deletes all keys of a range in one transaction, unless one of them has changed since "
@@ -99,6 +102,10 @@ PAGES: dict[str, tuple[str, ...]] = {
     "rewind": (
         "Restores all keys of a range to an earlier revision. Newer values are replaced, and keys "
         "created since then are deleted. You see every change before it is written.",
+    ),
+    "move_keys": (
+        "Gives all keys with one prefix another prefix, and keeps their values and leases. Each "
+        "key is created and deleted in one transaction, unless it has changed since the preview.",
     ),
     "import_keys": (
         "Reads a file that was written by Export, shows what it would change, and writes it in "

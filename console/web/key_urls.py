@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from urllib.parse import quote, urlencode
 
 from django.http import HttpRequest
-from django.urls import reverse
+from django.urls import get_script_prefix, reverse
 
 from console.domain.byte_text import show
 from console.domain.keys.view_options import SEPARATOR, BadAddress, ViewOptions, bytes_of, number_of
@@ -16,6 +17,9 @@ from console.models import Cluster
 from kvserver.client.key_ranges import prefix_range
 
 __all__ = ["BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
+
+PARTS_MAX = 32
+"""The maximum number of folders in a key's name that are links. Each link repeats the name."""
 
 
 def key_of(request: HttpRequest) -> bytes:
@@ -64,7 +68,13 @@ def list_url(
 
 def page_url(cluster: Cluster, route: str, /, **params: object) -> str:
     """The URL of a page of a cluster."""
-    return query_url(reverse(route, args=[cluster.slug]), **params)
+    return query_url(_path(get_script_prefix(), route, cluster.slug), **params)
+
+
+@lru_cache(1024)
+def _path(script_prefix: str, route: str, slug: str) -> str:
+    """Cached, because a list has hundreds of links. `reverse` depends on the script prefix."""
+    return reverse(route, args=[slug])
 
 
 def query_url(path: str, **params: object) -> str:
@@ -85,6 +95,8 @@ def path_parts(key: bytes, separator: bytes = SEPARATOR) -> list[tuple[bytes, by
         end = at + len(separator)
         parts.append((key[start:end], key[:end]))
         start = end
+        if len(parts) == PARTS_MAX:
+            break
     parts.append((key[start:], None))
     return parts
 

@@ -236,7 +236,7 @@ def milliseconds(seconds: float | None) -> str:
     return f"{seconds * 1000:.1f}\N{NO-BREAK SPACE}ms"
 
 
-VIEW_OPTION_PAGES = {"key", "key_raw", "key_history"}
+VIEW_OPTION_PAGES = {"key", "key_raw", "key_history", "key_revisions"}
 """Pages about a key whose links keep the view options."""
 
 

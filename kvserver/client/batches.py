@@ -45,13 +45,18 @@ class Change:
         return Put(self.key, self.value, self.lease, self.keeps_lease)
 
 
-def batched(changes: Iterable[Change], ops_max: int = 0) -> Iterator[list[Change]]:
+def batched(
+    changes: Iterable[Change], ops_max: int = 0, *, together: int = 1
+) -> Iterator[list[Change]]:
     """Group changes into batches of at most `ops_max` (default OPS_MAX) changes and BYTES_MAX
-    bytes. A larger change is a separate batch."""
+    bytes. A larger change is a separate batch. Groups of `together` changes are never split."""
     batch: list[Change] = []
     size = 0
     for change in changes:
-        if batch and (len(batch) == (ops_max or OPS_MAX) or size + change.size_bytes > BYTES_MAX):
+        is_full = (
+            len(batch) + together > (ops_max or OPS_MAX) or size + change.size_bytes > BYTES_MAX
+        )
+        if batch and is_full and len(batch) % together == 0:
             yield batch
             batch, size = [], 0
         batch.append(change)

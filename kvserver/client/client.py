@@ -36,6 +36,7 @@ SIGN_IN_SECONDS_MAX = 3.0
 HEDGE_SECONDS = 0.5
 """The delay before a read is also sent to the next endpoint. Nearly all responses are faster, and
 users don't notice it."""
+AGAIN_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 FAILED_ENDPOINT_SECONDS = 5.0
 """How long a failed endpoint is tried last."""
@@ -83,6 +84,16 @@ class Client:
         once for an error that every member would return.
         """
         return self._with_token(partial(self._read, select_method, request, seconds))
+
+    def read_again(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
+        """Like `read`, for a series of short reads. It first makes a blocking call to the endpoint
+        that responded last, which needs no thread and much less processor time."""
+        try:
+            return self.write_to(
+                self._preferred, select_method, request, min(seconds, AGAIN_SECONDS)
+            )
+        except CallFailed:
+            return self.read(select_method, request, seconds)
 
     def _read(
         self, select_method: MethodSelector, request: Any, seconds: float, metadata: Metadata

@@ -18,7 +18,9 @@
   }
   function resetTabStop() {
     if (!tree()) return;
-    setTabStop(tree().querySelector("[aria-current]") ?? items()[0]);
+    setTabStop(
+      tree().querySelector(":focus") ?? tree().querySelector("[aria-current]") ?? items()[0],
+    );
   }
   function focus(item) {
     if (!item) return;
@@ -26,97 +28,211 @@
     item.focus();
   }
 
-  // --- branches -----------------------------------------------------------------------------------
-  async function fetchRows(item, level) {
-    const url = new URL(item.href);
-    url.pathname += "/tree";
-    url.searchParams.set("level", level);
-    const response = await fetch(url, { headers: { "HX-Request": "true" } });
-    if (response.status === 401) location.reload();
-    if (!response.ok) throw new Error(response.status);
-    return response.text();
-  }
-  async function open(item) {
-    if (item.getAttribute("aria-expanded") !== "false") return;
-    let rows = group(item);
-    if (item.matches(".busy")) return; // already requested
-    if (!rows) {
-      rows = document.createElement("ul");
-      rows.setAttribute("role", "group");
-      rows.id = item.dataset.group;
-      item.classList.add("busy");
-      try {
-        rows.innerHTML = await fetchRows(item, Number(item.ariaLevel) + 1);
-      } catch {
-        location.assign(item.href);
-        return;
-      }
-      item.classList.remove("busy");
-      item.after(rows);
-      item.setAttribute("aria-owns", rows.id);
-      htmx.process(rows);
-    }
-    rows.hidden = false;
-    item.setAttribute("aria-expanded", "true");
-    setTabStop(document.activeElement?.matches("[role=treeitem]") ? document.activeElement : item);
-  }
-  function close(item) {
-    if (item.getAttribute("aria-expanded") !== "true") return;
-    const rows = group(item);
-    const hadFocus = rows?.contains(document.activeElement);
-    if (rows) rows.hidden = true;
-    item.setAttribute("aria-expanded", "false");
-    if (hadFocus) focus(item);
-  }
-  async function loadMore(item) {
-    const row = item.parentElement;
-    const container = document.createElement("ul");
+  // --- open folders and the scroll position last as long as the browser tab ----------------------
+  const FOLDERS_KEPT = 40;
+  const nav = () => document.getElementById("tree");
+  const stateName = () =>
+    `keydeck-tree:${nav().dataset.url}:${new URLSearchParams(nav().dataset.options).get("sep")}`;
+  const state = () => JSON.parse(sessionStorage.getItem(stateName())) ?? { open: [], top: 0 };
+  function remember(change) {
     try {
-      container.innerHTML = await fetchRows(item, item.ariaLevel);
+      sessionStorage.setItem(stateName(), JSON.stringify({ ...state(), ...change }));
     } catch {
-      location.assign(item.href);
-      return;
+      // The storage quota is exceeded. The tree works without it.
     }
-    const first = container.querySelector("[role=treeitem]");
-    row.replaceWith(...container.children);
-    htmx.process(tree());
-    focus(first);
   }
-
+  /** Remember how many pages of a folder are shown; 0 if it is closed. */
+  function rememberPages(path, pages) {
+    const others = state().open.filter(([other]) => other !== path);
+    remember({ open: [...others, ...(pages ? [[path, pages]] : [])].slice(-FOLDERS_KEPT) });
+  }
+  const pagesOf = (path) => new Map(state().open).get(path) ?? 0;
+  const pathOf = (item) => item.parentElement.dataset.path;
   document.addEventListener(
-    "click",
+    "scroll",
     (event) => {
-      if (event.ctrlKey || event.metaKey || event.shiftKey || event.button) return;
-      const item = event.target.closest("#tree [role=treeitem]");
-      if (!item) return;
-      setTabStop(item);
-      if (item.hasAttribute("data-more")) {
-        event.preventDefault();
-        loadMore(item);
-      } else if (event.target.closest(".tw") && item.hasAttribute("aria-expanded")) {
-        // A click on the triangle only toggles the branch. A click on the name also navigates.
-        event.preventDefault();
-        event.stopImmediatePropagation();
-        if (item.ariaExpanded === "true") close(item);
-        else open(item);
-      } else if (item.hasAttribute("hx-get")) {
-        open(item);
-        markCurrent(item);
-      }
+      if (event.target === nav() && !tree()?.ariaBusy) remember({ top: nav().scrollTop });
     },
     true,
   );
 
-  function markCurrent(item) {
-    tree()
-      .querySelectorAll(".current")
-      .forEach((node) => {
-        node.classList.remove("current");
-        node.removeAttribute("aria-current");
-      });
-    item.classList.add("current");
-    item.setAttribute("aria-current", "true");
+  // --- branches -----------------------------------------------------------------------------------
+  const rowsOf = (list) => [...list.children];
+  const foldersOf = (list) => [...list.querySelectorAll(":scope > li > [aria-expanded]")];
+  const moreOf = (rows) => rows.at(-1)?.querySelector(":scope > [data-more]");
+
+  async function fetchRows(list, more) {
+    const query = new URLSearchParams(more?.search ?? nav().dataset.options);
+    query.set("prefix", list.dataset.prefix);
+    query.set("level", Number(list.previousElementSibling?.ariaLevel ?? 0) + 1);
+    query.delete("pin"); // its revision may have been compacted by now
+    const response = await fetch(`${nav().dataset.url}?${query}`, {
+      headers: { "HX-Request": "true" },
+    });
+    if (!response.ok || response.headers.has("X-Failure")) throw new Error(response.status);
+    const rows = document.createElement("ul");
+    rows.innerHTML = await response.text();
+    return rowsOf(rows);
   }
+  /** Show these rows. Existing rows stay, with their focus and their open folders. */
+  function merge(list, rows) {
+    const name = (row) => row.dataset.path ?? row.textContent;
+    const existing = new Map(rowsOf(list).map((row) => [name(row), row]));
+    const names = new Set(rows.map(name));
+    for (const [path, row] of existing) {
+      if (names.has(path)) continue;
+      // The open folder or key may be on a page that isn't loaded.
+      if (moreOf(rows) && row.querySelector("[aria-current]")) rows.splice(-1, 0, row);
+      else row.remove();
+    }
+    let next = list.firstElementChild;
+    for (const fresh of rows) {
+      const row = existing.get(name(fresh)) ?? fresh;
+      const [item, freshItem] = [row.firstElementChild, fresh.firstElementChild];
+      if (item.innerHTML !== freshItem.innerHTML) item.innerHTML = freshItem.innerHTML;
+      if (item.href !== freshItem.href) item.href = freshItem.href;
+      if (row === next) next = next.nextElementSibling;
+      else list.insertBefore(row, next);
+    }
+  }
+  /** Read a level again, then the folders in it that are or should be open. */
+  async function load(list) {
+    if ("prefix" in list.dataset && !("fresh" in list.dataset)) {
+      let rows = await fetchRows(list);
+      for (let page = 1; page < pagesOf(list.dataset.prefix) && moreOf(rows); page++)
+        rows = [...rows.slice(0, -1), ...(await fetchRows(list, moreOf(rows)))];
+      merge(list, rows);
+    }
+    delete list.dataset.fresh;
+    const shown = foldersOf(list).filter((item) => group(item) || pagesOf(pathOf(item)));
+    await Promise.allSettled(shown.map((item) => (group(item) ? load(group(item)) : open(item))));
+    markCurrent();
+  }
+  async function open(item) {
+    if (item.ariaExpanded !== "false" || group(item)) return;
+    const list = document.createElement("ul");
+    list.setAttribute("role", "group");
+    list.id = item.dataset.group;
+    list.dataset.prefix = pathOf(item);
+    item.after(list);
+    item.classList.add("busy");
+    try {
+      await load(list);
+    } catch (error) {
+      list.remove();
+      throw error;
+    } finally {
+      item.classList.remove("busy");
+    }
+    item.setAttribute("aria-owns", list.id);
+    item.ariaExpanded = "true";
+    rememberPages(pathOf(item), pagesOf(pathOf(item)) || 1);
+  }
+  /** Open a folder for the user. If that fails, its page explains why. */
+  const expand = (item) => open(item).catch(() => location.assign(item.href));
+  function close(item) {
+    if (item.ariaExpanded !== "true") return;
+    if (group(item).contains(document.activeElement)) focus(item);
+    group(item).remove();
+    item.removeAttribute("aria-owns");
+    item.ariaExpanded = "false";
+    rememberPages(pathOf(item), 0);
+    resetTabStop();
+  }
+  async function loadMore(item) {
+    const list = item.closest("ul");
+    const rows = await fetchRows(list, item).catch(() => location.assign(item.href));
+    if (!rows) return;
+    const paths = new Set(rows.map((row) => row.dataset.path));
+    const earlier = rowsOf(list).filter((row) => row.dataset.path && !paths.has(row.dataset.path));
+    merge(list, [...earlier, ...rows]);
+    rememberPages(list.dataset.prefix, (pagesOf(list.dataset.prefix) || 1) + 1);
+    focus(list.children[earlier.length].firstElementChild);
+    markCurrent();
+  }
+
+  // --- the tree follows the pane and the cluster -------------------------------------------------
+  function currentPath() {
+    const { key, folder } = document.getElementById("pane")?.dataset ?? {};
+    return key ?? folder ?? "";
+  }
+  function markCurrent() {
+    const matches = items().filter((item) => pathOf(item) === currentPath());
+    // A folder and a key can have the same name. The key is inside the folder.
+    const current = matches.at(document.querySelector("#pane[data-key]") ? -1 : 0);
+    for (const item of items()) {
+      item.classList.toggle("current", item === current);
+      item.ariaCurrent = item === current ? "true" : null;
+    }
+    resetTabStop();
+  }
+  /** Open the folders around the open key or folder, and scroll to it if it is out of sight. */
+  async function revealCurrent() {
+    for (let list = tree(); list; ) {
+      const item = foldersOf(list).find((folder) => currentPath().startsWith(pathOf(folder)));
+      if (!item) break;
+      await open(item).catch(() => {});
+      rememberPages(pathOf(item), pagesOf(pathOf(item)) || 1);
+      list = group(item);
+    }
+    markCurrent();
+    const row = tree()?.querySelector("[aria-current]")?.getBoundingClientRect();
+    const box = nav()?.getBoundingClientRect();
+    if (row && (row.top < box.top || row.bottom > box.bottom))
+      nav().scrollTop += row.top - box.top - box.height / 2;
+  }
+  async function restoreTree() {
+    const root = tree();
+    if (!root) return;
+    root.ariaBusy = "true";
+    shownRevision = nav().dataset.revision;
+    resetTabStop();
+    await load(root).catch(() => {});
+    if (!root.isConnected) return;
+    nav().scrollTop = state().top;
+    root.ariaBusy = null;
+    await revealCurrent();
+  }
+  const REFRESH_MS = 2000;
+  let shownRevision = null;
+  let refreshAt = 0;
+  document.addEventListener("keys:revision", async ({ detail }) => {
+    const began = performance.now();
+    if (!tree()?.offsetParent || tree().ariaBusy) return;
+    if (detail.revision === shownRevision || began < refreshAt) return;
+    refreshAt = Infinity;
+    shownRevision = await load(tree()).then(
+      () => detail.revision,
+      () => null,
+    );
+    // Levels are expensive on etcd, which counts keys one by one.
+    refreshAt = began + Math.max(REFRESH_MS, 10 * (performance.now() - began));
+  });
+
+  // --- links open in the pane, so that the tree stays as it is -----------------------------------
+  let opener = null;
+  function openInPane(link) {
+    opener = link;
+    htmx.ajax("GET", link.getAttribute("href"), { source: nav(), target: "#pane" });
+  }
+  document.addEventListener("click", (event) => {
+    if (event.ctrlKey || event.metaKey || event.shiftKey || event.altKey || event.button) return;
+    const link = event.target.closest(
+      "#tree [data-path] > a, #tree [data-more], #pane .keys th[scope] a, #pane .path a",
+    );
+    if (!link || !tree()) return;
+    event.preventDefault();
+    if (link.role === "treeitem") setTabStop(link);
+    if (link.hasAttribute("data-more")) loadMore(link);
+    else if (event.target.closest(".tw") && link.ariaExpanded) {
+      // A click on the triangle only toggles the branch. A click on the name also navigates.
+      if (link.ariaExpanded === "true") close(link);
+      else expand(link);
+    } else {
+      if (link.ariaExpanded) open(link).catch(() => {}); // the pane shows the error
+      openInPane(link);
+    }
+  });
 
   // --- keyboard -----------------------------------------------------------------------------------
   let typed = "";
@@ -140,7 +256,7 @@
     Home: (item, all) => focus(all[0]),
     End: (item, all) => focus(all.at(-1)),
     ArrowRight: (item, all) => {
-      if (item.ariaExpanded === "false") open(item);
+      if (item.ariaExpanded === "false") expand(item);
       else if (item.ariaExpanded === "true") focus(group(item)?.querySelector("[role=treeitem]"));
     },
     ArrowLeft: (item) => {
@@ -149,7 +265,7 @@
     },
     "*": (item) => {
       const level = item.parentElement.parentElement;
-      level.querySelectorAll(":scope > li > [aria-expanded=false]").forEach((node) => open(node));
+      level.querySelectorAll(":scope > li > [aria-expanded=false]").forEach((node) => expand(node));
     },
     " ": (item) => item.click(),
   };
@@ -171,20 +287,26 @@
     true,
   );
 
-  // --- update the pane after a click in the tree -------------------------------------------------
+  // --- after a part of the page was replaced -----------------------------------------------------
+  let restored = tree();
   document.addEventListener("htmx:afterSettle", (event) => {
-    if (event.detail.target?.id === "tree" || event.target.id === "tree") resetTabStop();
-    if (event.target.id !== "pane") return;
-    const browser = document.querySelector(".browser");
-    const trigger = event.detail.requestConfig?.elt;
-    if (!trigger?.matches("[role=treeitem]")) return;
-    browser.dataset.show = trigger.hasAttribute("aria-expanded") ? "tree" : "pane";
+    if (tree() !== restored) {
+      restored = tree();
+      restoreTree();
+    }
+    if (event.target.id !== "pane" || !opener) return;
+    const isKey = "key" in event.target.dataset;
+    const hadFocus = document.activeElement === opener || !opener.isConnected;
+    document.querySelector(".browser").dataset.show = isKey ? "pane" : "tree";
+    if (isKey || !opener.isConnected) scrollTo(0, 0);
     // Move the focus to the opened key, so that its keyboard shortcuts work.
-    if (!trigger.hasAttribute("aria-expanded") && document.activeElement === trigger) {
+    if (hadFocus && (isKey || !opener.isConnected)) {
       const title = document.querySelector("#pane h1");
       title.tabIndex = -1;
-      title.focus({ preventScroll: browser.dataset.show !== "pane" });
+      title.focus({ preventScroll: true });
     }
+    opener = null;
+    revealCurrent();
   });
 
   // --- selected keys ------------------------------------------------------------------------------
@@ -208,48 +330,53 @@
   document.addEventListener("reset", (event) => {
     if (event.target.id === "selection") setTimeout(countSelected);
   });
-  document.addEventListener("htmx:afterSettle", countSelected);
+  document.addEventListener("htmx:load", countSelected);
   addEventListener("pageshow", countSelected);
 
+  // A preview is out of date once its form is changed.
+  document.querySelector("[data-previews]")?.addEventListener("input", () => {
+    for (const part of document.querySelectorAll("form.confirm, details.command")) part.remove();
+  });
+
   // --- continue a search until it ends or the user stops it --------------------------------------
-  let running = false;
-  async function runScan(button) {
-    running = true;
+  const MATCHES_PER_RUN = 2000; // more rows at once would slow down the page
+  let scan = null;
+  async function runScan(area, button) {
+    scan = new AbortController();
+    area.dataset.state = "running";
     button.textContent = "Stop";
-    const area = document.getElementById("scan");
     const rows = document.getElementById("scan-rows");
-    while (running && area.isConnected && area.dataset.next) {
-      const response = await fetch(area.dataset.next);
-      const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    const rowsMax = rows.children.length + MATCHES_PER_RUN;
+    while (area.isConnected && area.dataset.next && rows.children.length < rowsMax) {
+      const html = await fetch(area.dataset.next, { signal: scan.signal })
+        .then((response) => response.text())
+        .catch(() => null);
+      if (html === null) break; // stopped, or offline
+      const page = new DOMParser().parseFromString(html, "text/html");
       const nextArea = page.getElementById("scan");
-      if (!response.ok || !nextArea) {
-        location.assign(area.dataset.next);
-        return;
-      }
+      if (!nextArea) return location.assign(area.dataset.next); // shows the error
       const found = page.querySelectorAll("#scan-rows tr:not(.none)");
       if (found.length) rows.querySelector(".none")?.remove();
       rows.append(...found);
       area.dataset.next = nextArea.dataset.next;
       area.querySelector(".scan-line").replaceWith(nextArea.querySelector(".scan-line"));
       area.querySelector("progress").value = nextArea.querySelector("progress").value;
-      const next = area.querySelector("a[rel=next]");
-      if (area.dataset.next) next.href = area.dataset.next;
-      else next.remove();
     }
-    running = false;
-    if (area.dataset.next) button.textContent = "Scan to the end";
-    else {
-      button.remove();
-      if (!rows.querySelector("tr:not(.none)"))
-        rows.querySelector("td").textContent = "No matches.";
-    }
+    scan = null;
+    area.dataset.state = area.dataset.next ? "stopped" : "complete";
+    button.textContent = "Continue";
+    if (area.dataset.next) return;
+    button.remove();
+    if (!rows.querySelector("tr:not(.none)")) rows.querySelector("td").textContent = "No matches.";
   }
-  document.addEventListener("click", (event) => {
-    const button = event.target.closest("#scan-run");
-    if (!button) return;
-    if (running) running = false;
-    else runScan(button);
-  });
+  const scanButton = document.getElementById("scan-run");
+  if (scanButton) {
+    const area = document.getElementById("scan");
+    area.querySelector("a[rel=next]").remove();
+    scanButton.hidden = false;
+    scanButton.addEventListener("click", () => (scan ? scan.abort() : runScan(area, scanButton)));
+    runScan(area, scanButton);
+  }
 
-  resetTabStop();
+  restoreTree();
 })();

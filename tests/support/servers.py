@@ -255,12 +255,12 @@ class ServerProcess:
 
     def cpu_seconds(self) -> float:
         """Processor time that the member has used, in user and kernel mode."""
-        return _cpu_seconds(Path(f"/proc/{self.pid}/stat"))
+        return cpu_seconds(Path(f"/proc/{self.pid}/stat"))
 
     def main_thread_cpu_seconds(self) -> float:
         """CPU time that the member's main thread has used. This thread runs Keydeck's event
         loop."""
-        return _cpu_seconds(Path(f"/proc/{self.pid}/task/{self.pid}/stat"))
+        return cpu_seconds(Path(f"/proc/{self.pid}/task/{self.pid}/stat"))
 
     def memory_bytes(self) -> dict[str, int]:
         """VmRSS, RssAnon and RssFile of the process, in bytes."""
@@ -275,7 +275,7 @@ class ServerProcess:
         return f"{self.command[0]} {what}\n--- end of {self.log_path.name} ---\n{self.log()}"
 
 
-def _cpu_seconds(stat: Path) -> float:
+def cpu_seconds(stat: Path) -> float:
     # The command name may contain spaces, so fields are counted from its closing parenthesis.
     fields = stat.read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

@@ -8,18 +8,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from console.domain.keys.view_options import bytes_of
 from console.domain.records import Key, ReadPart
 from console.domain.values.masking import MASK, masked
 from kvserver.client.key_ranges import KeyRange, after
 
 KEYS_PER_CALL, CALLS_PER_STEP = 1000, 20
 VALUES_PER_CALL, VALUE_CALLS_PER_STEP = 100, 40
+BYTES_PER_CALL = 2 * 1024 * 1024
+"""After the first call, small values are read in larger pages of about this size."""
+
 BYTES_PER_STEP = 64 * 1024 * 1024
 """The total size of values after which a step ends."""
 
 MATCHES_PER_STEP = 200
 EXCERPT_BYTES = 48
 """The number of bytes shown on each side of a match in a value."""
+
+HIT_BYTES_MAX = 256
+"""The number of bytes shown from the start of a match, which a wildcard can make very long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,27 +37,44 @@ class Needle:
     data: bytes
     ignores_case: bool = False
     in_values: bool = False
+    following: tuple[bytes, ...] = ()
+    """The parts after each wildcard. They must follow `data` in this order."""
+
+    @classmethod
+    def parse(cls, text: str, ignores_case: bool = False, in_values: bool = False) -> Needle:
+        """Parse byte text in which `*` stands for any bytes. Raises BadAddress."""
+        first, *following = [bytes_of(part) for part in text.split("*") if part] or [b""]
+        return cls(first, ignores_case, in_values, tuple(following))
 
     def find(self, key: Key) -> Excerpt | None:
         haystack = (key.value or b"") if self.in_values else key.key
-        at = (
-            haystack.lower().find(self.data.lower())
-            if self.ignores_case
-            else haystack.find(self.data)
-        )
-        if at == -1:
+        span = self._span(haystack)
+        if span is None:
             return None
-        end = at + len(self.data)
+        at, end = span
         if not self.in_values:
             return Excerpt(haystack[:at], haystack[at:end], haystack[end:])
-        start, stop = max(0, at - EXCERPT_BYTES), end + EXCERPT_BYTES
+        start, stop = max(0, at - EXCERPT_BYTES), min(end + EXCERPT_BYTES, at + HIT_BYTES_MAX)
         return Excerpt(
             haystack[start:at],
-            haystack[at:end],
+            haystack[at : min(end, stop)],
             haystack[end:stop],
             start > 0,
             stop < len(haystack),
         )
+
+    def _span(self, haystack: bytes) -> tuple[int, int] | None:
+        """The start and end of the first match. Unlike a regular expression, it never
+        backtracks."""
+        if self.ignores_case:
+            haystack = haystack.lower()
+        start, end = None, 0
+        for part in (self.data, *self.following):
+            at = haystack.find(part.lower() if self.ignores_case else part, end)
+            if at == -1:
+                return None
+            start, end = at if start is None else start, at + len(part)
+        return start or 0, end
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,4 +146,5 @@ def scan(
             return Step(tuple(matches), scanned, left, None, revision, calls)
         if len(matches) == MATCHES_PER_STEP or size > BYTES_PER_STEP or is_out_of_time():
             break
+        limit = max(1, min(KEYS_PER_CALL, BYTES_PER_CALL * scanned // max(1, size)))
     return Step(tuple(matches), scanned, left, last_key, revision, calls)

@@ -23,6 +23,9 @@ CALLS_MAX = 51
 DEPTH_MAX = 12
 """The maximum number of parent folders that are shown with their key counts."""
 
+FOLDERS_MAX = 256
+"""The depth from which separators count as part of a name."""
+
 FEW_KEYS, MANY_KEYS = 4, 128
 """Number of keys per call: few while there are folders, many while there are keys."""
 
@@ -155,7 +158,7 @@ def folder_of(key: bytes, prefix: bytes, separator: bytes) -> bytes | None:
 def folders_of(path: bytes, separator: bytes) -> list[bytes]:
     """The folders that contain a key or prefix, outermost first, including itself if it is one."""
     found: list[bytes] = []
-    while separator:
+    while separator and len(found) < FOLDERS_MAX:
         folder = folder_of(path, found[-1] if found else b"", separator)
         if folder is None:
             break

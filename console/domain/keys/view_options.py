@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
+from urllib.parse import urlencode
 
 from console.domain.byte_text import parse, show
 from console.domain.records import INT64_MAX
@@ -49,6 +50,10 @@ class ViewOptions:
     def consistency(self) -> str:
         """The value of etcdctl's flag; empty for the default."""
         return "s" if self.is_serializable else ""
+
+    @property
+    def query(self) -> str:
+        return urlencode(self.params())
 
     def at(self, revision: int) -> ViewOptions:
         return replace(self, revision=revision)

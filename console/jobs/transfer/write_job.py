@@ -16,6 +16,7 @@ from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.transfer.batches import BatchResult, already_applied
+from console.domain.transfer.move import Move
 from console.domain.transfer.plan import Plan
 from console.domain.transfer.revert import Revert, rewind_of
 from console.domain.transfer.rewind import Rewind
@@ -142,6 +143,8 @@ def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int
 
 class _WriteJob(_KeysJob):
     action: ClassVar[str]
+    together: ClassVar[int] = 1
+    """The number of consecutive changes that must be in the same transaction."""
 
     def changes(self, reader: Reader) -> Iterator[Change]:
         raise NotImplementedError
@@ -156,7 +159,8 @@ class _WriteJob(_KeysJob):
         last = self.job.batches.last()  # only a resumed job starts with batches
         changes = _after(bytes(last.last), self.changes(writer)) if last else self.changes(writer)
         is_in_doubt = "resumes" in self.params
-        for number, batch in enumerate(batched(changes), last.number + 1 if last else 1):
+        batches = batched(changes, together=self.together)
+        for number, batch in enumerate(batches, last.number + 1 if last else 1):
             if is_in_doubt and _is_applied(writer, batch):
                 result = already_applied(number, batch)
             else:
@@ -243,6 +247,18 @@ class RewindJob(_WriteJob):
         rewind = rewind_of(self.params["rewind"])
         reader = reader_for(rewind, reader)
         return rewind.changes(reader, int(self.params["base"]), takes_leases=self.params["leases"])
+
+
+class MoveJob(_WriteJob):
+    action = "move keys"
+    together = 2
+
+    @property
+    def target(self) -> str:
+        return Move.from_json(self.params["move"]).description
+
+    def changes(self, reader: Reader) -> Iterator[Change]:
+        return Move.from_json(self.params["move"]).changes(reader, int(self.params["base"]))
 
 
 def stages(title: str, total: int) -> list[Step]:

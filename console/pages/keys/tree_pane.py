@@ -1,18 +1,21 @@
-"""Reads the tree pane: the folders above a prefix, and one level below it."""
+"""Reads the tree pane: the folders above a prefix, and one level below it.
+
+The browser then requests the other open levels one by one (static/pages/keys.js).
+"""
 
 from __future__ import annotations
 
 import time
 from dataclasses import dataclass
 
-from console.cluster_api import ClusterError, Denied, Reader
+from console.cluster_api import ClusterError, Reader
 from console.domain.byte_text import show
-from console.domain.keys.tree import DEPTH_MAX, Branch, Node, base_of, folders_of, read_branch
+from console.domain.keys.tree import DEPTH_MAX, Branch, base_of, folders_of, read_branch
 from console.domain.keys.view_options import ViewOptions
-from console.domain.users.roots import Root
+from console.domain.records import Part
 from console.models import Cluster
 from console.web.key_urls import list_url, page_url
-from kvserver.client.key_ranges import prefix_range
+from kvserver.client.key_ranges import KeyRange, prefix_range
 
 LEVEL_SECONDS_MAX = 2.0
 """Time limit for reading one level of the tree. The user can load the rest with a click.
@@ -56,17 +59,23 @@ def read_tree(
     *,
     start: bytes | None = None,
     pin: int = 0,
+    has_parents: bool = True,
 ) -> Tree:
     """Read the level below `prefix` and its parent folders.
 
     This takes at most tree.CALLS_MAX + DEPTH_MAX requests, regardless of the number of keys.
     """
     deadline = time.monotonic() + LEVEL_SECONDS_MAX
-    parents = folders_of(prefix, view_options.separator)
+    series = reader.in_series()
+
+    def read(keys: KeyRange, limit: int, revision: int) -> Part:
+        return (series if revision else reader).part(keys, limit, revision)
+
+    parents = folders_of(prefix, view_options.separator) if has_parents else []
     shown = parents[-DEPTH_MAX:]
     try:
         branch = read_branch(
-            reader.part,
+            read,
             prefix,
             view_options.separator,
             start=start,
@@ -77,7 +86,7 @@ def read_tree(
             Ancestor(
                 path,
                 path[len(base_of(path[:-1], view_options.separator)) :],
-                _count(reader, path, branch, deadline, is_level=path == prefix and not start),
+                _count(series, path, branch, deadline, is_level=path == prefix and not start),
             )
             for path in shown
         )
@@ -95,17 +104,6 @@ def read_tree(
     return Tree(above, len(parents) - len(shown), branch, rest_url)
 
 
-def tree_of_roots(roots: list[tuple[Root, int | None]]) -> Tree:
-    """Return a tree of the readable ranges, for a user who may not read all keys."""
-    nodes = []
-    for root, count in roots:
-        path = root.key if root.prefix is None else root.prefix
-        if path:
-            nodes.append(Node(path, path, root.prefix is not None, count=count))
-    total = sum(count or 0 for _, count in roots)
-    return Tree((), 0, Branch(b"", tuple(nodes), total, 0, None, 0))
-
-
 def _count(
     reader: Reader, path: bytes, branch: Branch, deadline: float, *, is_level: bool
 ) -> int | None:
@@ -113,7 +111,4 @@ def _count(
         return branch.total
     if time.monotonic() > deadline:
         return None
-    try:
-        return int(reader.count(prefix_range(path), branch.revision))
-    except Denied:  # the user may read this level, but not the whole parent folder
-        return None
+    return reader.count(prefix_range(path), branch.revision)

@@ -19,6 +19,7 @@ from console.pages.keys import (
 pages = [
     path("/keys", views_list.keys, name="keys"),
     path("/keys/tree", views_tree.tree, name="key_tree"),
+    path("/keys/revisions", views_tree.revisions, name="key_revisions"),
     path("/keys/search", views_search.search, name="key_search"),
     path("/keys/new", views_write.new_key, name="new_key"),
     path("/keys/check", views_write.check_value, name="check_value"),

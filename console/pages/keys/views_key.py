@@ -17,12 +17,7 @@ from console.domain.keys.view_options import ViewOptions
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
-from console.domain.values.decoders import (
-    Decoder,
-    editable_text,
-    fitting,
-    why_not_editable,
-)
+from console.domain.values.decoders import Decoder, editable_text, fitting, why_not_editable
 from console.models import VisitedKey
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
@@ -59,9 +54,11 @@ def key(request: ConsoleRequest) -> HttpResponse:
     if request.role >= Role.EDITOR and not request.cluster.is_read_only:
         page |= write_limits(request.reader, span_of(name, b""))
     if found is None:
-        return render(request, "keys/absent.html", page, status=404)
+        status = 200 if request.headers.get("X-Refresh") else 404
+        return render(request, "keys/absent.html", page, status=status)
     page["rules"] = [] if view_options.revision else rules_for(reader, name)
-    remember(request.user, request.cluster, name)
+    if not request.headers.get("X-Refresh"):
+        remember(request.user, request.cluster, name)
     page["is_favourite"] = is_favourite(request.user, request.cluster, name, is_prefix=False)
     return render(request, "keys/key.html", {**page, **_value_context(request, found)})
 

@@ -13,6 +13,7 @@ from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Reader
+from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.own_access import roots_within, write_limits
 from console.domain.byte_text import show
 from console.domain.keys.view_options import PLAIN, ViewOptions
@@ -23,7 +24,7 @@ from console.domain.users.spans import span_of
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.keys.context import view_options_context
-from console.pages.keys.tree_pane import read_tree, tree_of_roots
+from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
 from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, page_url
@@ -82,8 +83,10 @@ def keys(request: ConsoleRequest) -> HttpResponse:
     except Denied as error:
         roots = roots_within(request.reader, page.range)
         context = {**common, "denied": error, "shows": "list", "roots": roots}
-        if roots and not prefix:
-            context["tree"] = tree_of_roots(roots)
+        if roots and not page.revision:
+            context["live_key"] = roots[0][0].span.start or page.range.start
+        if roots:
+            context |= _tree_context(request, view_options, prefix, start, page.revision)
         # If the user may only read some ranges, they are listed as starting points.
         status = 200 if roots and not prefix else _status(request, 403)
         return render(request, "keys/list.html", context, status=status)
@@ -98,9 +101,17 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         common["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
     if not listing.total:
         common["shows"] = "list"
-    if not (view_options.is_flat or request.headers.get("X-Without-Tree")):
-        common["tree"] = read_tree(reader, view_options, prefix, start=start, pin=listing.revision)
+    common |= _tree_context(request, view_options, prefix, start, listing.revision)
     return render(request, "keys/list.html", common)
+
+
+def _tree_context(
+    request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, start: bytes | None, pin: int
+) -> dict[str, Any]:
+    if view_options.is_flat or request.headers.get("X-Without-Tree"):
+        return {}
+    reader = within_own_ranges(request.reader).reading(is_serializable=view_options.is_serializable)
+    return {"tree": read_tree(reader, view_options, prefix, start=start, pin=pin)}
 
 
 def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
@@ -134,6 +145,7 @@ def _listing_context(
         if next_page
         else None,
         "is_pinned": bool(page.revision),
+        "live_key": None if page.revision else page.range.start,
         "by_name_url": list_url(cluster, prefix, view_options=view_options, show="list"),
         "is_everything_empty": not listing.total and not prefix,
     }

@@ -25,7 +25,7 @@ from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, quer
 from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
-STEP_SECONDS_MAX = 3.0
+STEP_SECONDS_MAX = 1.0
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -40,7 +40,8 @@ def search(request: ConsoleRequest) -> HttpResponse:
     }
     try:
         view_options = ViewOptions.from_query(query)
-        prefix, text = bytes_of(page["prefix_text"]), bytes_of(page["needle_text"])
+        prefix = bytes_of(page["prefix_text"])
+        needle = Needle.parse(page["needle_text"], page["ignores_case"], page["in_values"])
         last_key = bytes_of(query["after"]) if query.get("after") else None
         pin, scanned_before, found_before = (
             number_of(query.get(n, "")) for n in ("pin", "scanned", "found")
@@ -57,9 +58,8 @@ def search(request: ConsoleRequest) -> HttpResponse:
         "folder": folder,
         "tree_url": tree_url(request.cluster, view_options, folder),
     }
-    if not text:
+    if not page["needle_text"]:
         return render(request, "keys/search.html", page)
-    needle = Needle(text, page["ignores_case"], page["in_values"])
     operation = f"Searching the keys {show(prefix)} after {scanned_before} of them"
     error_context = {
         "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),

@@ -1,15 +1,17 @@
-"""The view that loads the key tree, or one of its branches."""
+"""The views that keep the key browser up to date: the tree, its branches, and revisions."""
 
 from __future__ import annotations
 
-from django.http import HttpResponse
+from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 
+from console.cluster_api import ClusterError
 from console.domain.keys.view_options import ViewOptions
 from console.domain.roles import Role
 from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
-from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
+from console.web.key_urls import BadAddress, bytes_of, key_of, list_url, number_of
+from kvserver.client.key_ranges import KeyRange
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -27,8 +29,28 @@ def tree(request: ConsoleRequest) -> HttpResponse:
     if not request.headers.get("HX-Request"):
         return redirect(list_url(request.cluster, prefix, view_options=view_options))
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    key_tree = read_tree(reader, view_options, prefix, start=start, pin=pin)
+    key_tree = read_tree(reader, view_options, prefix, start=start, pin=pin, has_parents=not level)
     context = {"view_options": view_options, "tree": key_tree, "chosen": chosen, "prefix": prefix}
     if level:
-        return render(request, "keys/_branch.html", {**context, "level": level})
+        response = render(request, "keys/_branch.html", {**context, "level": str(level)})
+        if key_tree.failure:
+            response["X-Failure"] = key_tree.failure.code
+        return response
     return render(request, "keys/_tree.html", context)
+
+
+@allow(Role.VIEWER)
+def revisions(request: ConsoleRequest) -> HttpResponse:
+    """Return the revision of the store and of one key (0: absent), which open pages poll.
+
+    Unlike a watch, this costs the same however many keys exist or change. Revisions are text,
+    because JSON may round 64-bit numbers.
+    """
+    name, view_options = key_of(request), ViewOptions.from_query(request.GET)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
+    try:
+        part = reader.part(KeyRange(name, b""), 1)
+    except ClusterError as error:
+        return JsonResponse({"failure": error.message})
+    mod_revision = part.keys[0].mod_revision if part.keys else 0
+    return JsonResponse({"store": str(part.newest), "key": str(mod_revision)})

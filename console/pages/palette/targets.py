@@ -75,6 +75,8 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
     if cluster and role and role >= Role.EDITOR and not cluster.is_read_only:
         slug = [cluster.slug]
         targets.append(Target("New key", reverse("new_key", args=slug), "plus", "Data"))
+        url = reverse("move_keys", args=slug)
+        targets.append(Target("Move or rename a folder", url, "keys", "Data"))
         targets.append(Target("Grant lease", reverse("grant_lease", args=slug), "plus", "Data"))
     if cluster and role:
         slug = [cluster.slug]

@@ -91,20 +91,21 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
         ]
         targets += [
             match
-            for match in _containing(cluster, prefix, KEYS_SHOWN - part.count)
+            for match in _containing(cluster, query, KEYS_SHOWN - part.count)
             if match.url not in {target.url for target in targets}
         ]
     search = page_url(cluster, "key_search", q=query, case="1")
     return {"keys": Group("Keys", tuple(targets)), "query": query, "search_url": search}
 
 
-def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Target]:
-    """Return keys that contain `text` but don't start with it, from a time-limited scan."""
+def _containing(cluster: Cluster, query: str, limit: int) -> list[Target]:
+    """Return keys that contain `query` but don't start with it, from a time-limited scan."""
+    text = bytes_of(query)
     deadline = time.monotonic() + CONTAINING_SECONDS_MAX
     step = scan(
         within_own_ranges(Reader(cluster)).part,
         EVERYTHING,
-        Needle(text, ignores_case=True),
+        Needle.parse(query, ignores_case=True),
         is_out_of_time=lambda: time.monotonic() > deadline,
     )
     matches = [match.key.key for match in step.matches if not match.key.key.startswith(text)]

@@ -7,6 +7,7 @@ from typing import Any
 from django.db.models import Count, Sum
 from django.template.loader import render_to_string
 
+from console.domain.transfer.move import Move
 from console.domain.transfer.revert import rewind_of
 from console.models import Job
 from console.pages.maintenance.job_context import LEVELS, steps_of
@@ -35,8 +36,15 @@ def job_context(job: Job) -> dict[str, Any]:
     for batch in shown:  # some database drivers return a memoryview
         batch.first, batch.last = bytes(batch.first), bytes(batch.last)
     is_partly_done = state == Job.State.DONE and bool(failed)
+    move = Move.from_json(job.result["move"]) if "move" in job.result else None
+    if move:  # each key is a put and a delete
+        written //= 2
+        for batch in shown:
+            batch.changes //= 2
     return {
         "job": job,
+        "move": move,
+        "total": step.total // 2 if move else step.total,
         "cluster": job.cluster,
         "kind": _kind(job),
         "about": _description(job),
@@ -54,7 +62,7 @@ def job_context(job: Job) -> dict[str, Any]:
         "left_out": sum(states.values()) - len(shown),
         "plan_url": _plan_url(job) if state == Job.State.DONE and "plan" in job.result else None,
         "undo_url": _undo_url(job) if written and state != Job.State.RUNNING else None,
-        "back_url": list_url(job.cluster, b""),
+        "back_url": list_url(job.cluster, move.target if move else b""),
     }
 
 
@@ -70,6 +78,8 @@ def _is_revert(job: Job) -> bool:
 
 
 def _description(job: Job) -> str:
+    if "move" in job.result:
+        return Move.from_json(job.result["move"]).description
     if "source" in job.result:
         return str(job.result["source"]["name"])
     return rewind_of(job.result["rewind"]).description

@@ -6,6 +6,7 @@ from console.pages.transfer import (
     views_export,
     views_import,
     views_job,
+    views_move,
     views_rewind,
 )
 
@@ -14,6 +15,7 @@ pages = [
     path("/keys/export-selected", views_export.export_selected, name="export_selected"),
     path("/keys/import", views_import.import_keys, name="import_keys"),
     path("/keys/copy", views_import.copy_keys, name="copy_keys"),
+    path("/keys/move", views_move.move_keys, name="move_keys"),
     path("/keys/rewind", views_rewind.rewind, name="rewind"),
     path("/keys/jobs/<int:job>", views_job.key_job, name="key_job"),
     path("/keys/jobs/<int:job>/live", views_job.key_job_live, name="key_job_live"),

@@ -92,7 +92,7 @@ def test_keys_are_browsed_by_keyboard(keys: Keyboard, served_store: Store) -> No
     expect(page.locator("pre.value")).to_contain_text("00000000  76")
     # The tree is a single tab stop. Arrow keys move within it.
     keys.tree("v")
-    keys.press("Home", "ArrowDown", "Enter")  # all of /walk/
+    keys.press("ArrowLeft", "ArrowLeft", "ArrowLeft", "Enter")  # up to /walk/
     expect(page).to_have_url(re.compile("prefix=/walk/$"))
     keys.tree("/walk/")
     keys.press("ArrowDown", "ArrowDown", "ArrowRight")
@@ -253,7 +253,7 @@ def test_keys_and_values_are_searched_by_keyboard(keys: Keyboard, served_store: 
     keys.press("s")
     expect(page.get_by_label("Text")).to_be_focused()
     keys.type("NEEDLE")
-    keys.to("checkbox", "a = A")
+    keys.to("checkbox", "Ignore case")
     keys.press("Space", "Enter")
     expect(page.locator("#scan-rows tr")).to_have_count(1)
     keys.field("Text", "haystack", role="searchbox")

@@ -65,16 +65,91 @@ def test_tree_works_with_the_mouse(tab: Visit, keys: Store) -> None:
     expect(page.locator("#prefix")).to_have_value("/tree/a/deep/")
 
 
+def wait_for_tree(page: Page) -> None:
+    expect(page.locator("[role=tree]:not([aria-busy]) [aria-current]")).to_be_visible()
+
+
+def test_tree_keeps_siblings_open_folders_and_scroll_position(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    tab.open("/c/local/key?key=/tree/a/deep/x")
+    wait_for_tree(page)
+    row(page, "wide/").locator(".tw").click()  # a sibling of a parent folder
+    row(page, "040/").click()
+    row(page, "v").click()
+    expect(page.locator("h1")).to_have_text("/tree/wide/040/v")
+    top = page.locator("#tree").evaluate("tree => tree.scrollTop")
+    assert top > 0
+    page.reload()
+    wait_for_tree(page)
+    expect(row(page, "deep/")).to_have_attribute("aria-expanded", "true")
+    expect(page.locator("#tree")).to_have_js_property("scrollTop", top)
+
+
+def test_list_and_tree_follow_writes_and_keep_the_selection(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    keys.put_all({b"/live/b": b"one", b"/live/c": b"gone soon"})
+    tab.open("/c/local/keys?prefix=/live/")
+    page.get_by_label("Select /live/b").check()
+    keys.put_all({b"/live/a/new": b"new", b"/live/b": b"two"})
+    keys.delete(b"/live/c")
+    expect(page.locator(".keys td.value")).to_have_text(["new", "two"])
+    expect(page.locator(".keys tbody :checked")).to_have_value("/live/b")
+    expect(page.get_by_label("Select /live/b")).to_be_focused()
+    expect(page.locator("[data-selected]")).to_contain_text("1")
+    expect(page.locator("li[data-path='/live/'] li .nm")).to_have_text(["a/", "b"])
+
+
+def test_open_key_follows_writes_and_says_when_it_cannot(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    keys.put(b"/followed", b"one")
+    tab.open("/c/local/key?key=/followed")
+    keys.put(b"/followed", b"two")
+    expect(page.locator("pre.value")).to_have_text("two")
+    keys.delete(b"/followed")
+    expect_state(page, "not-found")
+    keys.put(b"/followed", b"three")
+    expect(page.locator("pre.value")).to_have_text("three")
+    page.route(re.compile("/revisions"), lambda route: route.fulfill(json={"failure": "down"}))
+    expect(page.locator("#live")).to_have_attribute("data-live", "poll")
+    page.unroute_all()
+    expect(page.locator("#live")).to_have_attribute("data-live", "on")
+
+
+def test_edit_is_told_about_a_change_and_keeps_its_text(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    keys.put(b"/edited", b"one")
+    tab.open("/c/local/key/edit?key=/edited")
+    tab.write_value("mine")
+    expect(page.locator("[data-state=changed-meanwhile]")).to_be_hidden()
+    keys.put(b"/edited", b"theirs")
+    expect_state(page, "changed-meanwhile")
+    expect(page.locator(".cm-content")).to_have_text("mine")
+    expect(page.locator(".cm-content")).to_be_focused()
+
+
+def test_key_with_a_very_long_name_is_opened_and_saved(tab: Visit, keys: Store) -> None:
+    page, name = tab.page, b"/long/" + b"k" * 30_000
+    keys.put(name, b"one")
+    tab.open("/c/local/key/edit?key=" + name.decode())
+    tab.write_value("two")
+    page.locator("button[value=review]").click()
+    page.locator("button[value=put]").click()
+    expect(page.locator("pre.value")).to_have_text("two")
+    keys.delete(name)
+
+
 def test_tree_works_with_the_keyboard(tab: Visit, keys: Store) -> None:
     page = tab.page
     tab.open("/c/local/keys?prefix=/tree/")
     focused = page.locator("#tree :focus")
+    wait_for_tree(page)
     row(page, "/tree/").focus()
     page.keyboard.press("ArrowDown")
     expect(focused).to_contain_text("<script>")
     page.keyboard.press("End")
     page.keyboard.press("Home")
-    expect(focused).to_contain_text("/tree/")
+    expect(page.get_by_role("treeitem").first).to_be_focused()
+    row(page, "/tree/").focus()
     page.keyboard.press("w")  # type-ahead
     expect(focused).to_contain_text("wide/")
     page.keyboard.press("ArrowRight")
@@ -98,13 +173,13 @@ def test_more_link_loads_the_rest_of_a_long_tree_level(tab: Visit, keys: Store) 
     tab.open("/c/local/keys?prefix=/tree/wide/")
     more = page.get_by_role("treeitem", name="more…")
     expect(more).to_be_visible()
-    shown = page.locator("#tree .folder").count()
-    assert 0 < shown < 132
+    folders = page.locator("li[data-path='/tree/wide/'] li .folder")
+    assert 0 < folders.count() < 130
     more.focus()
     page.keyboard.press("Enter")
     expect(row(page, "129/")).to_be_visible()
     expect(more).to_have_count(0)
-    expect(page.locator("#tree .folder")).to_have_count(132)
+    expect(folders).to_have_count(130)
 
 
 def test_earlier_revision_is_selected_in_the_display_options(tab: Visit, keys: Store) -> None:
@@ -167,19 +242,23 @@ def test_folders_are_links_without_javascript(
         expect(row(page, "129/")).to_be_visible()
 
 
-def test_search_of_many_keys_continues_to_the_end_on_request(tab: Visit, keys: Store) -> None:
+def test_search_runs_to_the_end_and_can_be_stopped(tab: Visit, keys: Store) -> None:
     if not keys.get(b"/many/20999"):
         for start in range(0, 21_000, 100):
             keys.put_all({b"/many/%05d" % n: b"v" for n in range(start, start + 100)})
     page = tab.page
     tab.open("/c/local/keys?prefix=/many/")
     tab.press("s")
-    page.get_by_label("Text").fill("0999")
+    page.route(re.compile("after="), lambda route: None)  # the second step never ends
+    page.get_by_label("Text").fill("/m*/*0999")
     page.keyboard.press("Enter")
+    page.get_by_role("button", name="Stop").click()
+    expect_state(page, "stopped")
     # Steps also have a time limit, so a busy machine scans fewer keys.
     expect(page.locator(".scan-line")).to_contain_text(re.compile(r"scanned (?!21000)\d+ of 21000"))
     tab.assert_accessible()
-    page.get_by_role("button", name="Scan to the end").click()
+    page.unroute_all()
+    page.get_by_role("button", name="Continue").click()
     expect(page.locator(".scan-line")).to_contain_text("21000 of 21000")
     expect(page.locator(".scan-line")).to_contain_text("13 matches")
     expect(page.locator("#scan-rows tr")).to_have_count(13)

@@ -164,3 +164,8 @@ def test_total_size_of_concurrent_request_bodies_is_limited(
         assert held_file_bytes(served) < 2 * UPLOAD_MIB * MIB
         assert [status_at_the_end(item) for item in clients] == [400, 400, 503]
     assert post(served, UPLOAD, 80 * MIB, cookie=session)[0] == 403, "all of it is free again"
+
+
+@pytest.mark.parametrize(("length", "status"), [(30_000, 302), (300_000, 414)])
+def test_long_url_gets_a_response(served: ServeProcess, length: int, status: int) -> None:
+    assert request(served, "GET", "/c/local/key?key=" + "k" * length)[0] == status

@@ -60,12 +60,14 @@ OBJECTS: dict[str, list[str]] = {
         "/c/local/keys/rewind?prefix=/app/" + more
         for more in ("", "&to={revision}", "&revert={revision}")
     ],
+    "move_keys": ["/c/local/keys/move?prefix=/app/&to=/moved/"],
     "key_history": [
         "/c/local/key/history" + query
         for query in (KEY + "&a=1&b={revision}", "?key=/nothing", f"?key={SCRIPT}", f"?key={BYTES}")
     ],
     "restore_key": ["/c/local/key/restore" + KEY + "&rev={revision}"],
     "key_raw": ["/c/local/key/raw" + KEY],
+    "key_revisions": ["/c/local/keys/revisions" + KEY],
     "key_access": ["/c/local/key/access" + KEY],
     "key_search": ["/c/local/keys/search" + more for more in ("", "?q=/app/", "?q=%3C&in=values")],
     "delete_selected": ["/c/local/keys/delete-selected" + KEY + "&key=/app/flags"],

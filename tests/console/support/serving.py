@@ -62,7 +62,7 @@ class ServeProcess:
         command = [*self._command, "serve", f"--data-dir={self.data_dir}"]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("KEYDECK_")}
         environment |= {"KEYDECK_MEMBER_COMMAND": self._member, "PYTHONUNBUFFERED": "1"}
-        environment["KEYDECK_COMPILED"] = os.environ["KEYDECK_COMPILED"]
+        environment["KEYDECK_COMPILED"] = os.environ.get("KEYDECK_COMPILED", "1")
         environment |= self._environment
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(

@@ -96,6 +96,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "revoke_permission": Action(2, "?name=readers&key=/app/&range_end=/app0"),
     # 3: a plan page
     "delete_range": Action(3, "?prefix=/guarded/"),
+    "move_keys": Action(3, "?prefix=/guarded/&to=/moved/"),
     "delete_selected": Action(3, "?key=/guarded/key"),
     "rewind": Action(3, "?prefix=/guarded/&to={revision}"),
     "import_keys": Action(3),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import re
+from fnmatch import fnmatchcase
 
 import pytest
 from django.urls import reverse
@@ -75,8 +76,26 @@ def test_search_steps_are_bounded_by_calls_matches_bytes_and_time(monkeypatch) -
         scan(fake_reader(few), EVERYTHING, Needle(b"nope"), is_out_of_time=lambda: True).calls == 1
     )
     monkeypatch.setattr(search, "BYTES_PER_STEP", 150_000)
-    assert scan(fake_reader(few), EVERYTHING, Needle(b"nope", in_values=True)).scanned == 200
+    assert scan(fake_reader(few), EVERYTHING, Needle(b"nope", in_values=True)).scanned == 1100
     assert search_all(few, Needle(b"0")) == sorted(few)  # the limit per step loses no match
+
+
+@given(st.text("ab*", max_size=6), st.text("ab/", min_size=1, max_size=8))
+@settings(max_examples=300, deadline=None, derandomize=True)
+def test_wildcards_match_like_a_shell_pattern(pattern: str, name: str) -> None:
+    found = Needle.parse(pattern).find(Key(name.encode(), None, 1, 1, 1, 0))
+    assert (found is not None) == fnmatchcase(name, f"*{pattern}*")
+
+
+def test_escaped_star_is_not_a_wildcard() -> None:
+    assert search_all({b"a*b": b"", b"axb": b""}, Needle.parse(r"a\x2ab")) == [b"a*b"]
+
+
+def test_excerpt_of_a_long_wildcard_match_is_cut() -> None:
+    value = b"<" + b"x" * 100_000 + b">"
+    found = Needle.parse("<*>", in_values=True).find(Key(b"k", value, 1, 1, 1, 0))
+    assert found is not None
+    assert (len(found.hit), found.after, found.is_cut_after) == (search.HIT_BYTES_MAX, b"", True)
 
 
 def test_search_excerpt_contains_the_match() -> None:

@@ -162,7 +162,7 @@ def test_folder_url_shows_its_parents(as_viewer, store, prefix) -> None:
     [test, mine] = folders_of(prefix, b"/")
     assert rows_on(text) == [show(test), show(mine[len(test) :]), "a/", "deep/", "other"]
     assert 'aria-expanded="true"' in text
-    deep = re.search(r'href="([^"]*)" hx-get="[^"]*" aria-level="4" aria-expanded="false"', text)
+    deep = re.search(r'href="([^"]*)" aria-level="4" aria-expanded="false"', text)
     assert deep and deep[1].endswith(stem + "a/deep/")
     assert "deep/</span><span" in text.replace("\n", "")
 
@@ -270,6 +270,28 @@ def test_key_page_can_load_its_tree(as_viewer, store, prefix) -> None:
     assert rows_on(tree)[-1] == "x"
     assert re.search(r'href="[^"]*a/x"[^>]*aria-current="true"', tree)
     assert f'Open the folder <span class="mono">{show(prefix)}a/' in text
+
+
+@pytest.mark.also_on_etcd
+def test_revisions_of_the_store_and_a_key_cost_one_call(as_viewer, store, prefix, calls) -> None:
+    def revisions() -> dict[str, str]:
+        return as_viewer.get(reverse("key_revisions", args=["one"]), {"key": show(prefix)}).json()
+
+    written = store.put(prefix, b"v")
+    other = store.put(prefix + b"other", b"v")
+    assert revisions() == {"store": str(other), "key": str(written)}
+    assert [(call.range_end, call.keys_only) for call in calls] == [(b"", True)]
+    deleted = store.delete(prefix)
+    assert revisions() == {"store": str(deleted), "key": "0"}
+
+
+@pytest.mark.parametrize("name", [b"k" * 30_000, b"k/" * 15_000], ids=["flat", "deep"])
+def test_page_of_a_very_long_key_has_a_limited_size(as_viewer, store, prefix, name) -> None:
+    store.put(prefix + name + b"x", b"v")
+    page = as_viewer.get(reverse("key", args=["one"]), {"key": show(prefix + name + b"x")})
+    store.delete(prefix + name + b"x")
+    assert page.status_code == 200
+    assert len(page.content) < 100 * len(name)
 
 
 # --- display options: revision, separator and consistency -----------------------------------------

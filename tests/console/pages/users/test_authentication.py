@@ -218,16 +218,21 @@ def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
     ]
     assert "/r/z" in texts(response, "#readable-ranges td.mono")[-1]
     assert f'href="{url("keys", prefix="/pub/").replace("%2F", "/")}"' in response.text
-    assert texts(response, ".tree .nm")[-5:] == ["/deep/er/", "/mine", "/pub/", "/q/a", "/q/b"]
-    assert texts(response, ".tree .cnt")[-4:] == ["1", "2", "0", "0"]
+    assert texts(response, ".tree .nm") == ["/deep/", "/mine", "/pub/"]
+    assert texts(response, ".tree .cnt") == ["1", "2"]
     part = as_rita.get(url("keys", prefix="/deep/"))
     assert part.status_code == 403
     assert readable_ranges(part) == [(["/deep/er/"], 1)]
-    # The parent folder is not readable: the level is shown without the parent's count.
+    # The parent folder is not readable: it counts only the readable keys.
     level = as_rita.get(url("keys", prefix="/deep/er/x/"))
     assert level.status_code == 200
     assert "/deep/er/x/1" in level.text
-    assert "treeitem" in level.text
+    assert texts(level, ".tree .nm") == ["/deep/", "er/", "x/", "1"]
+    # The other open levels and the live updates stay within the user's ranges too.
+    top = as_rita.get(url("key_tree", level="1"), headers={"HX-Request": "true"})
+    assert texts(top, ".nm") == texts(response, ".tree .nm")
+    assert as_rita.get(url("key_revisions", key="/mine")).json().keys() == {"store", "key"}
+    assert as_rita.get(url("key_revisions", key="/other")).json().keys() == {"failure"}
 
 
 def test_write_buttons_are_disabled_with_a_reason_without_write_permission(as_rita, member) -> None:
