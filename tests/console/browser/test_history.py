@@ -7,8 +7,9 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from tests.console.support.browser import Visit
-from tests.console.support.store import Store
+from kvserver.proto import rpc_pb2
+from tests.console.support.browser import Visit, visit
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 pytestmark = pytest.mark.processes
 
@@ -71,3 +72,32 @@ def test_bracket_keys_open_the_previous_and_next_revision(tab: Visit, versions) 
     expect(page).to_have_url(re.compile(f"/revision/{versions[0]}$"))
     tab.press("]")
     expect(page).to_have_url(re.compile(f"/revision/{versions[1]}$"))
+
+
+def test_emptied_folder_offers_to_restore_its_keys(tab: Visit, served_store: Store) -> None:
+    lease = served_store.grant_lease(600)
+    for name in (b"a", b"b", b"c"):
+        served_store.put(b"/emptied/" + name, name, lease)
+    request = rpc_pb2.LeaseRevokeRequest(ID=lease)
+    served_store.client.write(lambda stubs: stubs.lease.LeaseRevoke, request, CALL_SECONDS_MAX)
+    tab.open("/c/local/history?prefix=/emptied/")
+    tab.assert_accessible_in_all_layouts()
+    tab.open("/c/local/keys?prefix=/emptied/")
+    tab.page.get_by_role("link", name="Restore them").click()
+    tab.page.get_by_role("button", name="Revert").click()
+    expect(tab.page.locator("#job")).to_have_attribute("data-state", "done")
+    assert served_store.get(b"/emptied/c").value == b"c"
+
+
+def test_watch_shows_times_in_the_browsers_zone_or_in_utc(
+    chromium, served, signed_in, served_store: Store
+) -> None:
+    with visit(chromium, served.base, storage_state=signed_in, timezone_id="Asia/Tokyo") as tab:
+        tab.open("/c/local/leases")  # the first page reports the zone
+        tab.open("/c/local/watch?prefix=/zone/")
+        served_store.put(b"/zone/a", b"v")
+        when = tab.page.locator("#watch-rows .when")
+        expect(when).to_have_attribute("title", re.compile(" JST,"))
+        tab.page.locator("summary.who").click()
+        tab.page.get_by_role("button", name="Show times in UTC").click()
+        expect(when).to_have_attribute("title", re.compile(" UTC,"))
