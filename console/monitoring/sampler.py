@@ -17,6 +17,7 @@ from kvserver.client.observation import Member
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
 """Threads for polls, so that a page can wait for them with a timeout."""
 
+NOT_SENT = "the console didn't send the request, because its health check found no leader"
 SHARED_SECONDS = 1.0
 """How long a result is reused, so that many open pages cause only one poll."""
 
@@ -97,7 +98,7 @@ class Sampler:
         snapshot = self.within(cluster, LEADER_SECONDS)
         health = snapshot.health if snapshot else None
         if health and health.is_leaderless:
-            raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
+            raise NoLeader("UNAVAILABLE", NOT_SENT, "")
 
     def check_quorum(self, cluster: Cluster) -> None:
         """Raises NoLeader if a quorum was missing at the last sample and still is. Costs nothing
@@ -106,7 +107,7 @@ class Sampler:
         if last is not None and last.health.is_quorum_lost:
             now = self.within(cluster, LEADER_SECONDS)
             if now is not None and now.health.is_quorum_lost:
-                raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
+                raise NoLeader("UNAVAILABLE", NOT_SENT, "")
 
     def forget(self, cluster: Cluster) -> None:
         """Discard the cached result, for example after a membership change."""

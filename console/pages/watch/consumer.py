@@ -155,7 +155,8 @@ class WatchConsumer(LiveConsumer):
                 position = position_after(position, batch)
                 if batch.has_rows:
                     # Rendering runs in a thread, so that other sockets aren't delayed.
-                    fragments.append(await asyncio.to_thread(rows_html, self.cluster, batch))
+                    render = database_sync_to_async(rows_html, thread_sensitive=False)
+                    fragments.append(await render(self.cluster, batch))
             counts = Counts(
                 rate.update(feed.arrived),
                 feed.waiting if self._is_paused else 0,

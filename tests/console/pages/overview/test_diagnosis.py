@@ -111,6 +111,10 @@ class Tools:
     def page(self, name: str) -> Any:
         return self._browser.get(reverse(name, args=[self._slug]))
 
+    def put_key(self) -> Any:
+        fields = {"key": "/k", "value": "v"}
+        return self._browser.post(reverse("new_key", args=[self._slug]), fields, follow=True)
+
     def doctor(self) -> set[str]:
         with CliRunner().isolation() as (out, _, _):
             code = run_kvctl(["doctor", "-w", "json", *self._flags])
@@ -208,7 +212,9 @@ def test_cluster_with_authentication_is_diagnosed_through_one_port(
         through_tunnel = partial(connect, servers, [first])
         tools = through_tunnel(password="old")
         tools.expect("member-unreachable")
-        assert tools.page("keys").status_code == 200
+        for page in ("keys", "history", "watch", "leases", "locks", "members", "compact"):
+            assert tools.page(page).status_code == 200, page
+        assert tools.put_key().status_code == 200
 
         enable_auth(first, "old")
         tools.expect("member-unreachable")

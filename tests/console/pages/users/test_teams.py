@@ -103,6 +103,19 @@ def bea(root: Store, cluster: Cluster) -> Browser:
     return signed_in(cluster, "bea", "pw")
 
 
+def test_limited_user_reverts_own_keys_of_a_larger_request(bea, root: Store, monkeypatch) -> None:
+    monkeypatch.setattr(
+        runner, "launch", lambda job: runner.execute(job.pk, credentials=job.cluster.credentials)
+    )
+    names = (b"/a/reverted", b"/b/reverted", b"/c/reverted")
+    root.put(names[2], b"old")
+    root.put_all(dict.fromkeys(names, b"new"))
+    root.put(names[2], b"old")  # bea may only read this key
+    preview = bea.get(select(bea.get(url("history")), "a[href*='revert=']")[1]["href"])
+    bea.post(url("rewind"), hidden(preview.text) | {"step": "start"})
+    assert [root.get(name) is None for name in names] == [True, False, False]
+
+
 def test_pages_show_the_ranges_of_a_limited_user(bea: Browser, root: Store) -> None:
     own, foreign = root.grant_lease(600), root.grant_lease(600)
     root.put(b"/a/own-lock/%x" % own, b"", own)
