@@ -60,7 +60,7 @@ class RuleForm(forms.Form):
 
     base = forms.IntegerField(min_value=0, max_value=INT64_MAX, widget=forms.HiddenInput)
     name = forms.CharField(label="Name", max_length=200)
-    prefix = forms.CharField(label="Prefix", required=False, strip=False)
+    prefix = forms.CharField(label="Prefix", required=False, strip=False)  # type: ignore[assignment]
     user = forms.CharField(
         label="etcd user", required=False, strip=False, help_text="Leave empty for all users."
     )

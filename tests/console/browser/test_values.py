@@ -1,0 +1,55 @@
+"""Copying selected keys, editing CRLF values and creating rules in a real browser."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.console.support.browser import Visit
+from tests.console.support.store import Store
+
+pytestmark = pytest.mark.processes
+
+
+def test_deselected_key_is_not_copied(tab: Visit, served_store: Store) -> None:
+    for number in range(52):
+        served_store.put(b"/staging/%02d" % number, b'{"host": "db-staging", "pool": 5}')
+    served_store.put(b"/prod/00", b'{"host": "db-prod", "pool": 5} ')
+    tab.open("/c/local/keys/copy?prefix=/staging/&target=/prod/")
+    page = tab.page
+    page.get_by_role("button", name="Compare", exact=True).click()
+    tab.settle()
+    page.get_by_role("checkbox", name="/prod/00").uncheck()
+    expect(page.locator("[data-count]").first).to_have_text("51")
+    page.get_by_role("button", name="Next").first.click()
+    expect(page.get_by_role("checkbox", name="/prod/51")).to_be_checked()
+    tab.assert_accessible_in_all_layouts()
+    page.get_by_role("button", name="Copy 51 selected").click()
+    expect(page.locator("[data-fact=written]")).to_have_text("51")
+
+
+def test_crlf_survives_an_edit(tab: Visit, served_store: Store) -> None:
+    served_store.put(b"/windows.ini", "host = db1  \r\nname = a\xa0b\r\n".encode())
+    tab.open("/c/local/key/edit?key=/windows.ini")
+    tab.write_value("host = db2\nname = a b\n")
+    tab.page.get_by_role("button", name="Review change").click()
+    expect(tab.page.locator(".diff .add mark").first).to_have_text("db2")
+    tab.assert_accessible_in_all_layouts()
+    tab.page.get_by_role("button", name="Save", exact=True).click()
+    expect(tab.page.locator("#shown")).to_be_visible()
+    assert tab.page.locator("#shown").text_content() == "host = db2\r\nname = a b\r\n"
+
+
+def test_rule_is_created_with_the_form(tab: Visit) -> None:
+    tab.open("/c/local/keys/rules?prefix=/ruled/")
+    page = tab.page
+    page.get_by_role("link", name="New rule").click()
+    page.get_by_label("Name", exact=True).fill("ruled")
+    page.get_by_label("Value format").select_option("json")
+    tab.assert_accessible_in_all_layouts()
+    page.get_by_role("button", name="Review rule").click()
+    page.get_by_role("button", name="Save", exact=True).click()
+    expect(page.locator("#shown")).to_contain_text("prefix: /ruled/")
+    tab.open("/c/local/keys/rules")
+    expect(page.get_by_role("link", name="Edit ruled")).to_be_visible()
+    tab.assert_accessible_in_all_layouts()
