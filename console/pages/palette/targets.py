@@ -77,9 +77,12 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
         targets.append(Target("New key", reverse("new_key", args=slug), "plus", "Data"))
         url = reverse("move_keys", args=slug)
         targets.append(Target("Move or rename a folder", url, "keys", "Data"))
+        targets.append(Target("Compare and copy", reverse("copy_keys", args=slug), "copy", "Data"))
+        targets.append(Target("New rule", reverse("edit_rule", args=slug), "plus", "Data"))
         targets.append(Target("Grant lease", reverse("grant_lease", args=slug), "plus", "Data"))
     if cluster and role:
         slug = [cluster.slug]
+        targets.append(Target("Rules", reverse("rules", args=slug), "keys", "Data"))
         targets.append(Target("Locks and elections", reverse("locks", args=slug), "leases", "Data"))
         if role >= Role.OPERATOR:
             url = reverse("clients", args=slug)
