@@ -119,7 +119,11 @@ TEMPLATES = [
                 "users": "console.pages.users.template_tags",
                 "django_htmx": "django_htmx.templatetags.django_htmx",
             },
-            "builtins": ["django.templatetags.static", "console.web.template_tags"],
+            "builtins": [
+                "django.templatetags.static",
+                "console.web.template_tags",
+                "console.web.key_rows",
+            ],
         },
     }
 ]

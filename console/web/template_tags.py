@@ -23,7 +23,7 @@ from console.domain.values import masking
 from console.domain.values.decoders import Decoded
 from console.domain.values.diff import Row
 from console.domain.values.invisible import mark_invisible
-from console.domain.values.value_summary import Summary, summary_of
+from console.domain.values.value_summary import summary_of
 from console.models import Cluster
 from console.monitoring.authors import Change, changes_of
 from console.monitoring.leader_tenure import leader_tenure
@@ -91,11 +91,6 @@ def preview(value: bytes) -> str:
 
 
 @register.filter
-def summary(value: bytes) -> Summary:
-    return summary_of(value)
-
-
-@register.filter
 def value_of(value: bytes, key: bytes) -> bytes:
     """A value that wasn't read from a cluster, prepared for masking by the name of its key."""
     return masking.labelled(key, value)
@@ -137,12 +132,10 @@ def key_name(key: bytes, folder: bytes = b"") -> SafeString:
         head, slash, last = b"", b"", shown
     text = show(last)
     cut = max(0, len(text) - NAME_END_CHARACTERS)
-    return format_html(
-        '<span class="name"><span class="dir">{}</span><span class="stem">{}</span>'
-        '<span class="end">{}</span></span>',
-        show(head + slash),
-        text[:cut],
-        text[cut:],
+    return mark_safe(
+        f'<span class="name"><span class="dir">{escape(show(head + slash))}</span>'
+        f'<span class="stem">{escape(text[:cut])}</span>'
+        f'<span class="end">{escape(text[cut:])}</span></span>'
     )
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from console.cluster_api import ClusterError, Reader
 from console.domain.byte_text import show
-from console.domain.keys.tree import DEPTH_MAX, Branch, base_of, folders_of, read_branch
+from console.domain.keys.tree import DEPTH_MAX, Branch, Node, base_of, folders_of, read_branch
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import Part
 from console.models import Cluster
@@ -25,13 +25,6 @@ etcd counts a range by iterating over it, which takes about 0.3 s for a million 
 
 
 @dataclass(frozen=True, slots=True)
-class Ancestor:
-    path: bytes
-    name: bytes
-    count: int | None
-
-
-@dataclass(frozen=True, slots=True)
 class Tree:
     """One level of the key tree and its parent folders.
 
@@ -39,7 +32,7 @@ class Tree:
     `failure` is set if the level could not be read.
     """
 
-    above: tuple[Ancestor, ...]
+    above: tuple[Node, ...]
     left_out: int
     branch: Branch | None
     rest_url: str = ""
@@ -83,10 +76,11 @@ def read_tree(
             is_out_of_time=lambda: time.monotonic() > deadline,
         )
         above = tuple(
-            Ancestor(
+            Node(
                 path,
                 path[len(base_of(path[:-1], view_options.separator)) :],
-                _count(series, path, branch, deadline, is_level=path == prefix and not start),
+                is_folder=True,
+                count=_count(series, path, branch, deadline, is_level=path == prefix and not start),
             )
             for path in shown
         )

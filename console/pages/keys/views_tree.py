@@ -32,7 +32,7 @@ def tree(request: ConsoleRequest) -> HttpResponse:
     key_tree = read_tree(reader, view_options, prefix, start=start, pin=pin, has_parents=not level)
     context = {"view_options": view_options, "tree": key_tree, "chosen": chosen, "prefix": prefix}
     if level:
-        response = render(request, "keys/_branch.html", {**context, "level": str(level)})
+        response = render(request, "keys/_branch.html", {**context, "level": level})
         if key_tree.failure:
             response["X-Failure"] = key_tree.failure.code
         return response
