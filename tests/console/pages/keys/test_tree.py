@@ -302,6 +302,7 @@ def test_display_options_are_part_of_every_link(as_viewer, store, prefix) -> Non
     store.put(prefix + b"a:y", b"v")
     text = get_keys_page(as_viewer, prefix=show(prefix), sep=":", rev=old, read="serializable")
     links = re.findall(r'href="([^"]*\?(?:key|prefix)=[^"]*)"', text)
+    links = [link for link in links if "/rules?" not in link]  # rules have no display options
     assert len(links) > 3
     for link in map(html.unescape, links):
         assert "sep=:" in link or "/export?" in link, link  # a file has no folders
