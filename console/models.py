@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 from django.contrib.auth.base_user import AbstractBaseUser, BaseUserManager
 from django.db import models
+from django.utils.timezone import now
 
 from console.domain.roles import Role
 
@@ -100,8 +101,6 @@ class Cluster(models.Model):
     """The connection's subdirectory of the snapshot directory. It is never reused: a new connection
     may have the slug and the ID of a removed one, but must not see its backups."""
     changed_at = models.DateTimeField(auto_now=True)
-    reported_problem = models.CharField(max_length=200, blank=True, default="", editable=False)
-    """The title of the problem that notifications were last sent about; empty for none."""
 
     class Meta:
         ordering: ClassVar = ["name"]
@@ -305,6 +304,7 @@ class SnapshotSchedule(models.Model):
     keep_days = models.PositiveIntegerField(default=0)
     """The age in days at which snapshots are deleted; 0 for no limit."""
     next_at = models.DateTimeField(null=True, db_index=True)
+    changed_at = models.DateTimeField(auto_now=True)
     account = models.ForeignKey(Account, null=True, on_delete=models.SET_NULL)
     account_name = models.CharField(max_length=150)
 
@@ -388,20 +388,19 @@ class LeaderChange(models.Model):
 
 
 class NotificationTarget(models.Model):
-    """A destination for notifications about problems of clusters (monitoring/notifier.py)."""
+    """A recipient of alerts."""
 
     class LevelMin(models.IntegerChoices):
-        WARNINGS = 1, "Warnings and critical problems"
-        CRITICAL = 2, "Critical problems only"
+        WARNINGS = 1, "All alerts"
+        CRITICAL = 2, "Critical alerts only"
 
     name = models.CharField(max_length=80)
+    service = models.CharField(max_length=80, blank=True, default="")
     address_encrypted = models.TextField()
-    """A URL of the library apprise, which may contain passwords."""
+    """A webhook URL or a URL of the library apprise. Either may contain passwords."""
     level_min = models.PositiveSmallIntegerField(choices=LevelMin.choices)
     base_url = models.CharField(max_length=200)
-    """The address of the console, for links in messages."""
-    has_failed = models.BooleanField(null=True)
-    """Whether the last message was refused; None if there was none."""
+    """The scheme and host of the console, for links in messages."""
 
     class Meta:
         ordering: ClassVar = ["name"]
@@ -424,6 +423,120 @@ class Authorship(models.Model):
 
     class Meta:
         indexes: ClassVar = [models.Index(fields=["cluster", "revision"], name="author_lookup")]
+
+
+class AlertQuerySet(models.QuerySet["Alert"]):
+    def firing(self) -> AlertQuerySet:
+        return self.filter(fired_at__isnull=False, resolved_at=None)
+
+
+class Alert(models.Model):
+    """One occurrence of a problem: pending, then firing, then resolved (monitoring/alerts.py)."""
+
+    class Severity(models.IntegerChoices):
+        WARNING = 1, "Warning"
+        CRITICAL = 2, "Critical"
+
+    key = models.CharField(max_length=120, unique=True)
+    """Identifies this occurrence to recipients."""
+    cluster = models.ForeignKey(
+        Cluster, null=True, on_delete=models.SET_NULL, related_name="alerts"
+    )
+    cluster_name = models.CharField(max_length=80, blank=True)
+    scope = models.CharField(max_length=20, blank=True)
+    """The cluster's ID, which outlives the cluster; empty for alerts about the console."""
+    kind = models.CharField(max_length=40)
+    severity = models.PositiveSmallIntegerField(choices=Severity.choices)
+    title = models.CharField(max_length=200)
+    text = models.TextField()
+    path = models.TextField()
+    resolution = models.TextField(blank=True, default="")
+    """Why the alert ended, if not because the problem did."""
+    checks = models.PositiveSmallIntegerField(default=0)
+    clear_checks = models.PositiveSmallIntegerField(default=0)
+    """The number of consecutive checks that didn't find the problem."""
+    started_at = models.DateTimeField(default=now)
+    fired_at = models.DateTimeField(null=True)
+    resolved_at = models.DateTimeField(null=True, db_index=True)
+
+    objects = AlertQuerySet.as_manager()
+
+    class Meta:
+        constraints: ClassVar = [
+            models.UniqueConstraint(
+                fields=["scope", "kind"],
+                condition=models.Q(resolved_at=None),
+                name="one_open_alert_a_kind",
+            )
+        ]
+
+
+class Silence(models.Model):
+    """Holds back the messages of a cluster's alerts, or of one `kind` of them. Without a cluster it
+    applies to the console's own alerts."""
+
+    cluster = models.ForeignKey(Cluster, null=True, on_delete=models.CASCADE)
+    kind = models.CharField(max_length=40, blank=True)
+    title = models.CharField(max_length=200, default="All alerts")
+    reason = models.CharField(max_length=200, blank=True)
+    account_name = models.CharField(max_length=150)
+    ends_at = models.DateTimeField()
+
+    class Meta:
+        ordering: ClassVar = ["ends_at"]
+
+    def __str__(self) -> str:
+        return f"{self.cluster or 'Console'}: {self.title}"
+
+    @classmethod
+    def active(cls) -> list[Silence]:
+        return list(cls.objects.filter(ends_at__gt=now()))
+
+    def covers(self, alert: Alert) -> bool:
+        return self.cluster_id == alert.cluster_id and self.kind in ("", alert.kind)
+
+
+class Delivery(models.Model):
+    """A message to one recipient, and the result of sending it (monitoring/deliveries.py)."""
+
+    class Event(models.TextChoices):
+        FIRING = "firing"
+        RESOLVED = "resolved"
+        TEST = "test"
+
+    class State(models.TextChoices):
+        PENDING = "pending"
+        SILENCED = "silenced"
+        DELIVERED = "delivered"
+        FAILED = "failed"
+        CANCELLED = "cancelled"
+
+    alert = models.ForeignKey(Alert, null=True, on_delete=models.CASCADE, related_name="deliveries")
+    recipient = models.ForeignKey(
+        NotificationTarget, null=True, on_delete=models.SET_NULL, related_name="deliveries"
+    )
+    recipient_name = models.CharField(max_length=80)
+    event = models.CharField(max_length=10, choices=Event.choices)
+    severity = models.PositiveSmallIntegerField()
+    title = models.CharField(max_length=200)
+    payload = models.JSONField()
+    state = models.CharField(max_length=10, choices=State.choices, db_index=True)
+    attempts = models.PositiveIntegerField(default=0)
+    error = models.TextField(blank=True, default="")
+    """The reason for the latest failed attempt."""
+    created_at = models.DateTimeField(default=now)
+    attempted_at = models.DateTimeField(null=True)
+    next_at = models.DateTimeField(default=now)
+
+    class Meta:
+        ordering: ClassVar = ["-id"]
+        constraints: ClassVar = [
+            # An alert is sent again when its severity or title changes, but doesn't flap.
+            models.UniqueConstraint(
+                fields=["alert", "recipient", "event", "severity", "title"],
+                name="one_message_a_change",
+            )
+        ]
 
 
 class AuditRow(models.Model):

@@ -6,6 +6,8 @@ from django.urls import include, path
 from console.pages.accounts import single_sign_on
 from console.pages.accounts import views as accounts
 from console.pages.accounts import views_admin as accounts_admin
+from console.pages.alerts.urls import cluster_pages as cluster_alert_pages
+from console.pages.alerts.urls import pages as alert_pages
 from console.pages.audit import views as audit
 from console.pages.backups.urls import pages as backup_pages
 from console.pages.charts.urls import pages as chart_pages
@@ -16,7 +18,6 @@ from console.pages.keys.urls import pages as key_pages
 from console.pages.leases.urls import pages as lease_pages
 from console.pages.maintenance.urls import pages as maintenance_pages
 from console.pages.members.urls import pages as member_pages
-from console.pages.notifications import views as notifications
 from console.pages.overview.urls import pages as overview_pages
 from console.pages.palette.urls import cluster_pages as palette_pages
 from console.pages.palette.urls import pages as palette
@@ -27,6 +28,7 @@ from console.pages.watch.urls import pages as watch_pages
 cluster_pages = [
     *overview_pages,
     *chart_pages,
+    *cluster_alert_pages,
     *key_pages,
     *transfer_pages,
     *history_pages,
@@ -58,13 +60,7 @@ urlpatterns = [
     path("clusters/new", clusters.new_cluster, name="new_cluster"),
     path("clusters/<slug:slug>", clusters.edit_cluster, name="edit_cluster"),
     path("clusters/<slug:slug>/remove", clusters.remove_cluster, name="remove_cluster"),
-    path("notifications", notifications.notifications, name="notifications"),
-    path("notifications/<int:pk>/test", notifications.test_notification, name="test_notification"),
-    path(
-        "notifications/<int:pk>/remove",
-        notifications.remove_notification,
-        name="remove_notification",
-    ),
+    *alert_pages,
     path("accounts", accounts_admin.accounts, name="accounts"),
     path("accounts/new", accounts_admin.new_account, name="new_account"),
     path("accounts/<int:pk>", accounts_admin.account, name="account"),

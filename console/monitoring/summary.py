@@ -15,6 +15,7 @@ from console.cluster_api.certificates import Expiry, certificates
 from console.domain.cluster.verdict import Verdict, verdict_for
 from console.models import Cluster, Sample
 from console.models import Snapshot as Backup
+from console.monitoring.alerts import console_verdict
 from console.monitoring.sampler import Snapshot, sampler
 from console.monitoring.thinning import FINE_SECONDS
 from kvserver.client.diagnosis import Health, Severity
@@ -81,7 +82,7 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     found = [
         Summary(
             cluster,
-            verdict_of(snapshot),
+            verdict_of(cluster, snapshot),
             snapshot.health if snapshot else None,
             certificates.soonest(row.member for row in snapshot.health.rows) if snapshot else None,
             backups.get(cluster.pk),
@@ -92,10 +93,11 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     return sorted(found, key=lambda summary: (-summary.verdict.severity, summary.cluster.name))
 
 
-def verdict_of(snapshot: Snapshot | None) -> Verdict:
-    if snapshot is None:
-        return UNKNOWN
-    return verdict_for(snapshot.health, snapshot.seen_seconds)
+def verdict_of(cluster: Cluster, snapshot: Snapshot | None) -> Verdict:
+    """Return the most serious problem with a cluster's members, its backups or its monitoring."""
+    verdict = verdict_for(snapshot.health, snapshot.seen_seconds) if snapshot else UNKNOWN
+    other = console_verdict(cluster)
+    return other if other and other.severity > verdict.severity else verdict
 
 
 def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:

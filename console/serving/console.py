@@ -11,8 +11,9 @@ from django.db import OperationalError
 from console.cluster_api.client_pool import clients
 from console.jobs import runner
 from console.jobs.scheduler import scheduler
+from console.monitoring.alerts import alert_checks
 from console.monitoring.background import lease, lease_renewal
-from console.monitoring.notifier import notifications
+from console.monitoring.deliveries import alert_deliveries
 from console.monitoring.recorder import recorder
 from console.serving.certificate_files import certificate_files, read_certificates
 from console.serving.first_start import (
@@ -67,7 +68,8 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         runner.heartbeats(),
         scheduler(),
         recorder(),
-        notifications(),
+        alert_checks(),
+        alert_deliveries(),
         certificate_files(),
     )
     lease.renew()

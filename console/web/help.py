@@ -66,9 +66,11 @@ AREAS: dict[str, tuple[str, ...]] = {
         "Connections to clusters. Passwords and keys are stored encrypted and never displayed. A "
         "read-only connection rejects every write.",
     ),
-    "notifications": (
-        "Sends a message if a problem of a cluster lasts for half a minute, and another one when "
-        "it is over. Each message links to the page that helps.",
+    "alerts": (
+        "An alert fires when a cluster has a problem for about 30 seconds, a scheduled backup "
+        "fails or is 30 minutes late, or the console's background work stalls.",
+        "Recipients get a message when an alert fires and when it is resolved. Failed messages are "
+        "retried until 24 hours after that. A silence holds messages back for a set time.",
     ),
     "accounts": (
         "Accounts of this console and their permissions for each cluster. A viewer reads and "

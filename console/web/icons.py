@@ -19,7 +19,7 @@ PATHS = {
     "members": '<rect x="2" y="2.5" width="12" height="4.5" rx="1"/>'
     '<rect x="2" y="9" width="12" height="4.5" rx="1"/><path d="M4.5 4.8h.1M4.5 11.3h.1"/>',
     "overview": '<path d="M1.5 8.5h3l2-5 3 9 2-4h3"/>',
-    "notifications": '<path d="M3.8 11.2c.8-.9 1-1.9 1-3.6a3.2 3.2 0 0 1 6.4 0c0 1.7.2 2.7 1 3.6z'
+    "alerts": '<path d="M3.8 11.2c.8-.9 1-1.9 1-3.6a3.2 3.2 0 0 1 6.4 0c0 1.7.2 2.7 1 3.6z'
     'M6.7 13.4a1.4 1.4 0 0 0 2.6 0"/>',
     "audit": '<path d="M4 2h5.5L12.5 5v9h-8.5zM9 2v3.5h3.5M6 8.5h4M6 11h4"/>',
     "clusters": '<circle cx="8" cy="3.5" r="2"/><circle cx="3.5" cy="12" r="2"/>'

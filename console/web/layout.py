@@ -49,7 +49,7 @@ CLUSTER_PAGES = (
 """Groups of the sidebar. An entry is a route, its label, and the letter after the shortcut `g`."""
 CONSOLE_PAGES = (
     ("clusters", "Clusters", "c"),
-    ("notifications", "Notifications", "n"),
+    ("alerts", "Alerts", "n"),
     ("audit", "Audit log", "a"),
     ("accounts", "Accounts", "u"),
 )
@@ -162,7 +162,7 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
             )
             for label, pages in CLUSTER_PAGES
         ]
-    allowed = CONSOLE_PAGES if account.is_admin else CONSOLE_PAGES[:1]
+    allowed = CONSOLE_PAGES if account.is_admin else CONSOLE_PAGES[:2]
     console = [Entry(route, label, reverse(route), key) for route, label, key in allowed]
     return [*groups, Group("Console", tuple(console))]
 

@@ -25,6 +25,7 @@ from console.domain.values.diff import Row
 from console.domain.values.invisible import mark_invisible
 from console.domain.values.value_summary import summary_of
 from console.models import Cluster
+from console.monitoring.alerts import console_verdict
 from console.monitoring.authors import Change, changes_of
 from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.sampler import sampler
@@ -200,7 +201,10 @@ def per_second(rate: float) -> str:
 @register.simple_tag
 def cluster_state(cluster: Cluster) -> Verdict:
     """The last known verdict of a cluster, without polling its members."""
-    return verdict_of(sampler.latest(cluster))
+    return verdict_of(cluster, sampler.latest(cluster))
+
+
+register.simple_tag(console_verdict)
 
 
 @register.simple_tag

@@ -8,9 +8,9 @@ from zlib import crc32
 
 from django.template.loader import render_to_string
 
-from console.domain.cluster.verdict import verdict_for
 from console.models import Cluster
 from console.monitoring.sampler import Snapshot, sampler
+from console.monitoring.summary import verdict_of
 from kvserver.client.diagnosis import Health, MemberHealth
 
 
@@ -56,7 +56,7 @@ def live_context(cluster: Cluster, snapshot: Snapshot) -> dict[str, Any]:
     return {
         "cluster": cluster,
         "health": health,
-        "verdict": verdict_for(health, snapshot.seen_seconds),
+        "verdict": verdict_of(cluster, snapshot),
         "rows": rows,
         "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": snapshot.taken_at,

@@ -85,6 +85,7 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
         targets.append(Target("Rules", reverse("rules", args=slug), "keys", "Data"))
         targets.append(Target("Locks and elections", reverse("locks", args=slug), "leases", "Data"))
         if role >= Role.OPERATOR:
+            targets.append(Target("Silence alerts", reverse("silence"), "alerts", "Console"))
             url = reverse("clients", args=slug)
             targets.append(Target("Clients", url, "members", "who is connected"))
     if cluster and role and role >= Role.ADMIN and not cluster.is_read_only:
@@ -95,6 +96,8 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
             targets.append(Target(label, reverse(route, args=[cluster.slug]), "roles", note))
     if account.is_admin:
         targets.append(Target("New connection", reverse("new_cluster"), "plus", "Console"))
+        targets.append(Target("Alert recipients", reverse("recipients"), "alerts", "notifications"))
+        targets.append(Target("Delivery log", reverse("deliveries"), "alerts", "notifications"))
         targets.append(Target("New account", reverse("new_account"), "plus", "Console"))
     targets.append(Target("Change password", reverse("password"), "lock", "Console"))
     return targets

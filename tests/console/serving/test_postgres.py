@@ -20,6 +20,7 @@ from tests.console.support.pages import counts, hidden, states
 from tests.console.support.postgres import Postgres, running_postgres
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
 from tests.console.support.store import Store
+from tests.console.support.webhook import running_webhook
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import ServerProcess
 
@@ -151,6 +152,29 @@ def test_background_work_recovers_from_a_database_restart_and_runs_once(
     first.wait_until(lambda: bool(postgres.query(samples, restarted.timestamp())))
     assert postgres.query(snapshots) == [("verified",)]
     assert admin.page(first, "/healthz").json()["status"] == "ok"
+
+
+def test_alert_is_sent_once_and_retried_across_a_restart(consoles, postgres, admin: Admin) -> None:
+    first = consoles[0]
+    with running_webhook() as working, running_webhook(503) as failing:
+        for name, hook in (("working", working), ("failing", failing)):
+            assert admin.submit(first, "/alerts/recipients", name=name, address=hook.url, level="2")
+        postgres.query(f"INSERT INTO console_heartbeat (task, due_at) VALUES ('old', {LONG_AGO})")
+        attempted = "SELECT 1 FROM console_delivery WHERE state = 'delivered' OR error != ''"
+        first.wait_until(lambda: len(postgres.query(attempted)) >= 2)
+        for console in consoles:
+            console.stop()
+        failures, failing.statuses = len(failing.received), [200]
+        postgres.query("DELETE FROM console_heartbeat")
+        for console in consoles:
+            console.spawn()
+        for console in consoles:
+            wait_until_serving(console)
+        first.wait_until(
+            lambda: all(("resolved",) in h.values("state") for h in (working, failing))
+        )
+    expected = [("console-stalled", "firing"), ("console-stalled", "resolved")]
+    assert working.values("kind", "state") == failing.values("kind", "state")[failures:] == expected
 
 
 def test_job_is_interrupted_only_when_its_process_dies_and_can_be_resumed(

@@ -147,9 +147,14 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "new_cluster": (Who.CONSOLE_ADMIN, False),
     "edit_cluster": (Who.CONSOLE_ADMIN, False),
     "remove_cluster": (Who.CONSOLE_ADMIN, False),
-    "notifications": (Who.CONSOLE_ADMIN, False),
-    "test_notification": (Who.CONSOLE_ADMIN, False),
-    "remove_notification": (Who.CONSOLE_ADMIN, False),
+    "alerts": (Who.SIGNED_IN, False),
+    "cluster_alerts": (Role.VIEWER, False),
+    "silence": (Who.SIGNED_IN, False),
+    "end_silence": (Who.SIGNED_IN, False),
+    "deliveries": (Who.CONSOLE_ADMIN, False),
+    "recipients": (Who.CONSOLE_ADMIN, False),
+    "test_recipient": (Who.CONSOLE_ADMIN, False),
+    "remove_recipient": (Who.CONSOLE_ADMIN, False),
     "accounts": (Who.CONSOLE_ADMIN, False),
     "new_account": (Who.CONSOLE_ADMIN, False),
     "account": (Who.CONSOLE_ADMIN, False),
@@ -210,8 +215,6 @@ def address(name: str, cluster: Cluster, account: Account) -> str:
         return reverse(name, args=[cluster.slug])
     if name in {"account", "reset_password"}:
         return reverse(name, args=[account.pk])
-    if name in {"test_notification", "remove_notification"}:
-        return reverse(name, args=[1])
     if name == "revision":
         return reverse(name, args=[cluster.slug, 2])
     if name in {"lease", "keep_alive", "revoke_lease"}:

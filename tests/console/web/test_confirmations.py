@@ -54,7 +54,7 @@ DANGER_LEVELS: dict[str, Action] = {
             *("login", "logout", "password", "theme", "etcd_sign_in", "etcd_sign_out"),
             *("new_cluster", "edit_cluster", "remove_cluster"),
             *("new_account", "account", "reset_password"),
-            *("notifications", "test_notification", "remove_notification"),
+            *("recipients", "test_recipient", "remove_recipient", "silence", "end_silence"),
             *("sizes", "schedule_snapshots", "save_snapshot", "download_snapshot"),
             *("download_saved", "browse_snapshot", "upload_snapshot", "remove_upload"),
             *(

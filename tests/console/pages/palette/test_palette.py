@@ -141,7 +141,7 @@ def test_palette_is_a_full_page_without_scripts(as_viewer, store: Store, prefix:
 def test_palette_without_a_cluster_has_few_entries(db) -> None:
     account = make_account("nobody")
     assert [group.label for group in groups(account, [], None, "")] == ["Pages"]
-    assert list(options(browser_of(account))) == ["Clusters", "Change password"]
+    assert list(options(browser_of(account))) == ["Clusters", "Alerts", "Change password"]
 
 
 def test_palette_does_not_query_a_cluster_that_the_account_has_no_role_on(

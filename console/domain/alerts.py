@@ -1,0 +1,87 @@
+"""The problems that raise alerts, and the schedule for retrying their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from console.domain.cluster.verdict import LINKS
+from kvserver.client.diagnosis import Health, Severity
+
+CHECKS_MIN = 3
+"""The number of consecutive checks after which an alert fires or is resolved."""
+BACKUP_GRACE = timedelta(minutes=30)
+RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 5, 300
+
+BACKUP_FAILED, BACKUP_OVERDUE = "backup-failed", "backup-overdue"
+BACKUP_KINDS = (BACKUP_FAILED, BACKUP_OVERDUE)
+PART_OF_OUTAGE = ("member-down", "member-unknown", "election")
+"""Findings that add nothing to an alert about the quorum."""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """A condition that one check has found. `page` is the URL name of the page that helps."""
+
+    kind: str
+    severity: Severity
+    title: str
+    text: str
+    page: str = ""
+    checks_min: int = CHECKS_MIN
+
+
+NOT_MONITORED = Problem(
+    "not-monitored",
+    Severity.WARN,
+    "Not monitored",
+    "The console can't check this cluster. Test its connection settings.",
+    "overview",
+    checks_min=12,
+)
+
+
+def cluster_problems(health: Health) -> list[Problem]:
+    """Return one problem for each kind of finding in the diagnosis."""
+    problems = []
+    for kind in dict.fromkeys(finding.id for finding in health.problems):
+        if kind in PART_OF_OUTAGE and health.quorum_finding.severity is Severity.DANGER:
+            continue
+        findings = [finding for finding in health.problems if finding.id == kind]
+        worst = findings[0]
+        text = " ".join([*(finding.summary for finding in findings), worst.advice]).strip()
+        _, page = LINKS.get(kind, ("", "members"))
+        problems.append(Problem(kind, worst.severity, worst.title, text, page))
+    return problems
+
+
+def backup_problems(failure: str | None, due_at: datetime, now: datetime) -> list[Problem]:
+    """Judge a backup schedule. `failure` is the reason why the latest backup failed, if it did."""
+    problems = []
+    if failure is not None:
+        text = f"The latest backup failed. {failure}"
+        problems.append(
+            Problem(BACKUP_FAILED, Severity.WARN, "Backup failed", text, "snapshots", 1)
+        )
+    if now > due_at + BACKUP_GRACE:
+        text = f"The backup that was due on {due_at:%Y-%m-%d at %H:%M} UTC has not been saved."
+        problems.append(
+            Problem(BACKUP_OVERDUE, Severity.DANGER, "Backup overdue", text, "snapshots")
+        )
+    return problems
+
+
+def stall_problems(tasks: Sequence[str]) -> list[Problem]:
+    if not tasks:
+        return []
+    text = (
+        f"These console tasks have stopped or keep failing: {', '.join(tasks)}. "
+        "Backups, charts or alerts may be missing. Check the console's log."
+    )
+    return [Problem("console-stalled", Severity.DANGER, "Background work stalled", text, "", 1)]
+
+
+def retry_delay(attempts: int) -> timedelta:
+    """The delay after this number of failed attempts. It doubles up to a limit."""
+    return timedelta(seconds=min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN << min(attempts - 1, 16)))

@@ -1,0 +1,148 @@
+"""Raises and resolves alerts. All state is in the database, so a restart repeats and loses none."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from datetime import timedelta
+
+from django.db.models import QuerySet
+from django.urls import reverse
+from django.utils.timezone import now
+
+from console.cluster_api.personal_credentials import with_stored_user
+from console.domain.alerts import (
+    BACKUP_KINDS,
+    CHECKS_MIN,
+    NOT_MONITORED,
+    Problem,
+    backup_problems,
+    cluster_problems,
+    stall_problems,
+)
+from console.domain.cluster.verdict import Verdict
+from console.models import Alert, Cluster, Delivery, Job, Silence, Snapshot, SnapshotSchedule
+from console.monitoring.background import exclusive, stalled_tasks
+from console.monitoring.sampler import sampler
+from console.monitoring.ticker import Ticker
+from kvserver.client.diagnosis import Severity
+
+CHECK_SECONDS = 10.0
+SAMPLE_AGE_MAX = timedelta(seconds=60)
+RETENTION = timedelta(days=90)
+
+
+def alert_checks() -> Ticker:
+    return exclusive("alerts", lambda: CHECK_SECONDS, check_clusters)
+
+
+def check_clusters() -> None:
+    """Update the alerts of all clusters. An error with one cluster doesn't stop the others."""
+    orphans = Alert.objects.filter(cluster=None).exclude(scope="")
+    _close(orphans, "The connection was removed from the console.")
+    errors = []
+    for cluster in Cluster.objects.all():
+        try:
+            _check_backups(cluster)
+            _check_health(cluster)
+        except Exception as error:
+            errors.append(error)
+    Alert.objects.filter(resolved_at__lt=now() - RETENTION).delete()
+    Delivery.objects.filter(alert=None, created_at__lt=now() - RETENTION).delete()
+    Silence.objects.filter(ends_at__lt=now()).delete()
+    if errors:
+        raise ExceptionGroup("checking clusters failed", errors)
+
+
+def check_console() -> None:
+    """Update the alert about the console's background work."""
+    _update(None, Alert.objects.filter(scope=""), stall_problems(stalled_tasks()))
+
+
+def console_verdict(cluster: Cluster) -> Verdict | None:
+    """Return the most serious problem with a cluster's backups or with the console itself."""
+    backups = Alert.objects.firing().filter(cluster=cluster, kind__in=BACKUP_KINDS)
+    # Stalls are read from the heartbeats, because the task that stores alerts may have stalled too.
+    problems: list[Problem | Alert] = [*stall_problems(stalled_tasks()), *backups]
+    worst = max(problems, key=lambda problem: problem.severity, default=None)
+    if worst is None:
+        return None
+    return Verdict(
+        Severity(worst.severity), worst.title, worst.text, "View alerts", "cluster_alerts"
+    )
+
+
+def _check_health(cluster: Cluster) -> None:
+    alerts = cluster.alerts.exclude(kind__in=BACKUP_KINDS)
+    if not cluster.is_monitored:
+        _close(alerts, "The cluster is no longer monitored.")
+        return
+    snapshot = sampler.latest(with_stored_user(cluster))
+    if snapshot is None or now() - snapshot.taken_at > SAMPLE_AGE_MAX:
+        _update(cluster, alerts, [NOT_MONITORED], is_complete=False)
+    else:
+        health = snapshot.health
+        _update(cluster, alerts, cluster_problems(health), is_complete=health.has_quorum)
+
+
+def _check_backups(cluster: Cluster) -> None:
+    problems = []
+    if schedule := SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first():
+        ended = (Job.State.DONE, Job.State.STOPPED, Job.State.INTERRUPTED)
+        job = cluster.jobs.filter(kind=Job.Kind.SNAPSHOT, state__in=ended).first()
+        failure = job.detail if job and job.state != Job.State.DONE else None
+        saved = cluster.snapshots.filter(state=Snapshot.State.VERIFIED).first()
+        due_at = schedule.changed_at
+        if saved:
+            due_at = max(due_at, saved.taken_at + timedelta(minutes=schedule.every_minutes))
+        problems = backup_problems(failure, due_at, now())
+    _update(cluster, cluster.alerts.filter(kind__in=BACKUP_KINDS), problems)
+
+
+def _close(alerts: QuerySet[Alert], resolution: str) -> None:
+    alerts.filter(fired_at=None).delete()
+    alerts.filter(resolved_at=None).update(resolved_at=now(), resolution=resolution)
+
+
+def _update(
+    cluster: Cluster | None,
+    alerts: QuerySet[Alert],
+    problems: Sequence[Problem],
+    *,
+    is_complete: bool = True,
+) -> None:
+    """Record the result of one check. An incomplete check, such as one during an outage, resolves
+    nothing: a problem that can't be seen may still exist."""
+    for alert in alerts.filter(resolved_at=None).exclude(kind__in=[p.kind for p in problems]):
+        if alert.fired_at is None:
+            alert.delete()
+        elif is_complete or alert.kind == NOT_MONITORED.kind:
+            alert.clear_checks += 1
+            alert.resolved_at = now() if alert.clear_checks >= CHECKS_MIN else None
+            alerts.filter(pk=alert.pk, resolved_at=None).update(
+                clear_checks=alert.clear_checks, resolved_at=alert.resolved_at
+            )
+    for problem in problems:
+        _record(cluster, problem)
+
+
+def _record(cluster: Cluster | None, problem: Problem) -> None:
+    current = {
+        "cluster_name": cluster.name if cluster else "",
+        "severity": problem.severity,
+        # Members choose their names and error texts, and PostgreSQL can't store NUL.
+        "title": problem.title.replace("\0", "")[:200],
+        "text": problem.text.replace("\0", "")[:2000],
+        "path": reverse(problem.page, args=[cluster.slug]) if cluster else reverse("alerts"),
+        "clear_checks": 0,
+    }
+    key = f"{cluster.slug if cluster else 'keydeck'}/{problem.kind}/{secrets.token_hex(6)}"
+    alert, _ = Alert.objects.get_or_create(
+        scope=str(cluster.pk) if cluster else "",
+        kind=problem.kind,
+        resolved_at=None,
+        defaults={**current, "cluster": cluster, "key": key},
+    )
+    checks = min(alert.checks + 1, problem.checks_min)
+    fired_at = alert.fired_at or (now() if checks == problem.checks_min else None)
+    Alert.objects.filter(pk=alert.pk).update(**current, checks=checks, fired_at=fired_at)

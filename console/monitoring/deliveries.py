@@ -1,0 +1,186 @@
+"""Queues a message for each alert and recipient, and sends it until it is accepted.
+
+Every console process does this, so a stalled process can't hold back alerts. A unique constraint
+prevents duplicate messages, and each attempt is claimed with an UPDATE that only one process wins.
+A message is repeated only if its outcome is unknown, such as after a timeout or a crash.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from datetime import datetime, timedelta
+from threading import Thread
+from typing import Any
+
+from django.db import connections
+from django.db.models import Exists, OuterRef, QuerySet
+from django.urls import reverse
+from django.utils.timezone import now
+
+from console.domain.alerts import retry_delay
+from console.encryption import SecretLost, decrypt
+from console.models import Alert, Delivery, NotificationTarget, Silence
+from console.monitoring.alerts import check_console
+from console.monitoring.senders import SendError, send
+from console.monitoring.ticker import Ticker
+
+TICK_SECONDS = 3.0
+CLAIM = timedelta(seconds=60)
+"""The time after which an attempt without a result is repeated."""
+RETRY_PERIOD = timedelta(hours=24)
+"""How long messages are retried after their alert was resolved."""
+
+Event, State = Delivery.Event, Delivery.State
+
+log = logging.getLogger(__name__)
+
+
+class Dispatcher:
+    """Sends due messages, in one thread per recipient so that a slow one delays no other."""
+
+    def __init__(self) -> None:
+        self.threads: dict[int, Thread] = {}
+
+    def __call__(self) -> None:
+        check_console()
+        queue_messages()
+        self.threads = {pk: thread for pk, thread in self.threads.items() if thread.is_alive()}
+        for pk in set(due_messages().values_list("recipient", flat=True)) - self.threads.keys():
+            self.threads[pk] = Thread(target=_send_due, args=[pk], name="delivery", daemon=True)
+            self.threads[pk].start()
+
+
+def alert_deliveries() -> Ticker:
+    return Ticker("deliveries", lambda: TICK_SECONDS, Dispatcher())
+
+
+def queue_messages() -> None:
+    """Create the missing messages, and hold or release those of silenced alerts."""
+    recipients, silences = list(NotificationTarget.objects.all()), Silence.active()
+    for alert in Alert.objects.firing():
+        is_silenced = any(silence.covers(alert) for silence in silences)
+        old, new = (
+            (State.PENDING, State.SILENCED) if is_silenced else (State.SILENCED, State.PENDING)
+        )
+        alert.deliveries.filter(event=Event.FIRING, state=old).update(state=new)
+        for recipient in recipients:
+            if alert.severity >= recipient.level_min:
+                _queue(alert, recipient, Event.FIRING, new)
+    unanswered = (
+        Delivery.objects.filter(event=Event.FIRING, alert__resolved_at__gt=now() - RETRY_PERIOD)
+        .exclude(state=State.SILENCED, attempts=0)
+        .exclude(Exists(_same_alert_and_recipient().filter(event=Event.RESOLVED)))
+    )
+    for delivery in unanswered:
+        if delivery.alert and delivery.recipient:
+            _queue(delivery.alert, delivery.recipient, Event.RESOLVED, State.PENDING)
+
+
+def send_test(recipient: NotificationTarget) -> Delivery:
+    """Send a test message once, and return its entry in the delivery log."""
+    alert = Alert(
+        key=f"keydeck/test/{secrets.token_hex(6)}",
+        kind="test",
+        severity=Alert.Severity.WARNING,
+        title="Test alert",
+        text="This recipient is set up correctly.",
+        path=reverse("alerts"),
+        started_at=now(),
+    )
+    payload = _payload(alert, recipient, Event.TEST)
+    error = _try(recipient, payload)
+    return Delivery.objects.create(
+        recipient=recipient,
+        recipient_name=recipient.name,
+        event=Event.TEST,
+        severity=alert.severity,
+        title=alert.title,
+        payload=payload,
+        attempts=1,
+        attempted_at=now(),
+        error=error,
+        state=State.FAILED if error else State.DELIVERED,
+    )
+
+
+def _queue(alert: Alert, recipient: NotificationTarget, event: str, state: str) -> None:
+    payload = _payload(alert, recipient, event)
+    Delivery.objects.get_or_create(
+        alert=alert,
+        recipient=recipient,
+        event=event,
+        severity=alert.severity,
+        title=alert.title,
+        defaults={"recipient_name": recipient.name, "payload": payload, "state": state},
+    )
+
+
+def _payload(alert: Alert, recipient: NotificationTarget, event: str) -> dict[str, Any]:
+    """The message as webhooks receive it. README.md documents the fields."""
+    ended = alert.resolution or "This problem is no longer detected."
+    return {
+        "version": 1,
+        "id": secrets.token_hex(8),
+        "key": alert.key,
+        "state": str(event),
+        "severity": alert.get_severity_display().lower(),
+        "cluster": alert.cluster_name or None,
+        "kind": alert.kind,
+        "title": alert.title,
+        "description": ended if event == Event.RESOLVED else alert.text,
+        "url": recipient.base_url + alert.path,
+        "started_at": _timestamp(alert.started_at),
+        "resolved_at": _timestamp(alert.resolved_at),
+    }
+
+
+def _timestamp(at: datetime | None) -> str | None:
+    return f"{at:%Y-%m-%dT%H:%M:%SZ}" if at else None
+
+
+def _same_alert_and_recipient() -> QuerySet[Delivery]:
+    return Delivery.objects.filter(alert=OuterRef("alert"), recipient=OuterRef("recipient"))
+
+
+def due_messages() -> QuerySet[Delivery]:
+    """The messages to send now. Those of one alert reach a recipient in order."""
+    earlier = _same_alert_and_recipient().filter(state=State.PENDING, pk__lt=OuterRef("pk"))
+    due = Delivery.objects.filter(state=State.PENDING, next_at__lte=now(), recipient__isnull=False)
+    return due.exclude(Exists(earlier)).order_by("next_at", "pk")
+
+
+def _send_due(recipient_id: int) -> None:
+    try:
+        while delivery := due_messages().filter(recipient=recipient_id).first():
+            attempt(delivery)
+    except Exception:
+        log.exception("sending alerts failed")
+    finally:
+        connections.close_all()
+
+
+def attempt(delivery: Delivery) -> None:
+    """Send a message and store the result, unless another process has claimed this attempt."""
+    row, number = Delivery.objects.filter(pk=delivery.pk), delivery.attempts + 1
+    unclaimed = row.filter(state=State.PENDING, attempts=delivery.attempts)
+    is_ours = unclaimed.update(attempts=number, attempted_at=now(), next_at=now() + CLAIM)
+    if not (is_ours and delivery.recipient):
+        return
+    if error := _try(delivery.recipient, delivery.payload):
+        log.warning("alert for %s was not delivered: %s", delivery.recipient_name, error)
+        row.update(error=error, next_at=now() + retry_delay(number))
+        row.filter(alert__resolved_at__lt=now() - RETRY_PERIOD).update(state=State.FAILED)
+    else:
+        row.update(state=State.DELIVERED)
+
+
+def _try(recipient: NotificationTarget, payload: dict[str, Any]) -> str:
+    """Send a message and return the error, or "" if it was accepted."""
+    try:
+        send(decrypt(recipient.address_encrypted), payload)
+    except SecretLost:
+        return "The encryption key has changed. Add this recipient again."
+    except SendError as error:
+        return str(error)
+    return ""

@@ -1,0 +1,149 @@
+"""Sends one message: as JSON to an http(s) URL, or to a service of the library apprise.
+
+An address is a secret, so errors never contain it. They don't contain the response either, and
+redirects aren't followed, so a recipient can't be used to read from the console's network.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import socket
+from concurrent.futures import Future
+from ipaddress import ip_address, ip_network
+from threading import Thread
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+import requests
+
+TIMEOUT_SECONDS = 15.0
+ADDRESS_CHARS_MAX = 2000
+HTTP_SCHEMES = ("http", "https")
+ANY_HOST_SCHEMES = (*HTTP_SCHEMES, "json", "jsons", "form", "forms", "xml", "xmls")
+"""Schemes that can request any path. In most others, the place of the host holds a token."""
+METADATA_NETWORKS = tuple(
+    map(ip_network, ("169.254.0.0/16", "fe80::/10", "fd00:ec2::254", "100.100.100.200"))
+)
+FILE_OPTION = re.compile(r"[?&;][\s+]*(template|\w*file|pgp\w*)[\s+]*=", re.IGNORECASE)
+"""Options with which apprise reads local files."""
+INVALID = "Enter a webhook URL (https://…) or a service URL such as slack://… or pagerduty://…."
+TIMED_OUT = "No response in time"
+
+# Their log messages can contain addresses.
+logging.getLogger("apprise").propagate = False
+logging.getLogger("urllib3").setLevel(logging.ERROR)
+
+
+class SendError(Exception):
+    """An address is unusable or a message wasn't accepted. The text is safe to display."""
+
+
+def describe(address: str) -> str:
+    """Validate an address and return a description without secrets. Raises `SendError`."""
+    # URL parsers disagree on where a backslash ends the host.
+    if len(address) > ADDRESS_CHARS_MAX or not address.isprintable() or "\\" in address:
+        raise SendError(INVALID)
+    try:
+        service = _service(address)
+        if service is None:
+            requests.Request("POST", address).prepare()
+        _check_host(address)
+    except ValueError:
+        raise SendError(INVALID) from None
+    return str(service.service_name) if service else "Webhook"
+
+
+def send(address: str, payload: dict[str, Any]) -> None:
+    """Send a message, or raise `SendError` after `TIMEOUT_SECONDS` at the latest."""
+    result: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            _check_host(address)
+            service = _service(address)
+            _notify(service, payload) if service else _post(address, payload)
+            result.set_result(None)
+        except SendError as error:
+            result.set_exception(error)
+        except Exception as error:
+            result.set_exception(SendError(f"Sending failed ({type(error).__name__})"))
+
+    # Socket timeouts don't limit DNS lookups, or a response that arrives byte by byte.
+    Thread(target=run, name="send", daemon=True).start()
+    try:
+        result.result(TIMEOUT_SECONDS)
+    except TimeoutError:
+        raise SendError(TIMED_OUT) from None
+
+
+def _service(address: str) -> Any:
+    """Return apprise's plugin for an address, or None for a plain webhook."""
+    from apprise import Apprise, AppriseAsset, OverflowMode  # slow, so only imported when needed
+
+    asset = AppriseAsset(app_id="Keydeck", app_desc="Keydeck", http_redirects=False)
+    is_http = address.partition("://")[0].lower() in HTTP_SCHEMES
+    # apprise knows the webhook URLs of Slack, Discord and others, which need their own format.
+    service = Apprise.instantiate(address, asset=asset)
+    if is_http and (service is None or service.service_name == "Apprise API"):
+        return None
+    if service is None:
+        raise SendError(INVALID)
+    if FILE_OPTION.search(unquote(address)):
+        raise SendError("Options that read files, such as template, aren't allowed.")
+    service.redirects, service.overflow_mode = False, OverflowMode.TRUNCATE
+    return service
+
+
+def _check_host(address: str) -> None:
+    if address.partition("://")[0].lower() not in ANY_HOST_SCHEMES:
+        return
+    try:
+        found = socket.getaddrinfo(unquote(urlsplit(address).hostname or ""), None)
+    except OSError:
+        return  # a proxy may resolve the name; otherwise the request fails
+    for *_, (host, *_) in found:
+        ip = ip_address(host)
+        ip = getattr(ip, "ipv4_mapped", None) or ip
+        if any(ip in network for network in METADATA_NETWORKS):
+            raise SendError("Link-local and cloud metadata addresses aren't allowed.")
+
+
+def _post(address: str, payload: dict[str, Any]) -> None:
+    try:
+        with requests.post(
+            address,
+            json=payload,
+            headers={"User-Agent": "Keydeck"},
+            timeout=TIMEOUT_SECONDS,
+            allow_redirects=False,
+            stream=True,
+        ) as response:
+            status = response.status_code
+    except requests.Timeout:
+        raise SendError(TIMED_OUT) from None
+    except requests.exceptions.SSLError:
+        raise SendError("TLS handshake failed") from None
+    except requests.ConnectionError:
+        raise SendError("Connection failed") from None
+    if not 200 <= status < 300:
+        raise SendError(f"HTTP {status}")
+
+
+def _notify(service: Any, payload: dict[str, Any]) -> None:
+    from apprise import Apprise
+    from apprise.plugins.pagerduty import NotifyPagerDuty
+
+    is_resolved = payload["state"] == "resolved"
+    label = payload["state" if payload["state"] != "firing" else "severity"].capitalize()
+    title = f"[{label}] {payload['cluster'] or 'Keydeck'}: {payload['title']}"
+    kind = {"Resolved": "success", "Critical": "failure", "Warning": "warning"}.get(label, "info")
+    if isinstance(service, NotifyPagerDuty):
+        service.action = "resolve" if is_resolved else "trigger"
+        service.dedup, service.click = payload["key"], payload["url"]
+        service.source = payload["cluster"] or "Keydeck"
+    body = f"{payload['description']}\n{payload['url']}"
+    with Apprise(service).notify(body, title, kind) as result:
+        if not result:
+            status = re.search(r"error=(\d{3})\b", " ".join(log.message for log in result.logs()))
+            raise SendError(f"HTTP {status[1]}" if status else "Not accepted or not reachable")

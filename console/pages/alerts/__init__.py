@@ -1,0 +1,1 @@
+"""Alerts, silences, recipients and the delivery log."""

@@ -1,0 +1,72 @@
+"""Forms for recipients and silences."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from django import forms
+from django.db.models import Model, QuerySet
+from django.http import Http404, HttpRequest
+
+from console.models import NotificationTarget
+from console.monitoring.senders import SendError, describe
+
+M = TypeVar("M", bound=Model)
+
+DURATIONS = {1: "1 hour", 4: "4 hours", 24: "1 day", 7 * 24: "1 week", 30 * 24: "30 days"}
+
+
+class RecipientForm(forms.Form):
+    name = forms.CharField(
+        max_length=80, widget=forms.TextInput(attrs={"placeholder": "On-call team"})
+    )
+    level = forms.TypedChoiceField(choices=NotificationTarget.LevelMin.choices, coerce=int)
+    address = forms.CharField(
+        help_text="A webhook URL, or an Apprise URL such as slack://, mailto:// or pagerduty://. "
+        "It is stored encrypted and never shown again.",
+        widget=forms.TextInput(
+            attrs={
+                "placeholder": "https://example.com/alerts",
+                "autocomplete": "off",
+                "spellcheck": "false",
+            }
+        ),
+    )
+
+    def clean_name(self) -> str:
+        name: str = self.cleaned_data["name"]
+        if NotificationTarget.objects.filter(name=name).exists():
+            raise forms.ValidationError("A recipient with this name already exists.")
+        return name
+
+    def clean_address(self) -> str:
+        address: str = self.cleaned_data["address"]
+        try:
+            self.cleaned_data["service"] = describe(address)
+        except SendError as error:
+            raise forms.ValidationError(str(error)) from None
+        return address
+
+
+class SilenceForm(forms.Form):
+    target = forms.ChoiceField(error_messages={"invalid_choice": "Choose what to silence."})
+    hours = forms.TypedChoiceField(choices=list(DURATIONS.items()), coerce=int)
+    reason = forms.CharField(
+        max_length=200,
+        required=False,
+        widget=forms.TextInput(attrs={"placeholder": "Planned maintenance"}),
+    )
+
+    def __init__(self, targets: Sequence[tuple[str, str]], *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.fields["target"].choices = targets  # type: ignore[attr-defined]
+
+
+def posted_row(request: HttpRequest, rows: QuerySet[M]) -> M:
+    """Return the row with the posted ID, or raise `Http404`."""
+    pk = request.POST.get("id", "")
+    row = rows.filter(pk=pk).first() if pk.isascii() and pk.isdigit() and len(pk) < 18 else None
+    if row is None:
+        raise Http404("This item no longer exists.")
+    return row

@@ -1,0 +1,116 @@
+"""The list of alerts, and silences. People see the alerts of their clusters and of the console."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.db.models import Q
+from django.http import HttpResponse
+from django.shortcuts import redirect, render
+from django.utils.timezone import now
+
+from console.audit_log import note
+from console.domain.roles import Role
+from console.models import (
+    Account,
+    Alert,
+    AlertQuerySet,
+    Cluster,
+    Delivery,
+    NotificationTarget,
+    Silence,
+)
+from console.pages.alerts.forms import DURATIONS, SilenceForm, posted_row
+from console.web.access import ConsoleRequest, Who, allow
+from console.web.layout import page_context, visible_clusters
+
+RESOLVED_SHOWN = 50
+
+
+@allow(Who.SIGNED_IN)
+def alerts(request: ConsoleRequest) -> HttpResponse:
+    return _list(request)
+
+
+def _list(request: ConsoleRequest) -> HttpResponse:
+    account = request.user
+    visible, targets = _alerts_of(account), _targets(account)
+    silences = [s for s in Silence.active() if _has_role(account, s.cluster, Role.VIEWER)]
+    firing = visible.firing().order_by("-severity", "-pk")
+    failing = Delivery.objects.filter(state=Delivery.State.PENDING).exclude(error="")
+    context = {
+        **page_context("alerts"),
+        "firing": [
+            (alert, any(s.covers(alert) for s in silences), f"alert-{alert.pk}" in targets)
+            for alert in firing
+        ],
+        "resolved": visible.exclude(resolved_at=None).order_by("-resolved_at")[:RESOLVED_SHOWN],
+        "silences": [(s, _has_role(account, s.cluster, Role.OPERATOR)) for s in silences],
+        "may_silence": bool(targets),
+        "has_recipients": NotificationTarget.objects.exists(),
+        "failing_count": failing.count(),
+    }
+    return render(request, "alerts/list.html", context)
+
+
+@allow(Role.VIEWER, before_etcd_sign_in=True)
+def cluster_alerts(request: ConsoleRequest) -> HttpResponse:
+    """Show the alerts in the context of a cluster, for links from its pages."""
+    return _list(request)
+
+
+@allow(Who.SIGNED_IN, "GET", "POST")
+def silence(request: ConsoleRequest) -> HttpResponse:
+    """Silence one alert, or all alerts of a cluster."""
+    targets = _targets(request.user)
+    choices = [(value, str(target)) for value, target in targets.items()]
+    data = request.POST if request.method == "POST" else None
+    form = SilenceForm(choices, data, initial={"target": request.GET.get("target")})
+    if not form.is_valid():
+        context = {**page_context("alerts", "Silence alerts"), "form": form, "targets": targets}
+        return render(request, "alerts/silence.html", context, status=422 if form.errors else 200)
+    new, hours = targets[form.cleaned_data["target"]], form.cleaned_data["hours"]
+    new.ends_at = now() + timedelta(hours=hours)
+    new.reason, new.account_name = form.cleaned_data["reason"], request.user.username
+    new.save()
+    detail = " · ".join(filter(None, [f"for {DURATIONS[hours]}", new.reason]))
+    note(request, "silence alerts", str(new), detail=detail, cluster=new.cluster)
+    messages.success(request, f"Silenced for {DURATIONS[hours]}.")
+    return redirect("alerts")
+
+
+@allow(Who.SIGNED_IN, "POST")
+def end_silence(request: ConsoleRequest) -> HttpResponse:
+    ended = posted_row(request, Silence.objects.all())
+    if not _has_role(request.user, ended.cluster, Role.OPERATOR):
+        raise PermissionDenied("Ending a silence requires the operator role.")
+    note(request, "end silence", str(ended), cluster=ended.cluster)
+    ended.delete()
+    messages.success(request, "Silence ended.")
+    return redirect("alerts")
+
+
+def _alerts_of(account: Account) -> AlertQuerySet:
+    if account.is_admin:
+        return Alert.objects.all()
+    return Alert.objects.filter(Q(cluster__in=visible_clusters(account)) | Q(scope=""))
+
+
+def _has_role(account: Account, cluster: Cluster | None, needed: Role) -> bool:
+    """Check a role. Everyone may view the console's own alerts; only admins may silence them."""
+    if cluster is None:
+        return account.is_admin or needed is Role.VIEWER
+    role = account.role_on(cluster)
+    return role is not None and role >= needed
+
+
+def _targets(account: Account) -> dict[str, Silence]:
+    """The silences that an account may create, by their value in the form."""
+    targets = {
+        f"alert-{alert.pk}": Silence(cluster=alert.cluster, kind=alert.kind, title=alert.title)
+        for alert in _alerts_of(account).firing()
+    }
+    targets |= {f"cluster-{c.slug}": Silence(cluster=c) for c in visible_clusters(account)}
+    return {v: s for v, s in targets.items() if _has_role(account, s.cluster, Role.OPERATOR)}

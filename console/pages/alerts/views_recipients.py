@@ -1,0 +1,72 @@
+"""Recipients of alerts, and the delivery log."""
+
+from __future__ import annotations
+
+from django.contrib import messages
+from django.core.paginator import Paginator
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect, render
+
+from console.audit_log import Outcome, note
+from console.encryption import encrypt
+from console.models import Delivery, NotificationTarget
+from console.monitoring.deliveries import send_test
+from console.pages.alerts.forms import RecipientForm, posted_row
+from console.web.access import Who, allow
+from console.web.layout import page_context
+
+PAGE_ROWS = 50
+
+
+@allow(Who.CONSOLE_ADMIN, "GET", "POST")
+def recipients(request: HttpRequest) -> HttpResponse:
+    form = RecipientForm(request.POST if request.method == "POST" else None)
+    if form.is_valid():
+        fields = form.cleaned_data
+        NotificationTarget.objects.create(
+            name=fields["name"],
+            service=fields["service"],
+            address_encrypted=encrypt(fields["address"]),
+            level_min=fields["level"],
+            base_url=request.build_absolute_uri("/").rstrip("/"),
+        )
+        note(request, "add recipient", fields["name"], detail=fields["service"])
+        messages.success(request, f"Alerts will be sent to {fields['name']}.")
+        return redirect("recipients")
+    rows = [
+        (recipient, recipient.deliveries.exclude(attempts=0).order_by("attempted_at").last())
+        for recipient in NotificationTarget.objects.all()
+    ]
+    context = {**page_context("alerts", "Recipients"), "rows": rows, "form": form}
+    return render(request, "alerts/recipients.html", context, status=422 if form.errors else 200)
+
+
+@allow(Who.CONSOLE_ADMIN, "POST")
+def test_recipient(request: HttpRequest) -> HttpResponse:
+    recipient = posted_row(request, NotificationTarget.objects.all())
+    error = send_test(recipient).error
+    outcome = Outcome.FAILED if error else Outcome.DONE
+    note(request, "test recipient", recipient.name, outcome=outcome, detail=error)
+    if error:
+        messages.error(request, f"The test alert to {recipient.name} failed: {error}")
+    else:
+        messages.success(request, f"Test alert sent to {recipient.name}.")
+    return redirect("recipients")
+
+
+@allow(Who.CONSOLE_ADMIN, "POST")
+def remove_recipient(request: HttpRequest) -> HttpResponse:
+    recipient = posted_row(request, NotificationTarget.objects.all())
+    note(request, "remove recipient", recipient.name)
+    unsent = (Delivery.State.PENDING, Delivery.State.SILENCED)
+    recipient.deliveries.filter(state__in=unsent).update(state=Delivery.State.CANCELLED)
+    recipient.delete()
+    messages.success(request, f"Alerts are no longer sent to {recipient.name}.")
+    return redirect("recipients")
+
+
+@allow(Who.CONSOLE_ADMIN)
+def deliveries(request: HttpRequest) -> HttpResponse:
+    page = Paginator(Delivery.objects.all(), PAGE_ROWS).get_page(request.GET.get("page"))
+    context = {**page_context("alerts", "Delivery log"), "page": page}
+    return render(request, "alerts/deliveries.html", context)
