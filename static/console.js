@@ -3,6 +3,7 @@
 "use strict";
 
 (() => {
+  const home = document.documentElement.dataset.home;
   const all = (selector, root = document) => [...root.querySelectorAll(selector)];
   const isTextInput = (element) =>
     element instanceof HTMLElement &&
@@ -153,7 +154,7 @@
   // --- time zone: the server formats all times, in the zone that these cookies name --------------
   function setCookie(name, value) {
     // biome-ignore lint/suspicious/noDocumentCookie: the Cookie Store API needs HTTPS
-    document.cookie = `${name}=${encodeURIComponent(value)}; path=/; max-age=31536000; samesite=lax`;
+    document.cookie = `${name}=${encodeURIComponent(value)}; path=${home}; max-age=31536000; samesite=lax`;
   }
   setCookie("keydeck_zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
   document.addEventListener("click", (event) => {
@@ -225,8 +226,7 @@
   });
   document.addEventListener("htmx:wsClose", async () => {
     if (++failedHandshakes < 2 || socketHint()) return;
-    const url = document.querySelector("[data-health-url]").dataset.healthUrl;
-    const response = await fetch(url).catch(() => null);
+    const response = await fetch(`${home}healthz`).catch(() => null);
     if (!response?.ok || failedHandshakes < 0 || socketHint()) return;
     const hint = Object.assign(document.createElement("p"), {
       className: "banner warn",

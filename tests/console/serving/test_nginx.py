@@ -75,6 +75,8 @@ def test_readme_configuration_serves_everything_under_the_sub_path(
             assert page.goto(url).ok, url
             assert [url for url in page.evaluate(URLS) if not url.startswith("/keydeck/")] == []
 
+        store.put(key.encode(), b"changed by another client")
+        expect(page.locator("main")).to_contain_text("changed by another client")
         at.press("Control+k")
         page.keyboard.type(prefix.decode())
         expect(page.locator("dialog[open]")).to_contain_text("folder")

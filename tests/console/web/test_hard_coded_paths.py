@@ -10,7 +10,7 @@ from django.urls import get_resolver
 from tests.support.etcd_binaries import REPOSITORY
 
 IN_MARKUP = r"""(?:href|src|action|hx-(?:get|post)|ws-connect)=["']/|url\(["']?/"""
-IN_CALLS = r"""\b(?:fetch|redirect|WebSocket|URL)\(f?["'`]/"""
+IN_CALLS = r"""\b(?:fetch|redirect|WebSocket|URL)\(f?["'`]/|path=/;"""
 ALLOWED = {"urls.py", "probes.py", "settings.py"}
 
 
