@@ -162,8 +162,6 @@ WAL_PAGE_BYTES: Final = 4096
 SECTOR_BYTES: Final = 512
 WAL_UNSYNCED_BYTES_MAX: Final = 65_536
 """Bytes written without a sync that the next sync writes again; beyond it the file is synced."""
-WAL_FILES_MAX: Final = 5
-SNAPSHOT_FILES_MAX: Final = 5
 PURGE_INTERVAL_SECONDS: Final = 30.0
 
 # Backups (spec/maintenance.md §6)

@@ -6,22 +6,14 @@ contain both.
 
 import re
 
-from kvserver import __version__ as KEYDECK_VERSION
+from kvserver import __version__
 
+KEYDECK_VERSION = __version__
 SERVER_VERSION = "3.7.5"
 CLUSTER_VERSION = "3.7.0"
 STORAGE_VERSION = "3.7.0"
 OWN_MINOR = (3, 7)
 """Major and minor number of `SERVER_VERSION`."""
-
-__all__ = [
-    "CLUSTER_VERSION",
-    "KEYDECK_VERSION",
-    "OWN_MINOR",
-    "SERVER_VERSION",
-    "STORAGE_VERSION",
-    "minor_version",
-]
 
 _SEMVER = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.[0-9]+(?:[-+].*)?")
 

@@ -13,37 +13,38 @@ from dataclasses import dataclass, field
 
 from kvserver.app.force_new_cluster import rewrite_for_new_cluster
 from kvserver.apply.alarms import Alarms
-from kvserver.auth import AuthStore
+from kvserver.auth.store import AuthStore
 from kvserver.config import Config
 from kvserver.errors import FatalError
-from kvserver.lease import Lessor
-from kvserver.lease.lessor import ttl_seconds_min
+from kvserver.lease.lessor import Lessor, ttl_seconds_min
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
 from kvserver.member.disk.storage import database_sizes, log_defragment
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Member, Membership, cluster_id, member_id
 from kvserver.membership.codec import decode_conf_state, encode_conf_context
 from kvserver.observability.logs import Logger
-from kvserver.raft import (
+from kvserver.raft.codec import encode_conf_change
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import (
     ConfChange,
     ConfChangeType,
     ConfState,
     Entry,
     EntryType,
     HardState,
-    MemoryStorage,
     Snapshot,
 )
-from kvserver.raft.codec import encode_conf_change
 from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
-from kvserver.storage.snap.snapshotter import snapshot_db_name
-from kvserver.storage.wal import Wal, WalMetadata, decode_metadata, encode_metadata, has_segments
+from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
+from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
+from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
+from kvserver.storage.wal.segment import has_segments
+from kvserver.storage.wal.wal import Wal
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.memory import keep_freed_memory
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.wal import has_segments
+from kvserver.storage.wal.segment import has_segments
 
 EXIT_FAILED = 1
 IGNORED_SIGNALS = (
@@ -118,7 +118,3 @@ async def _until_stopped(server: MemberServer, stopping: asyncio.Event) -> None:
 async def _run(server: MemberServer) -> None:
     await server.start()
     await server.wait()
-
-
-if __name__ == "__main__":
-    main()

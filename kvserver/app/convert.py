@@ -33,8 +33,8 @@ from kvserver.membership.legacy_image import (
 from kvserver.membership.legacy_requests import apply_legacy, refuse_v2_keys
 from kvserver.membership.membership import Tables
 from kvserver.observability.logs import NULL_LOGGER, Logger
-from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.raft.codec import decode_conf_change
+from kvserver.raft.types import ConfChange, ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.storage.backend.api import AppliedPosition
 from kvserver.storage.backend.environment import LOCK
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -51,11 +51,11 @@ from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.spool import ImageBuilder
 from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database, write_format
-from kvserver.storage.filesystem import FileSystem
-from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
-from kvserver.storage.snap.snapshotter import snapshot_db_name
-from kvserver.storage.wal import has_segments
+from kvserver.storage.filesystem import FileSystem, closing_handle
+from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
+from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
+from kvserver.storage.wal.segment import has_segments
 
 PROGRESS_SECONDS = 5.0
 WRITE_BYTES = 1 << 20
@@ -180,11 +180,8 @@ def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int)
 
 
 def _size_bytes(fs: FileSystem, path: str) -> int:
-    handle = fs.open(path)
-    try:
+    with closing_handle(fs, fs.open(path)) as handle:
         return fs.size(handle)
-    finally:
-        fs.close(handle)
 
 
 # -- bbolt to LMDB
@@ -192,11 +189,8 @@ def _size_bytes(fs: FileSystem, path: str) -> int:
 
 @contextmanager
 def _open_image(fs: FileSystem, path: str) -> Iterator[Image]:
-    handle = fs.open(path)
-    try:
+    with closing_handle(fs, fs.open(path)) as handle:
         yield Image(handle, fs.size(handle), fs.read)
-    finally:
-        fs.close(handle)
 
 
 def _meta(image: Image) -> dict[bytes, bytes]:

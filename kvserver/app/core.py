@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from kvserver.app.bootstrap import Recovered, make_state
 from kvserver.app.cluster_member import ClusterMember
-from kvserver.auth import AuthStore, make_tokens
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
+from kvserver.auth.store import AuthStore
+from kvserver.auth.token_options import make_tokens
 from kvserver.config import Config
 from kvserver.limits import APPEND_BYTES_MAX, APPLY_BYTES_MAX, INFLIGHT_APPENDS_MAX
 from kvserver.member.consensus.raft_messages import RaftInbox
@@ -30,8 +31,9 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.platform.durations import parse_duration
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Config as RaftConfig
-from kvserver.raft import RawNode, plan_ready
+from kvserver.raft.config import Config as RaftConfig
+from kvserver.raft.plan import plan_ready
+from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.author_log import DISABLED, AuthorLog

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 
 from kvserver.membership import Member
 from kvserver.membership.codec import encode_conf_context
-from kvserver.raft import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 from kvserver.raft.codec import decode_conf_change, encode_conf_change
+from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 
 OWN_URL = "http://localhost:2380"
 """The peer URL for a member that is missing from its own log. The operator corrects it with

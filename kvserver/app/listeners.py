@@ -94,17 +94,10 @@ class Listeners:
                 self._log_listener(kind, url, address, is_secure=url in secure)
 
     def _log_listener(self, kind: str, url: str, address: str, *, is_secure: bool) -> None:
-        log = self._log
-        if kind != "client":
-            log.info(f"serving {kind} traffic", address=address, url=url)
-        elif is_secure:
-            log.info("serving client traffic securely", address=address, url=url)
-        else:
-            log.info(
-                "serving client traffic insecurely; this is strongly discouraged!",
-                address=address,
-                url=url,
-            )
+        message = f"serving {kind} traffic"
+        if kind == "client":
+            message += " securely" if is_secure else " insecurely; this is strongly discouraged!"
+        self._log.info(message, address=address, url=url)
 
     # -- TLS
 

@@ -8,7 +8,7 @@ from kvserver.app.bootstrap import NewCluster
 from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
-from kvserver.rafthttp.joining import JoinedCluster, join, refuse_if_bootstrapped
+from kvserver.rafthttp.joining import join, refuse_if_bootstrapped
 from kvserver.tls import ClientTls
 
 
@@ -20,19 +20,13 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
     others = [url for name, known in cluster.items() if name != config.name for url in known]
     joins = config.initial_cluster_state == "existing"
 
-    def join_existing() -> JoinedCluster:
-        return join(config.name, cluster, tls, config.max_learners)
-
-    def check(number: int) -> None:
-        refuse_if_bootstrapped(number, others, tls)
-
     return NewCluster(
         config.name,
         urls,
         config.initial_cluster_token,
         cluster,
-        join=join_existing if joins else None,
-        check=check if others else None,
+        join=(lambda: join(config.name, cluster, tls, config.max_learners)) if joins else None,
+        check=(lambda number: refuse_if_bootstrapped(number, others, tls)) if others else None,
         validate=lambda: refuse_contradictions(config),
         is_forced=config.force_new_cluster,
     )

@@ -19,7 +19,7 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.apply.quota import put_cost, txn_cost
 from kvserver.auth.identity import NOBODY, Identity
-from kvserver.lease import Lessor
+from kvserver.lease.lessor import Lessor
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.membership.legacy_requests import apply_legacy
 from kvserver.membership.membership import Membership

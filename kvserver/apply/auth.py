@@ -15,8 +15,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvserver.apply.command import Kind
-from kvserver.auth import AuthStore, Checker, Identity
+from kvserver.auth.checker import Checker
+from kvserver.auth.identity import Identity
 from kvserver.auth.passwords import PasswordTooLong
+from kvserver.auth.store import AuthStore
 from kvserver.proto import internal_pb2, rpc_pb2
 from kvserver.wire.responses import names_response
 

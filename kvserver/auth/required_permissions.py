@@ -20,7 +20,6 @@ LeaseKeys = Callable[[int], Sequence[bytes]]
 
 
 def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[RequiredPermission]:
-    """Yield each permission that a request requires."""
     if isinstance(request, PlainTxn):
         request = request.message()
     kind = type(request)

@@ -25,8 +25,6 @@ class RevisionAhead(TokenAhead):
 
 
 class Tokens(Protocol):
-    """A token provider."""
-
     def assign(self, username: str, prefix: str, index: int) -> str:
         """Return the token that an applied Authenticate entry creates, or "" if `sign` creates the
         tokens."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 
 from kvserver.client.client import Client, monotonic
 from kvserver.client.errors import CallFailed
@@ -111,13 +112,10 @@ def watch_events(
 ) -> Iterator[kv_pb2.Event]:
     """Yield the events of a key or a range, starting at `revision`."""
     request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end)
-    watch = ResumableWatch(client, request, start=revision)
-    try:
+    with closing(ResumableWatch(client, request, start=revision)) as watch:
         for item in watch:
             if isinstance(item, Events):
                 yield from item.events
-    finally:
-        watch.close()
     raise CallFailed(Code.CANCELLED, "the watch was closed", "", was_sent=True)
 
 

@@ -105,8 +105,6 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class MemberHealth:
-    """A member and its state."""
-
     member: Member
     state: State
     is_leader: bool

@@ -61,7 +61,6 @@ class Entry:
 
 
 def encode_entry(key: KeyValue, kind: str) -> bytes:
-    """The text of one entry."""
     return _encode(_fields(key), kind)
 
 

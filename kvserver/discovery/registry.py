@@ -45,6 +45,7 @@ class Registry:
     ) -> None:
         self._client = Client(config)
         self._prefix = f"{ROOT}/{token}"
+        self._members_prefix = f"{self._prefix}/members/".encode()
         self._request_seconds = request_seconds
         self._warn = warn
         self._pause = pause or threading.Event().wait
@@ -106,10 +107,6 @@ class Registry:
 
     def key_of(self, local_id: int) -> bytes:
         return self._members_prefix + format_id(local_id).encode()
-
-    @property
-    def _members_prefix(self) -> bytes:
-        return f"{self._prefix}/members/".encode()
 
     def _read(self, request: rpc_pb2.RangeRequest) -> Any:
         return self._client.read(lambda stubs: stubs.kv.Range, request, self._request_seconds)

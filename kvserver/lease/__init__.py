@@ -3,7 +3,3 @@
 `lessor` is the state machine and the primary's duties, `lease` one lease, `deadlines` the queue of
 expiries, `checkpoints` the remaining times that go to the log. No clock and no I/O here.
 """
-
-from kvserver.lease.lessor import Lessor, ttl_seconds_min
-
-__all__ = ["Lessor", "ttl_seconds_min"]

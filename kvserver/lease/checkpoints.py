@@ -9,8 +9,6 @@ from math import ceil
 from kvserver.lease.lease import Lease
 
 INTERVAL_SECONDS = 300.0
-PER_ENTRY_MAX = 1000
-"""Maximum number of leases in one checkpoint entry (C1)."""
 
 
 class Checkpoints:

@@ -14,7 +14,7 @@ from kvserver.apply.command import Kind
 from kvserver.membership import Membership
 from kvserver.membership.legacy_requests import put_attributes, put_version
 from kvserver.proto import rpc_pb2
-from kvserver.raft import ConfChangeType
+from kvserver.raft.types import ConfChangeType
 from kvserver.version import OWN_MINOR, minor_version
 
 Version = tuple[int, int]

@@ -16,7 +16,7 @@ from functools import partial
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
-from kvserver.auth import Checker
+from kvserver.auth.checker import Checker
 from kvserver.limits import GRPC_OVERHEAD_BYTES, MISSED_TICKS_MAX, REMOVED_STOP_SECONDS
 from kvserver.member.applying.apply_loop import ApplyLoop, Boundary
 from kvserver.member.applying.snapshot_installer import SnapshotInstaller
@@ -38,7 +38,6 @@ from kvserver.membership.ids import RequestIds
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Job
-from kvserver.raft import RawNode, Ready, plan_ready
 from kvserver.raft.plan import (
     AppendEntries,
     ApplyEntries,
@@ -47,10 +46,13 @@ from kvserver.raft.plan import (
     SendAfterPersist,
     SendMessages,
     Step,
+    plan_ready,
 )
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.ready import Ready
 from kvserver.raft.types import HardState, Snapshot
 from kvserver.transport.traffic import Traffic
-from kvserver.watch import WatchHub
+from kvserver.watch.hub import WatchHub
 from kvserver.wire.response_header import ResponseHeaderEncoder
 
 Plan = Callable[[Ready], Iterable[Step]]

@@ -20,8 +20,9 @@ from kvserver.auth.identity import NOBODY, Identity
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.runtime import Runtime
 from kvserver.membership.ids import RequestIds
-from kvserver.raft import ConfChange, ConfChangeType, ProposalDropped, RawNode
-from kvserver.raft.errors import DropReason
+from kvserver.raft.errors import DropReason, ProposalDropped
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.types import ConfChange, ConfChangeType
 from kvserver.wire.internal_request import RequestHeaderEncoder
 
 LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)

@@ -19,7 +19,7 @@ from kvserver import errors
 from kvserver.limits import READ_RETRY_SECONDS
 from kvserver.member.runtime import Runtime
 from kvserver.membership.ids import RequestIds
-from kvserver.raft import RawNode
+from kvserver.raft.rawnode import RawNode
 
 Reader = Callable[[errors.RequestError | None], None]
 """A callback that is called once: with None when the read may run, or with an error."""

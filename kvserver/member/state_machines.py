@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvserver.apply.alarms import Alarms
-from kvserver.auth import AuthStore
-from kvserver.lease import Lessor
+from kvserver.auth.store import AuthStore
+from kvserver.lease.lessor import Lessor
 from kvserver.membership import Membership
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.mvcc.compaction import CompactionJob

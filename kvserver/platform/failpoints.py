@@ -143,15 +143,13 @@ def fires(name: str) -> bool:
     term = _take(name)
     if term is None:
         return False
-    _run(term, _die, lambda seconds: None)
+    _run(term, lambda seconds: None)
     return True
 
 
-def _act(
-    name: str, die: Callable[[], None] = _die, sleep: Callable[[float], None] = _sleep
-) -> str | None:
+def _act(name: str, sleep: Callable[[float], None] = _sleep) -> str | None:
     term = _take(name)
-    return None if term is None else _run(term, die, sleep)
+    return None if term is None else _run(term, sleep)
 
 
 def _take(name: str) -> _Term | None:
@@ -159,11 +157,11 @@ def _take(name: str) -> _Term | None:
     return term if term is not None and term.take() else None
 
 
-def _run(term: _Term, die: Callable[[], None], sleep: Callable[[float], None]) -> str | None:
+def _run(term: _Term, sleep: Callable[[float], None]) -> str | None:
     if term.call is not None:
         term.call()
     elif term.action == "panic":
-        die()
+        _die()
     elif term.action == "sleep":
         sleep(_seconds(term.argument))
     elif term.action == "return":

@@ -124,7 +124,6 @@ class RaftLog:
     # -- appending
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append new entries."""
         self.storage.append(entries)
         self.last_index += len(entries)
 

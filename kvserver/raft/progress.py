@@ -88,7 +88,6 @@ class Progress:
 
     @property
     def is_paused(self) -> bool:
-        """Whether appends are paused."""
         return self.state is ProgressState.SNAPSHOT or self.is_paused_flow
 
     @property

@@ -18,9 +18,7 @@ class MemberProgress(NamedTuple):
     state: ProgressState
     is_learner: bool
     is_paused: bool
-    is_recent_active: bool
     pending_snapshot: int
-    inflight_appends: int
 
 
 class Status(NamedTuple):
@@ -51,9 +49,7 @@ def status_of(raft: Raft) -> Status:
                 state=tracked.state,
                 is_learner=tracked.is_learner,
                 is_paused=tracked.is_paused,
-                is_recent_active=tracked.recent_active,
                 pending_snapshot=tracked.pending_snapshot,
-                inflight_appends=len(tracked.inflights),
             )
             for member, tracked in sorted(raft.tracker.progress.items())
         }

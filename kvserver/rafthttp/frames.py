@@ -16,9 +16,9 @@ from struct import Struct
 from typing import ClassVar, Final
 
 from kvserver.limits import PEER_FRAME_BYTES_MAX
-from kvserver.raft import Entry, Message, MessageType
 from kvserver.raft.codec import decode_entry, decode_message, encode_message
 from kvserver.raft.errors import MalformedMessage
+from kvserver.raft.types import Entry, Message, MessageType
 from kvserver.wire.raftpb import encode_entries
 
 LENGTH: Final = Struct(">Q")

@@ -20,7 +20,7 @@ from kvserver.limits import PEER_HEARTBEAT_SECONDS, PEER_IO_SECONDS_MIN, PEER_ST
 from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.raft import Message, MessageType
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import HttpClient

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.raft import Message, MessageType
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import AppendWriter, EntryCache, MessageWriter
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity

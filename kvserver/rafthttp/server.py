@@ -61,10 +61,8 @@ class RaftHttp:
 
     def _stream(self, request: HttpRequest) -> HttpResponse:
         network = self._network
-        if request.method != "GET":
-            raise PeerRequestRejected(405, "Method Not Allowed")
+        self._check(request, "GET")
         headers = request.headers
-        network.identity.check(headers)
         kind, _, sender = request.path[len(STREAM_ROOT) :].rpartition("/")
         if kind not in KINDS:
             raise PeerRequestRejected(404, "invalid path")
@@ -81,9 +79,7 @@ class RaftHttp:
 
     def _message(self, request: HttpRequest) -> HttpResponse:
         network = self._network
-        if request.method != "POST":
-            raise PeerRequestRejected(405, "Method Not Allowed")
-        network.identity.check(request.headers)
+        self._check(request, "POST")
         try:
             message = decode_message(request.body)
         except MalformedMessage:
@@ -93,16 +89,15 @@ class RaftHttp:
             raise PeerRequestRejected(500, "error processing raft message")
         network.add_remote(message.from_, request.headers.get("x-peerurls", ""))
         network.receive(message, len(request.body))
-        return self._no_content()
+        return HttpResponse(204, {"X-Etcd-Cluster-ID": format_id(network.identity.cluster_id)})
 
-    def _no_content(self) -> HttpResponse:
-        cluster = format_id(self._network.identity.cluster_id)
-        return HttpResponse(204, {"X-Etcd-Cluster-ID": cluster})
-
-    async def _snapshot(self, request: HttpRequest) -> HttpResponse:
-        if request.method != "POST":
+    def _check(self, request: HttpRequest, method: str) -> None:
+        if request.method != method:
             raise PeerRequestRejected(405, "Method Not Allowed")
         self._network.identity.check(request.headers)
+
+    async def _snapshot(self, request: HttpRequest) -> HttpResponse:
+        self._check(request, "POST")
         try:
             return await self._snapshots.receive(request)
         except KeydeckError as error:

@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from kvserver.limits import SNAPSHOT_ENVELOPE_BYTES_MAX
-from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.errors import MalformedMessage
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.identity import PeerRequestRejected
 

@@ -26,13 +26,12 @@ from kvserver.membership.legacy_image import decode_legacy_image, store_legacy_m
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Snapshot
+from kvserver.raft.types import Snapshot
 from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
 from kvserver.rafthttp.snapshot_message import read_envelope
-from kvserver.rafthttp.timeout_reader import TimeoutReader
-from kvserver.rafthttp.transfer import TransferLimits, submit_cleanup
+from kvserver.rafthttp.transfer import TimeoutReader, TransferLimits, submit_cleanup
 from kvserver.storage.backend.api import FileBackend, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY

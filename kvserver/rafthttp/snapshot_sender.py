@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import closing
 from typing import Any, Protocol, TypeVar
 
 from kvserver.errors import KeydeckError
@@ -20,7 +21,7 @@ from kvserver.limits import SNAPSHOT_READ_BYTES
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Message, Snapshot
+from kvserver.raft.types import Message, Snapshot
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer import Peer, RaftHandler
@@ -111,8 +112,7 @@ class SnapshotSender:
 
     async def _send(self, peer: Peer, message: Message) -> None:
         snapshot, view = self._state.applied_state()
-        builder = ImageBuilder(view)
-        try:
+        with closing(ImageBuilder(view)) as builder:
             file = self._open_spool(self._directory)
             try:
                 await self._build(builder, file)
@@ -139,8 +139,6 @@ class SnapshotSender:
                     raise KeydeckError(f"{response.status} {response.text}")
             finally:
                 submit_cleanup(self._thread, file.close)
-        finally:
-            builder.close()
 
     async def _build(self, builder: ImageBuilder, file: SpoolFile) -> None:
         is_complete = False

@@ -3,22 +3,22 @@ event loop."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 from kvserver.observability.histogram import Histogram, exponential
 
 ROUND_TRIP_BUCKETS = exponential(0.0001, 2, 16)
 SNAPSHOT_BUCKETS = exponential(0.1, 2, 10)
 
 
+@dataclass(eq=False, slots=True)
 class SnapshotStats:
     """Statistics of databases that were sent, or of those that were received."""
 
-    __slots__ = ("failures", "inflights", "seconds", "successes")
-
-    def __init__(self) -> None:
-        self.successes = 0
-        self.failures = 0
-        self.inflights = 0
-        self.seconds = Histogram(SNAPSHOT_BUCKETS)
+    successes: int = 0
+    failures: int = 0
+    inflights: int = 0
+    seconds: Histogram = field(default_factory=lambda: Histogram(SNAPSHOT_BUCKETS))
 
     def begin(self) -> None:
         self.inflights += 1
@@ -32,30 +32,19 @@ class SnapshotStats:
             self.failures += 1
 
 
+@dataclass(eq=False, slots=True)
 class PeerStats:
     """Statistics about one other member since this process started. They are kept when the member
     is removed."""
 
-    __slots__ = (
-        "disconnects",
-        "received",
-        "received_bytes",
-        "received_failures",
-        "round_trip",
-        "sent",
-        "sent_bytes",
-        "sent_failures",
-    )
-
-    def __init__(self) -> None:
-        self.sent_bytes = 0
-        self.received_bytes = 0
-        self.sent_failures = 0
-        """How often messages were dropped by a full queue or lost with their stream or POST.
-        Messages that are lost together count once."""
-        self.received_failures = 0
-        """Streams that ended because the received bytes were invalid."""
-        self.disconnects = 0
-        self.round_trip = Histogram(ROUND_TRIP_BUCKETS)
-        self.sent = SnapshotStats()
-        self.received = SnapshotStats()
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    sent_failures: int = 0
+    """How often messages were dropped by a full queue or lost with their stream or POST. Messages
+    that are lost together count once."""
+    received_failures: int = 0
+    """Streams that ended because the received bytes were invalid."""
+    disconnects: int = 0
+    round_trip: Histogram = field(default_factory=lambda: Histogram(ROUND_TRIP_BUCKETS))
+    sent: SnapshotStats = field(default_factory=SnapshotStats)
+    received: SnapshotStats = field(default_factory=SnapshotStats)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import closing
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import PEER_REDIAL_SECONDS
 from kvserver.membership.ids import format_id
-from kvserver.raft import Message
 from kvserver.raft.errors import MalformedMessage
+from kvserver.raft.types import Message
 from kvserver.rafthttp.frames import AppendReader, MessageReader
 from kvserver.rafthttp.http_client import (
     HttpClient,
@@ -54,7 +55,6 @@ class PeerStreamReader:
         on_removed: Callable[[], None],
         stats: PeerStats,
     ) -> None:
-        self._loop = loop
         self._client = client
         self._identity = identity
         self._peer_id = peer_id
@@ -88,8 +88,7 @@ class PeerStreamReader:
     async def _read_stream(self) -> None:
         """Connect and read the stream until it ends. Raises nothing if it ends normally."""
         url = self._urls.current()
-        connection = await self._client.open(url, self._on_headers)
-        try:
+        with closing(await self._client.open(url, self._on_headers)) as connection:
             path = f"/raft/stream/{self._kind}/{format_id(self._identity.member_id)}"
             headers = self._identity.request_headers(to=self._peer_id)
             assert connection.transport is not None
@@ -100,8 +99,6 @@ class PeerStreamReader:
                 raise MemberRemoved("the member has been permanently removed from the cluster")
             if response.status != 200:
                 raise StreamRejected(f"{response.status} {response.text}")
-        finally:
-            connection.close()
 
     async def _wait_for_end(self, connection: HttpConnection) -> None:
         """Wait until the stream ends. Raises `PeerUnreachable` after the read timeout."""

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from kvserver.limits import PEER_STREAM_BYTES_MAX, PEER_STREAM_MESSAGES_MAX
-from kvserver.raft import Message
+from kvserver.raft.types import Message
 from kvserver.rafthttp.frames import AppendWriter, MessageWriter
 from kvserver.rafthttp.stats import PeerStats
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
 from typing import NamedTuple
 
+from kvserver.errors import KeydeckError
 from kvserver.limits import (
     PEER_SNAPSHOTS_MAX,
     SNAPSHOT_LOG_HOLD_SECONDS,
@@ -31,3 +33,25 @@ def submit_cleanup(thread: Executor, work: Callable[[], object]) -> None:
         thread.submit(work)
     except RuntimeError:
         work()
+
+
+class TimeoutReader:
+    """Iterates over the chunks of a body, with a timeout for each. Without it, a sender that has
+    lost power would only be detected after hours."""
+
+    def __init__(self, chunks: AsyncIterator[bytes], stall_seconds: float) -> None:
+        self._chunks = chunks
+        self._stall_seconds = stall_seconds
+
+    def __aiter__(self) -> TimeoutReader:
+        return self
+
+    async def __anext__(self) -> bytes:
+        """Return the next chunk. Raises `KeydeckError` after a timeout or a disconnect."""
+        try:
+            async with asyncio.timeout(self._stall_seconds):
+                return await anext(self._chunks)
+        except TimeoutError:
+            raise KeydeckError("read timeout") from None
+        except ConnectionResetError as error:
+            raise KeydeckError(str(error)) from None

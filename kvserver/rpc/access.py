@@ -14,15 +14,11 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from kvserver import errors
-from kvserver.auth import (
-    METHOD_ACCESS,
-    NOBODY,
-    AuthStore,
-    Checker,
-    Identity,
-    MethodAccess,
-    TokenAhead,
-)
+from kvserver.auth.checker import Checker
+from kvserver.auth.identity import NOBODY, Identity
+from kvserver.auth.method_access import METHOD_ACCESS, MethodAccess
+from kvserver.auth.store import AuthStore
+from kvserver.auth.tokens import TokenAhead
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2

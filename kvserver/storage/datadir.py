@@ -42,6 +42,7 @@ from kvserver.storage.filesystem import (
     FILE_MODE,
     LOST_AND_FOUND,
     FileSystem,
+    closing_handle,
     write_file,
 )
 
@@ -85,10 +86,6 @@ class DataDir(NamedTuple):
     @property
     def database(self) -> str:
         return os.path.join(self.snap, "db")
-
-    @property
-    def fixtures(self) -> str:
-        return os.path.join(self.root, "fixtures")
 
     @classmethod
     def at(cls, root: str, wal_dir: str = "") -> DataDir:
@@ -152,15 +149,12 @@ def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
     if not holds_etcd_database(fs, layout):
         yield
         return
-    handle = fs.open(layout.database)
-    try:
+    with closing_handle(fs, fs.open(layout.database)) as handle:
         if not fs.lock_shared(handle) or _is_log_locked(fs, layout):
             raise DataDirLocked(
                 f"the data directory {layout.root!r} is in use by another server: stop it first"
             )
         yield
-    finally:
-        fs.close(handle)
 
 
 def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
@@ -168,11 +162,8 @@ def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
     segments = [name for name in names if name.endswith(".wal")]
     if not segments:
         return False
-    handle = fs.open(os.path.join(layout.wal, segments[-1]))
-    try:
+    with closing_handle(fs, fs.open(os.path.join(layout.wal, segments[-1]))) as handle:
         return not fs.lock(handle)
-    finally:
-        fs.close(handle)
 
 
 def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:

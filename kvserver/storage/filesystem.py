@@ -20,7 +20,8 @@ import fcntl
 import os
 import shutil
 import struct
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from kvserver.observability.logs import NULL_LOGGER, Logger
@@ -226,17 +227,22 @@ class RealFileSystem:
                 os.lchown(path, owner.st_uid, owner.st_gid)
 
 
+@contextmanager
+def closing_handle(fs: FileSystem, handle: int) -> Iterator[int]:
+    try:
+        yield handle
+    finally:
+        fs.close(handle)
+
+
 def write_file(fs: FileSystem, path: str, content: bytes) -> None:
     """Create or replace a file and sync its content. This isn't atomic and doesn't sync the
     directory."""
     with suppress(FileNotFoundError):
         fs.unlink(path)
-    handle = fs.create(path)
-    try:
+    with closing_handle(fs, fs.create(path)) as handle:
         fs.write(handle, content, 0, sync=False)
         fs.sync(handle)
-    finally:
-        fs.close(handle)
 
 
 def _write_synced(handle: int, data: bytes, offset: int) -> None:

@@ -10,8 +10,3 @@ watchers of a key; `unsynced_watchers` sends past events, which it reads as a `h
 `encoded_events` and `delivery` create and send the responses. A revision with very many events is
 encoded in steps (`long_revision`); `deletion_sender` does so for synced watchers.
 """
-
-from kvserver.watch.hub import WatchHub
-from kvserver.watch.stream import WatchStream
-
-__all__ = ["WatchHub", "WatchStream"]

@@ -9,8 +9,8 @@ import pytest
 from kvserver.app.force_new_cluster import OWN_URL, rewrite_for_new_cluster
 from kvserver.membership import Member
 from kvserver.membership.codec import decode_conf_context, encode_conf_context
-from kvserver.raft import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 from kvserver.raft.codec import decode_conf_change, encode_conf_change
+from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 from tests.support.in_process import running
 
 OWN, SECOND, THIRD = 1, 2, 3

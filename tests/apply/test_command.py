@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.apply.command import Kind, decode_command, encode_command
-from kvserver.auth import NOBODY, Identity
+from kvserver.auth.identity import NOBODY, Identity
 from kvserver.errors import FatalError
 from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
 from kvserver.proto.membership_pb2 import ClusterVersionSetRequest

@@ -13,7 +13,7 @@ from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.apply.quota import put_cost
-from kvserver.lease import Lessor
+from kvserver.lease.lessor import Lessor
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.store import Store

@@ -7,8 +7,10 @@ from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any
 
-from kvserver.auth import AuthStore, Checker, Identity, Tokens
-from kvserver.auth.tokens import SimpleTokens
+from kvserver.auth.checker import Checker
+from kvserver.auth.identity import Identity
+from kvserver.auth.store import AuthStore
+from kvserver.auth.tokens import SimpleTokens, Tokens
 from kvserver.proto import auth_pb2
 from kvserver.rpc.access import Access
 from kvserver.transport import Remote

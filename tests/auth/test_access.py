@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvserver import errors
-from kvserver.auth import NOBODY, Identity
+from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.jwt_tokens import JwtTokens
 from kvserver.rpc.access import GATEWAY_REFUSAL, UNKNOWN_CALLER_BYTES_MAX
 from tests.auth.fakes import AuthSetup, FakeMember, call_of, make_access

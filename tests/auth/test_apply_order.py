@@ -13,8 +13,8 @@ from kvserver.apply.alarms import CORRUPT, NOSPACE, Alarms
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
-from kvserver.auth import NOBODY
-from kvserver.lease import Lessor
+from kvserver.auth.identity import NOBODY
+from kvserver.lease.lessor import Lessor
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc.store import Store
 from tests.auth.fakes import AuthSetup, DictTables

@@ -9,7 +9,7 @@ import pytest
 from kvserver import errors
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
-from kvserver.auth import NOBODY, Identity
+from kvserver.auth.identity import NOBODY, Identity
 from kvserver.proto import internal_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.auth.fakes import AuthSetup, permission

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kvserver import errors
-from kvserver.auth import Checker, Identity
+from kvserver.auth.checker import Checker
+from kvserver.auth.identity import Identity
 from kvserver.auth.tokens import SimpleTokens
 from kvserver.proto import rpc_pb2
 from tests.auth.fakes import DictTables, FakeClock, make_store, permission

@@ -12,7 +12,7 @@ import pytest
 from kvserver import errors
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
-from kvserver.auth import Identity
+from kvserver.auth.identity import Identity
 from kvserver.auth.passwords import hash_password, password_matches
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.password_hasher import PasswordHasher

@@ -7,7 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from kvserver import errors
-from kvserver.auth import AuthStore, Identity
+from kvserver.auth.identity import Identity
+from kvserver.auth.store import AuthStore
 from kvserver.proto import auth_pb2
 from tests.auth.fakes import AuthSetup, DictTables, FakeClock, SimpleTokens, make_store, permission
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvserver import errors
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
-from kvserver.auth import NOBODY, Identity
+from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.required_permissions import RequiredPermission, required_permissions
 from kvserver.auth.store import NoPasswordUser
 from kvserver.proto import rpc_pb2

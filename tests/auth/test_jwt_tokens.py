@@ -13,9 +13,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from kvserver import errors
-from kvserver.auth import Identity, TokenAhead, Tokens, make_tokens
+from kvserver.auth.identity import Identity
 from kvserver.auth.jwt_tokens import JwtTokens, VerifyOnly
-from kvserver.auth.tokens import NoTokens, SimpleTokens
+from kvserver.auth.token_options import make_tokens
+from kvserver.auth.tokens import NoTokens, SimpleTokens, TokenAhead, Tokens
 from kvserver.errors import FatalError
 from kvserver.platform.durations import parse_duration
 from tests.auth.fakes import FakeClock

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.auth import METHOD_ACCESS
+from kvserver.auth.method_access import METHOD_ACCESS
 from kvserver.errors import FatalError
 from kvserver.proto import auth_pb2, election_pb2, rpc_pb2
 from kvserver.rpc.access import Access

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvserver import errors
-from kvserver.auth import Identity, NoTokens, TokenAhead
-from kvserver.auth.tokens import SimpleTokens
+from kvserver.auth.identity import Identity
+from kvserver.auth.tokens import NoTokens, SimpleTokens, TokenAhead
 from tests.auth.fakes import FakeClock
 
 APPLIED = 50

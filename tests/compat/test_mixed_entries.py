@@ -14,8 +14,8 @@ import pytest
 
 from kvserver.apply.command import Kind
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.raft.codec import encode_message
+from kvserver.raft.types import Entry, EntryType, Message, MessageType
 from kvserver.wire.internal_request import RequestHeaderEncoder
 from tests.support.auth_session import Refusal
 from tests.support.clusters import SECONDS_MAX, cluster_of

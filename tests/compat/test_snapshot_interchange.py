@@ -16,8 +16,9 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.raft.codec import decode_conf_change
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.snap import Snapshotter
-from kvserver.storage.wal import Wal, decode_metadata
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.wal.payload import decode_metadata
+from kvserver.storage.wal.wal import Wal
 from tests.compat.members import StartMember
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.ports import free_port

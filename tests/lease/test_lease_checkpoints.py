@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.lease import Lessor
+from kvserver.lease.lessor import Lessor
 from kvserver.proto import lease_pb2
 
 

@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 
 from kvserver.errors import Code
-from kvserver.lease import Lessor
 from kvserver.lease.deadlines import Deadlines, spread
 from kvserver.lease.errors import NotPrimary
 from kvserver.lease.lease import Lease
+from kvserver.lease.lessor import Lessor
 
 
 @pytest.fixture

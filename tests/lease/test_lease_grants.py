@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvserver.errors import Code, LeaseExist, LeaseNotFound, LeaseTTLTooLarge
-from kvserver.lease import Lessor, ttl_seconds_min
 from kvserver.lease.errors import NotPrimary
+from kvserver.lease.lessor import Lessor, ttl_seconds_min
 from kvserver.proto import lease_pb2
 
 

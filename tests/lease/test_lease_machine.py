@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvserver.errors import LeaseExist, LeaseNotFound
-from kvserver.lease import Lessor
+from kvserver.lease.lessor import Lessor
 
 ids = st.integers(1, 6)
 keys = st.sampled_from([b"a", b"b", b"c"])

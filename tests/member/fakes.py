@@ -10,7 +10,10 @@ from kvserver.member.runtime import Runtime, Wakeup
 from kvserver.membership.ids import RequestIds
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Config, ConfState, MemoryStorage, RawNode
+from kvserver.raft.config import Config
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import ConfState
 
 
 class Clock:

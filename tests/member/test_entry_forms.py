@@ -10,7 +10,7 @@ from kvserver.member.entry_forms import EntryForms
 from kvserver.membership import Member, Membership
 from kvserver.membership.membership import ADD_LEARNER, ADD_VOTER
 from kvserver.proto import membership_pb2, rpc_pb2
-from kvserver.raft import ConfChangeType
+from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.version_monitor import previous_minor
 from tests.support.memory_backend import MemoryBackend
 

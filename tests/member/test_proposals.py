@@ -10,7 +10,7 @@ from kvserver.member.entry_forms import EntryForms
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2
-from kvserver.raft import Message, MessageType
+from kvserver.raft.types import Message, MessageType
 from tests.member.fakes import Parts, Recorder
 from tests.support.memory_backend import MemoryBackend
 

@@ -7,7 +7,7 @@ import pytest
 from kvserver import errors
 from kvserver.limits import READ_RETRY_SECONDS
 from kvserver.member.reads import ReadIndexQueue
-from kvserver.raft import Message, MessageType
+from kvserver.raft.types import Message, MessageType
 from tests.member.fakes import Parts, Recorder
 
 

@@ -5,21 +5,22 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.raft import (
+from kvserver.raft.config import Config
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.ready import Ready
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import (
+    EARLY_COMMIT,
+    SUPPORTS_EARLY_COMMIT,
     ConfChange,
     ConfChangeSingle,
     ConfChangeType,
     ConfChangeV2,
-    Config,
     ConfState,
-    MemoryStorage,
     Message,
     MessageType,
-    RawNode,
-    Ready,
     Role,
 )
-from kvserver.raft.types import EARLY_COMMIT, SUPPORTS_EARLY_COMMIT
 
 LEADER, OTHER, THIRD = 1, 2, 3
 

@@ -9,9 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.proto import raft_pb2
-from kvserver.raft import (
+from kvserver.raft import codec
+from kvserver.raft.types import (
     ConfChange,
     ConfChangeSingle,
+    ConfChangeTransition,
     ConfChangeType,
     ConfChangeV2,
     ConfState,
@@ -20,9 +22,7 @@ from kvserver.raft import (
     Message,
     MessageType,
     Snapshot,
-    codec,
 )
-from kvserver.raft.types import ConfChangeTransition
 from kvserver.wire.raftpb import encode_entries
 
 A, B, C = 0x58D52BB3814A8973, 0xEC891ECED12E4FCB, 0xD795E9DD7CA37011

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.raft import ConfState, confchange
+from kvserver.raft import confchange
 from kvserver.raft.confchange import Configuration
 from kvserver.raft.errors import InvariantViolation
 from kvserver.raft.inflights import Inflights
 from kvserver.raft.tracker import ProgressTracker
+from kvserver.raft.types import ConfState
 from tests.support.raft_text import parse_change
 
 

@@ -7,10 +7,12 @@ from collections.abc import Callable
 import pytest
 
 from kvserver.errors import FatalError
-from kvserver.raft import Config, ConfState, Entry, EntryType, HardState, MemoryStorage, Role
+from kvserver.raft.config import Config
 from kvserver.raft.errors import InvariantViolation, check
 from kvserver.raft.invariants import check_cursors, check_hard_state, check_state
 from kvserver.raft.state import Raft
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Role
 
 
 def raft() -> Raft:

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.raft import ConfState, Entry, EntryType, HardState, MemoryStorage, Snapshot
 from kvserver.raft.errors import InvariantViolation
 from kvserver.raft.log import RaftLog
-from kvserver.raft.types import ENTRY_OVERHEAD_BYTES, entries_bytes
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import (
+    ENTRY_OVERHEAD_BYTES,
+    ConfState,
+    Entry,
+    EntryType,
+    HardState,
+    Snapshot,
+    entries_bytes,
+)
 
 CONF = ConfState((1, 2, 3))
 

@@ -11,15 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvserver.raft import (
-    ConfChange,
-    ConfChangeType,
-    Entry,
-    EntryType,
-    Message,
-    MessageType,
-    replication,
-)
+from kvserver.raft import replication
 from kvserver.raft.codec import encode_conf_change
 from kvserver.raft.confchange import Configuration
 from kvserver.raft.errors import InvariantViolation
@@ -28,6 +20,7 @@ from kvserver.raft.quorum import joint_index
 from kvserver.raft.read_only import PendingRead, ReadOnly
 from kvserver.raft.state import Raft
 from kvserver.raft.tracker import ProgressTracker
+from kvserver.raft.types import ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType
 from tests.support import raft_mutants
 from tests.support.raft_checker import SafetyViolation
 from tests.support.raft_cluster import Cluster, Faults

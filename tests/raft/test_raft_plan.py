@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from kvserver.raft import (
+from kvserver.raft import plan
+from kvserver.raft.plan import plan_ready
+from kvserver.raft.ready import Ready
+from kvserver.raft.types import (
     ConfState,
     Entry,
     EntryType,
@@ -10,11 +13,8 @@ from kvserver.raft import (
     Message,
     MessageType,
     ReadState,
-    Ready,
     Role,
     Snapshot,
-    plan,
-    plan_ready,
 )
 
 ENTRY = Entry(5, 2, EntryType.NORMAL, b"a")

@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.raft import (
-    Config,
+from kvserver.raft.config import Config
+from kvserver.raft.errors import DropReason, InvariantViolation, ProposalDropped
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.ready import Ready
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import (
     ConfState,
     Entry,
     EntryType,
     HardState,
-    MemoryStorage,
     Message,
     MessageType,
-    ProposalDropped,
-    RawNode,
     ReadState,
-    Ready,
     Role,
     Snapshot,
     SoftState,
 )
-from kvserver.raft.errors import DropReason, InvariantViolation
 from tests.support.raft_text import parse_change
 
 FIRST = Entry(1, 1, EntryType.NORMAL, b"")

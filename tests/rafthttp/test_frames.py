@@ -7,9 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from kvserver.limits import PEER_FRAME_BYTES_MAX
-from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.raft.errors import MalformedMessage
-from kvserver.raft.types import EARLY_COMMIT
+from kvserver.raft.types import EARLY_COMMIT, Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.frames import (
     LENGTH,
     AppendReader,

@@ -12,7 +12,7 @@ import pytest
 from kvserver.limits import APPEND_BYTES_MAX, PEER_STREAM_BYTES_MAX
 from kvserver.membership import Member as ClusterMember
 from kvserver.membership.membership import ADD_LEARNER
-from kvserver.raft import Entry, EntryType, Message, MessageType
+from kvserver.raft.types import Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.http_client import request_head
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
 from tests.support.in_process import running

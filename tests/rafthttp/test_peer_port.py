@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.proto import rpc_pb2
-from kvserver.raft import ConfState, Message, MessageType, Snapshot
 from kvserver.raft.codec import encode_message
+from kvserver.raft.types import ConfState, Message, MessageType, Snapshot
 from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.http_client import HttpConnection, request_head
 from kvserver.rafthttp.identity import Identity

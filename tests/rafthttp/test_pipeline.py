@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.limits import PEER_PIPELINE_WORKERS
-from kvserver.raft import Message, MessageType
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer_urls import PeerUrls

@@ -9,7 +9,7 @@ import pytest
 from kvserver.limits import PEER_STREAM_BYTES_MAX, PEER_STREAM_MESSAGES_MAX
 from kvserver.membership import Member, Membership
 from kvserver.membership.legacy_image import decode_legacy_image, encode_legacy_image
-from kvserver.raft import Entry, EntryType, Message, MessageType
+from kvserver.raft.types import Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.frames import EntryCache, MessageReader, MessageWriter
 from kvserver.rafthttp.network import without_stale_acknowledgements
 from kvserver.rafthttp.peer_urls import is_peer_url

@@ -6,8 +6,8 @@ from typing import Any
 import grpc
 import pytest
 
-from kvserver.auth import Identity, TokenAhead
-from kvserver.auth.tokens import SimpleTokens
+from kvserver.auth.identity import Identity
+from kvserver.auth.tokens import SimpleTokens, TokenAhead
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.election_pb2 import CampaignRequest
 from kvserver.proto.election_pb2_grpc import ElectionStub

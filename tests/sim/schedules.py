@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.raft import Message, MessageType
+from kvserver.raft.types import Message, MessageType
 from tests.support.linearizability import check
 from tests.support.sim.calls import StreamPipe
 from tests.support.sim.machine import Process

@@ -14,7 +14,7 @@ from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.raft import Message, MessageType
+from kvserver.raft.types import Message, MessageType
 from tests.sim.schedules import ask_with_only_an_early_commit_hint
 from tests.support.sim.scripted import Scripted
 

@@ -16,8 +16,8 @@ import pytest
 from kvserver.proto.election_pb2 import ResignResponse
 from kvserver.proto.lock_pb2 import LockResponse, UnlockResponse
 from kvserver.rpc.concurrency.lock_queue import LockQueue
-from kvserver.watch import WatchHub
 from kvserver.watch.deletion_sender import ResponseQueue
+from kvserver.watch.hub import WatchHub
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.runner import explain, run_seed

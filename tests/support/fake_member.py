@@ -15,7 +15,7 @@ import grpc.aio
 
 from kvserver import errors
 from kvserver.apply.command import Kind
-from kvserver.lease import Lessor
+from kvserver.lease.lessor import Lessor
 from kvserver.membership.ids import RequestIds
 from kvserver.platform.scheduler import Job, Scheduler
 from kvserver.proto import rpc_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 
-from kvserver.raft import Entry
+from kvserver.raft.types import Entry
 
 
 def link(state: int, entry: Entry) -> int:

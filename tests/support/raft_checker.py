@@ -7,7 +7,8 @@ replays it.
 
 from __future__ import annotations
 
-from kvserver.raft import Entry, HardState, Message, MessageType, RawNode, ReadState
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.types import Entry, HardState, Message, MessageType, ReadState
 from tests.support.raft_chain import link
 
 

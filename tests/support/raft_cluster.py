@@ -14,18 +14,18 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kvserver.raft import (
+from kvserver.raft import plan
+from kvserver.raft.codec import decode_message, encode_message
+from kvserver.raft.config import Config
+from kvserver.raft.errors import ProposalDropped
+from kvserver.raft.types import (
     ConfChange,
     ConfChangeSingle,
     ConfChangeType,
     ConfChangeV2,
-    Config,
     Message,
     MessageType,
-    ProposalDropped,
-    plan,
 )
-from kvserver.raft.codec import decode_message, encode_message
 from tests.support.raft_checker import Checker, require
 from tests.support.raft_member import SimMember, bootstrap_entries, initial_disk, known
 

@@ -12,7 +12,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvserver.raft import (
+from kvserver.raft import confchange, plan
+from kvserver.raft.codec import decode_conf_change, encode_conf_change
+from kvserver.raft.errors import InvariantViolation
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import (
     ConfChange,
     ConfChangeType,
     ConfChangeV2,
@@ -20,15 +25,9 @@ from kvserver.raft import (
     Entry,
     EntryType,
     HardState,
-    MemoryStorage,
     MessageType,
-    RawNode,
     Snapshot,
-    confchange,
-    plan,
 )
-from kvserver.raft.codec import decode_conf_change, encode_conf_change
-from kvserver.raft.errors import InvariantViolation
 from tests.support.raft_checker import require
 
 if TYPE_CHECKING:

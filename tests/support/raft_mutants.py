@@ -8,23 +8,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.raft import (
-    Message,
-    MessageType,
-    Ready,
-    commits,
-    election,
-    leader,
-    plan,
-    replication,
-    state,
-    step,
-)
+from kvserver.raft import commits, election, leader, plan, replication, state, step
 from kvserver.raft.log import RaftLog
 from kvserver.raft.progress import ProgressState
 from kvserver.raft.read_only import PendingRead, ReadOnly
+from kvserver.raft.ready import Ready
 from kvserver.raft.state import Raft
-from kvserver.raft.types import EARLY_COMMIT, Entry
+from kvserver.raft.types import EARLY_COMMIT, Entry, Message, MessageType
 
 plan_ready = plan.plan_ready
 

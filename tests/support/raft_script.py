@@ -34,20 +34,14 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from kvserver.raft import (
-    Config,
-    ConfState,
-    EntryType,
-    HardState,
-    MemoryStorage,
-    Message,
-    ProposalDropped,
-    RawNode,
-    Snapshot,
-    plan_ready,
-)
 from kvserver.raft import plan as steps
 from kvserver.raft.codec import decode_conf_change
+from kvserver.raft.config import Config
+from kvserver.raft.errors import ProposalDropped
+from kvserver.raft.plan import plan_ready
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import ConfState, EntryType, HardState, Message, Snapshot
 from tests.support.raft_text import (
     parse_change,
     parse_entry,

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 
-from kvserver.raft import (
+from kvserver.raft.codec import decode_conf_change, encode_conf_change
+from kvserver.raft.types import (
+    CAMPAIGN_TRANSFER,
     ConfChange,
     ConfChangeSingle,
+    ConfChangeTransition,
     ConfChangeType,
     ConfChangeV2,
     ConfState,
@@ -16,8 +19,6 @@ from kvserver.raft import (
     MessageType,
     Snapshot,
 )
-from kvserver.raft.codec import decode_conf_change, encode_conf_change
-from kvserver.raft.types import CAMPAIGN_TRANSFER, ConfChangeTransition
 
 _CHANGES = {
     "add": ConfChangeType.ADD_NODE,

@@ -8,8 +8,9 @@ from itertools import islice
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.event import Event
-from kvserver.watch import WatchHub, WatchStream
 from kvserver.watch.encoded_events import History
+from kvserver.watch.hub import WatchHub
+from kvserver.watch.stream import WatchStream
 from kvserver.wire.varint import varint
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchStream, history_batch, hub, unsynced_watchers
+from kvserver.watch import history_batch, hub, unsynced_watchers
+from kvserver.watch.stream import WatchStream
 from tests.watch.fakes import FakeSink, HubHarness
 
 

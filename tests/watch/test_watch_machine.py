@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchStream, history_batch, hub, long_revision
 from kvserver.watch import deletion_sender as deletion_sender
+from kvserver.watch import history_batch, hub, long_revision
+from kvserver.watch.stream import WatchStream
 from tests.support.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, new_hub
 

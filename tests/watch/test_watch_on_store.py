@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.lease import Lessor
+from kvserver.lease.lessor import Lessor
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn import run_txn
-from kvserver.watch import WatchStream
+from kvserver.watch.stream import WatchStream
 from tests.support.memory_backend import MemoryBackend
 from tests.watch.fakes import FakeSink, new_hub
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchStream
+from kvserver.watch.stream import WatchStream
 from kvserver.watch.watcher import Sink
 from tests.watch.fakes import FakeHistory, FakeSink, HubHarness, new_hub
 

@@ -11,7 +11,7 @@ from kvserver import errors
 from kvserver.apply.command import Kind, decode_command, encode_command
 from kvserver.apply.quota import txn_cost
 from kvserver.apply.redacted import redacted
-from kvserver.auth import Identity
+from kvserver.auth.identity import Identity
 from kvserver.auth.required_permissions import WRITE, required_permissions
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2

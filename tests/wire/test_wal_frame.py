@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.types import Entry, EntryType, HardState
-from kvserver.storage.wal import WalError
+from kvserver.storage.wal.errors import WalError
 from kvserver.storage.wal.payload import (
     SnapshotRecord,
     WalMetadata,

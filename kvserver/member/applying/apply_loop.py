@@ -26,11 +26,12 @@ from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import Caller, SlicedReads
 from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Job
-from kvserver.raft import Entry, EntryType, RawNode
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.types import Entry, EntryType
 from kvserver.storage.mvcc.deletion_history import DeletionHistory, PreviousRecords
 from kvserver.storage.mvcc.long_delete import LongDelete
 from kvserver.transport.http2.unary_call import reply_or_join
-from kvserver.watch import WatchHub
+from kvserver.watch.hub import WatchHub
 from kvserver.wire.plain_requests import PlainTxn
 from kvserver.wire.response_header import ResponseHeaderEncoder
 

@@ -10,14 +10,13 @@ from kvserver.errors import FatalError
 from kvserver.membership.codec import decode_conf_context
 from kvserver.membership.member import Member
 from kvserver.membership.membership import REMOVE, Membership
-from kvserver.raft import ConfChange, ConfState, Entry, RawNode
 from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.errors import MalformedMessage
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.types import ConfChange, ConfState, Entry
 
 
 class AppliedConfChange(NamedTuple):
-    """The outcome of one conf change."""
-
     request_id: int
     conf_state: ConfState
     refusal: errors.RequestError | None

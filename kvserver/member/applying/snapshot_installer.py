@@ -11,7 +11,7 @@ from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import SlicedReads
 from kvserver.member.state_machines import StateMachines
 from kvserver.platform.scheduler import Job
-from kvserver.raft import Snapshot
+from kvserver.raft.types import Snapshot
 from kvserver.storage.mvcc.index import Index
 
 DISCARDED_KEYS = 2000

@@ -20,7 +20,8 @@ from typing import Final
 
 from kvserver.limits import COMMIT_DELAY_SECONDS, COMMIT_EAGER_SECONDS
 from kvserver.member.runtime import Wakeup
-from kvserver.raft import Message, RawNode
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.types import Message
 
 _HELD_SECONDS: Final = COMMIT_DELAY_SECONDS * 0.9
 """Age at which a delayed commit is sent. Slightly below the delay, because a timer may fire

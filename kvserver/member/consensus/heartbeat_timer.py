@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from kvserver.member.runtime import Runtime
 from kvserver.membership.ids import format_id
-from kvserver.raft import RawNode
+from kvserver.raft.rawnode import RawNode
 
 
 class HeartbeatTimer:

@@ -19,10 +19,17 @@ from kvserver.member.applying.conf_changes import is_readable_conf_change
 from kvserver.member.consensus.commit_broadcaster import CommitBroadcaster
 from kvserver.member.runtime import Runtime
 from kvserver.platform import failpoints
-from kvserver.raft import Entry, EntryType, Message, MessageType, ProposalDropped, RawNode, Snapshot
-from kvserver.raft.errors import DropReason
+from kvserver.raft.errors import DropReason, ProposalDropped
 from kvserver.raft.plan import InstallSnapshot, SendAfterPersist
-from kvserver.raft.types import SUPPORTS_EARLY_COMMIT
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.types import (
+    SUPPORTS_EARLY_COMMIT,
+    Entry,
+    EntryType,
+    Message,
+    MessageType,
+    Snapshot,
+)
 from kvserver.rafthttp.identity import Identity
 
 TEMPORARY: Final = (DropReason.NO_LEADER, DropReason.CANDIDATE, DropReason.TRANSFER)

@@ -22,7 +22,6 @@ import asyncio
 import threading
 from collections.abc import Callable
 from functools import partial
-from types import TracebackType
 
 from kvserver.limits import LOOP_PAUSE_SECONDS_MAX
 from kvserver.member.disk.worker_thread import WorkerThread
@@ -69,12 +68,7 @@ class LoopPause:
                 self._has_loop_ended = True
                 return
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         if self._loop_waits:
             self._loop_waits = False
             self._done.release()

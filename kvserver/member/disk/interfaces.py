@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from kvserver.member.disk.flush_thread import FlushThread
-from kvserver.raft import ConfState, Entry, HardState
+from kvserver.raft.types import ConfState, Entry, HardState
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.backend.api import FileBackend
-from kvserver.storage.snap import Snapshotter
-from kvserver.storage.wal import AppendBatch
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.wal.encoder import AppendBatch
 
 
 class Log(Protocol):

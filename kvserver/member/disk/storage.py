@@ -31,7 +31,9 @@ from kvserver.membership.membership import Membership
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
-from kvserver.raft import ConfState, Entry, HardState, MemoryStorage, RawNode, Snapshot
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
 from kvserver.storage.backend.api import Defragmented, FileBackend, Job
 from kvserver.storage.backend.api import Snapshot as BackendSnapshot
 from kvserver.storage.mvcc.index_builder import ReceivedIndex

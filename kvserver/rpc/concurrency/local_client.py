@@ -20,7 +20,8 @@ from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import AnyCall, AnyStream, CleanUpCall, Handler, LocalCall, LocalStream
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
-from kvserver.watch import WatchHub, WatchStream
+from kvserver.watch.hub import WatchHub
+from kvserver.watch.stream import WatchStream
 
 Caller = AnyCall | AnyStream
 

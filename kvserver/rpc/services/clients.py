@@ -23,7 +23,7 @@ from kvserver.transport import Method, StreamingCall
 from kvserver.transport.http2.connection import Http2Connection
 from kvserver.transport.http2.grpc_call import GrpcCall
 from kvserver.transport.traffic import Traffic
-from kvserver.watch import WatchHub
+from kvserver.watch.hub import WatchHub
 from kvserver.watch.watcher import StreamState
 
 PREFIX: Final = "/keydeckpb.Clients/"

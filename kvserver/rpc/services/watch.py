@@ -20,7 +20,8 @@ from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.local_call import AnyStream
 from kvserver.transport import Method
-from kvserver.watch import WatchHub, WatchStream
+from kvserver.watch.hub import WatchHub
+from kvserver.watch.stream import WatchStream
 
 PATH: Final = "/etcdserverpb.Watch/Watch"
 PROGRESS_JITTER: Final = 0.1

@@ -15,11 +15,8 @@ class _MemberDatabase:
     """Presents a member's LMDB file as the contents of a snapshot."""
 
     def __init__(self, reader: FileReader) -> None:
+        self.size_bytes = reader.size_bytes
         self._reader = reader
-
-    @property
-    def size_bytes(self) -> int:
-        return self._reader.size_bytes
 
     def tables(self) -> Tables:
         return bucket_slices(self._reader, storage_version(self._reader))

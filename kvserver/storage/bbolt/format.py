@@ -77,7 +77,6 @@ def fnv1a(data: bytes) -> int:
 
 
 def encode_meta_page(number: int, meta: Meta) -> bytes:
-    """Encode a complete meta page."""
     body = META_BODY.pack(
         MAGIC,
         VERSION,

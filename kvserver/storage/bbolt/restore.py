@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
 from kvserver.errors import KeydeckError
@@ -25,9 +25,9 @@ from kvserver.membership.codec import encode_conf_context, encode_conf_state, en
 from kvserver.membership.ids import format_id
 from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.observability.logs import NULL_LOGGER, Logger
-from kvserver.raft import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
-from kvserver.raft import Snapshot as RaftSnapshot
 from kvserver.raft.codec import encode_conf_change
+from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
+from kvserver.raft.types import Snapshot as RaftSnapshot
 from kvserver.storage.backend.api import FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import MEMBERS
@@ -36,8 +36,9 @@ from kvserver.storage.bbolt.importer import Bump, Importer
 from kvserver.storage.bbolt.tables import Contents
 from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem
-from kvserver.storage.snap import Snapshotter
-from kvserver.storage.wal import Wal, WalMetadata, encode_metadata
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.wal.payload import WalMetadata, encode_metadata
+from kvserver.storage.wal.wal import Wal
 
 STAGING_NAME = "restoring"
 FIRST_TERM = 1
@@ -159,8 +160,7 @@ def _fill_backend(
     index = len(members)
     conf_state = ConfState(voters=tuple(member.id for member in members))
     map_bytes = max(BACKEND_MAP_BYTES_MIN, 2 * contents.size_bytes + BACKEND_HEADROOM_BYTES)
-    backend = open_backend(layout.database, map_bytes)
-    try:
+    with closing(open_backend(layout.database, map_bytes)) as backend:
         importer = Importer(backend)
         importer.run(contents.tables(), bump)
         for member in members:
@@ -170,8 +170,6 @@ def _fill_backend(
         membership = Membership(backend)
         membership.restore()
         return RaftSnapshot(index, FIRST_TERM, conf_state, encode_legacy_image(membership))
-    finally:
-        backend.close()
 
 
 def _create_wal(
@@ -182,7 +180,7 @@ def _create_wal(
     ids = [member.id for member in members]
     metadata = WalMetadata(cluster.local_id, cluster_id(ids))
     wal = Wal.create(fs, layout.wal, encode_metadata(metadata), segment_bytes=segment_bytes)
-    try:
+    with closing(wal):
         wal.save(
             HardState(FIRST_TERM, ids[0], snapshot.index),
             [
@@ -192,8 +190,6 @@ def _create_wal(
         )
         Snapshotter(fs, layout.snap).save(snapshot)
         wal.save_snapshot(snapshot.index, snapshot.term, snapshot.conf_state)
-    finally:
-        wal.close()
 
 
 def _add_node_change(member: Member) -> bytes:

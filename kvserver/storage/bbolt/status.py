@@ -16,8 +16,6 @@ from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tomb
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """Information about one image."""
-
     hash: int
     """The CRC-32C of bucket names, keys and values. It can differ between members with the same
     data; use HashKV to compare members."""

@@ -55,7 +55,6 @@ def _storage_version(cluster_version: str) -> str:
 
 
 def bucket_slices(view: View, version: str) -> Iterator[tuple[bytes, Iterator[list[Pair]]]]:
-    """The buckets with their pairs, slice by slice."""
     for table in BUCKETS:
         slices = view.items(table)
         yield table.encode(), _with_version(slices, version) if table == META else slices

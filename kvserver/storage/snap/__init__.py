@@ -9,14 +9,3 @@ only valid if the log has a snapshot record for it with a committed index.
 
 `<index %016x>.snap.db` is a database received from the leader that hasn't been installed.
 """
-
-from kvserver.storage.snap.snapshotter import SnapshotFile, Snapshotter, snapshot_db_name
-from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
-
-__all__ = [
-    "SnapshotFile",
-    "Snapshotter",
-    "StartingPoint",
-    "open_starting_point",
-    "snapshot_db_name",
-]

@@ -9,13 +9,9 @@ from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft.types import Snapshot
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
-from kvserver.storage.wal import (
-    SnapshotMismatch,
-    SnapshotNotFound,
-    Wal,
-    WalContents,
-    WalFileNotFound,
-)
+from kvserver.storage.wal.errors import SnapshotMismatch, SnapshotNotFound, WalFileNotFound
+from kvserver.storage.wal.reader import WalContents
+from kvserver.storage.wal.wal import Wal
 
 
 class StartingPoint(NamedTuple):

@@ -1,15 +1,16 @@
-"""Names, lists and creates WAL segments: `<sequence %016x>-<first index %016x>.wal`
+"""Names, lists, creates and deletes WAL segments: `<sequence %016x>-<first index %016x>.wal`
 (spec/storage.md §2.2)."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem
+from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle
 from kvserver.storage.wal.errors import WalFileNotFound, WalLocked
 
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
@@ -97,3 +98,22 @@ def releasable(segments: Iterable[SegmentName], index: int) -> int:
         if name.first_index >= index:
             return max(position - 1, 0)
     return max(len(names) - 1, 0)
+
+
+def purge_segments(fs: FileSystem, directory: str, keep: int) -> list[str]:
+    """Delete the oldest segments beyond the `keep` newest, stopping at the first that is locked
+    (not yet released; spec/storage.md §3). `keep` 0 keeps all. Returns the paths deleted."""
+    if keep == 0:
+        return []
+    segments, _ = list_segments(fs, directory)
+    deleted = []
+    for name in segments[: max(len(segments) - keep, 0)]:
+        path = os.path.join(directory, str(name))
+        with closing_handle(fs, fs.open(path)) as handle:
+            if not fs.lock(handle):
+                break
+            fs.unlink(path)
+            deleted.append(path)
+    if deleted:
+        fs.sync_dir(directory)
+    return deleted

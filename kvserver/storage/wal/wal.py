@@ -17,7 +17,6 @@ from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.wal.encoder import AppendBatch, Position, WalEncoder, segment_head
 from kvserver.storage.wal.errors import WalError, WalExists, WalLocked, WalTorn
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
-from kvserver.storage.wal.purge import purge_segments
 from kvserver.storage.wal.reader import LogReader, WalContents
 from kvserver.storage.wal.repair import clear_tail, repair_tail
 from kvserver.storage.wal.segment import (
@@ -26,6 +25,7 @@ from kvserver.storage.wal.segment import (
     create_segment,
     has_segments,
     list_segments,
+    purge_segments,
     select_from,
 )
 from kvserver.storage.wal.writer import SegmentWriter

@@ -57,6 +57,11 @@ def bad_arguments(message: str) -> NoReturn:
     raise CommandFailed(message, EXIT_BAD_ARGUMENTS)
 
 
+def expect_count(arguments: Sequence[str], count: int, message: str) -> None:
+    if len(arguments) != count:
+        bad_arguments(message)
+
+
 def os_reason(error: OSError) -> str:
     """Return the reason for an OS error as Go prints it: `no such file or directory`."""
     return (error.strerror or str(error)).lower()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Protocol
 
 import click
@@ -239,10 +240,7 @@ def encode_command(path: str | None) -> None:
 
 
 def _input(path: str | None) -> bytes:
-    if path is None:
-        return sys.stdin.buffer.read()
-    with open(path, "rb") as file:
-        return file.read()
+    return sys.stdin.buffer.read() if path is None else Path(path).read_bytes()
 
 
 def _embedded(data: bytes) -> bytes:

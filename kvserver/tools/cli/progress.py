@@ -18,18 +18,12 @@ def progress_bar(*, counts_bytes: bool = False) -> Iterator[Update]:
         yield lambda done, total: None
         return
     # Imported here because the import takes longer than most commands.
+    from rich import progress
     from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        DownloadColumn,
-        MofNCompleteColumn,
-        Progress,
-        TimeRemainingColumn,
-        TransferSpeedColumn,
-    )
 
-    counts = (DownloadColumn(), TransferSpeedColumn()) if counts_bytes else (MofNCompleteColumn(),)
-    parts = (BarColumn(), *counts, TimeRemainingColumn())
-    with Progress(*parts, console=Console(file=sys.__stdout__), transient=True) as progress:
-        task = progress.add_task("")
-        yield lambda done, total: progress.update(task, completed=done, total=total)
+    byte_counts = (progress.DownloadColumn(), progress.TransferSpeedColumn())
+    counts = byte_counts if counts_bytes else (progress.MofNCompleteColumn(),)
+    parts = (progress.BarColumn(), *counts, progress.TimeRemainingColumn())
+    with progress.Progress(*parts, console=Console(file=sys.__stdout__), transient=True) as bar:
+        task = bar.add_task("")
+        yield lambda done, total: bar.update(task, completed=done, total=total)

@@ -12,7 +12,7 @@ import click
 from kvserver.client.client import MethodSelector
 from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import auth_pb2, rpc_pb2
-from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
@@ -23,11 +23,6 @@ ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"
 PERMISSION_TYPES = auth_pb2.Permission.Type.keys()
 READS = (auth_pb2.Permission.READ, auth_pb2.Permission.READWRITE)
 WRITES = (auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE)
-
-
-def _expect(arguments: Sequence[str], count: int, error: str) -> None:
-    if len(arguments) != count:
-        bad_arguments(error)
 
 
 def _change(settings: CtlSettings, select_method: MethodSelector, request: Any, done: str) -> None:
@@ -46,7 +41,7 @@ auth = CtlGroup("auth", help="Turn authentication on and off.")
 @auth.command("enable", arguments=" ", help="From now on clients have to sign in.")
 def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     """Enable authentication. First grants the role `root` to the user `root` if necessary."""
-    _expect(arguments, 0, "auth enable command does not accept any arguments")
+    expect_count(arguments, 0, "auth enable command does not accept any arguments")
     connection = Connection(settings)
 
     def enable() -> None:
@@ -67,7 +62,7 @@ def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @auth.command("disable", arguments=" ", help="Everybody may do everything.")
 def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 0, "auth disable command does not accept any arguments")
+    expect_count(arguments, 0, "auth disable command does not accept any arguments")
     connection = Connection(settings)
     connection.write(lambda stubs: stubs.auth.AuthDisable, rpc_pb2.AuthDisableRequest())
     print("Authentication Disabled")
@@ -75,7 +70,7 @@ def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @auth.command("status", arguments=" ", help="Print whether clients have to sign in.")
 def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 0, "auth status command does not accept any arguments")
+    expect_count(arguments, 0, "auth status command does not accept any arguments")
     connection = Connection(settings)
     response = connection.read(lambda stubs: stubs.auth.AuthStatus, rpc_pb2.AuthStatusRequest())
     connection.output.show(
@@ -90,13 +85,14 @@ def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 # -- user
 
 
+INTERACTIVE = Switch.option(
+    "--interactive", default=True, help="ask for the password; false: read it from standard input"
+)
 user = CtlGroup("user", help="Manage users and their roles.")
 
 
 @user.command("add", arguments="<name>[:<password>]", help="Create a user.")
-@Switch.option(
-    "--interactive", default=True, help="ask for the password; false: read it from standard input"
-)
+@INTERACTIVE
 @click.option("--new-user-password", default="", help="the password")
 @Switch.option("--no-password", help="the user can only sign in with a certificate")
 def add_user(
@@ -106,7 +102,7 @@ def add_user(
     new_user_password: str,
     no_password: bool,
 ) -> None:
-    _expect(arguments, 1, "user add command requires user name as its argument")
+    expect_count(arguments, 1, "user add command requires user name as its argument")
     name, password = arguments[0], new_user_password
     if not no_password and not password:
         before, colon, after = name.partition(":")
@@ -141,7 +137,7 @@ def _new_password(name: str, *, is_interactive: bool) -> str:
 
 @user.command("delete", arguments="<name>", help="Delete a user.")
 def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 1, "user delete command requires user name as its argument")
+    expect_count(arguments, 1, "user delete command requires user name as its argument")
     request = rpc_pb2.AuthUserDeleteRequest(name=arguments[0])
     done = f"User {arguments[0]} deleted"
     _change(settings, lambda stubs: stubs.auth.UserDelete, request, done)
@@ -150,7 +146,7 @@ def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 @user.command("get", arguments="<name>", help="Print the roles of a user.")
 @Switch.option("--detail", help="with the permissions of each role")
 def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) -> None:
-    _expect(arguments, 1, "user get command requires user name as its argument")
+    expect_count(arguments, 1, "user get command requires user name as its argument")
     [name] = arguments
     connection = Connection(settings)
     request = rpc_pb2.AuthUserGetRequest(name=name)
@@ -167,18 +163,16 @@ def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) ->
 
 @user.command("list", arguments=" ", help="Print the names of all users.")
 def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 0, "user list command requires no arguments")
+    expect_count(arguments, 0, "user list command requires no arguments")
     connection = Connection(settings)
     response = connection.read(lambda stubs: stubs.auth.UserList, rpc_pb2.AuthUserListRequest())
     connection.output.show(response.users, response)
 
 
 @user.command("passwd", arguments="<name>", help="Change the password of a user.")
-@Switch.option(
-    "--interactive", default=True, help="ask for the password; false: read it from standard input"
-)
+@INTERACTIVE
 def change_password(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
-    _expect(arguments, 1, "user passwd command requires user name as its argument")
+    expect_count(arguments, 1, "user passwd command requires user name as its argument")
     password = _new_password(arguments[0], is_interactive=interactive)
     request = rpc_pb2.AuthUserChangePasswordRequest(name=arguments[0], password=password)
     _change(settings, lambda stubs: stubs.auth.UserChangePassword, request, "Password updated")
@@ -186,7 +180,9 @@ def change_password(settings: CtlSettings, arguments: tuple[str, ...], interacti
 
 @user.command("grant-role", arguments="<user> <role>", help="Give a role to a user.")
 def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 2, "user grant command requires user name and role name as its argument")
+    expect_count(
+        arguments, 2, "user grant command requires user name and role name as its argument"
+    )
     name, role = arguments
     request = rpc_pb2.AuthUserGrantRoleRequest(user=name, role=role)
     done = f"Role {role} is granted to user {name}"
@@ -195,7 +191,7 @@ def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @user.command("revoke-role", arguments="<user> <role>", help="Take a role from a user.")
 def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 2, "user revoke-role requires user name and role name as its argument")
+    expect_count(arguments, 2, "user revoke-role requires user name and role name as its argument")
     name, role = arguments
     request = rpc_pb2.AuthUserRevokeRoleRequest(name=name, role=role)
     done = f"Role {role} is revoked from user {name}"
@@ -210,21 +206,21 @@ role = CtlGroup("role", help="Manage roles and their permissions.")
 
 @role.command("add", arguments="<name>", help="Create a role.")
 def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 1, "role add command requires role name as its argument")
+    expect_count(arguments, 1, "role add command requires role name as its argument")
     request = rpc_pb2.AuthRoleAddRequest(name=arguments[0])
     _change(settings, lambda s: s.auth.RoleAdd, request, f"Role {arguments[0]} created")
 
 
 @role.command("delete", arguments="<name>", help="Delete a role.")
 def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 1, "role delete command requires role name as its argument")
+    expect_count(arguments, 1, "role delete command requires role name as its argument")
     request = rpc_pb2.AuthRoleDeleteRequest(role=arguments[0])
     _change(settings, lambda s: s.auth.RoleDelete, request, f"Role {arguments[0]} deleted")
 
 
 @role.command("get", arguments="<name>", help="Print the permissions of a role.")
 def get_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 1, "role get command requires role name as its argument")
+    expect_count(arguments, 1, "role get command requires role name as its argument")
     _show_role(Connection(settings), arguments[0])
 
 
@@ -259,7 +255,7 @@ def _range(permission: auth_pb2.Permission) -> bytes:
 
 @role.command("list", arguments=" ", help="Print the names of all roles.")
 def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _expect(arguments, 0, "role list command requires no arguments")
+    expect_count(arguments, 0, "role list command requires no arguments")
     connection = Connection(settings)
     response = connection.read(lambda stubs: stubs.auth.RoleList, rpc_pb2.AuthRoleListRequest())
     connection.output.show(

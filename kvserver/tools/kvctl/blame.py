@@ -18,8 +18,8 @@ from kvserver.tools.cli.printing import aligned
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import (
     Connection,
-    CtlCommand,
     CtlSettings,
+    ctl_command,
 )
 from kvserver.tools.kvctl.history import read_changes
 from kvserver.tools.kvctl.revision_at import (
@@ -59,9 +59,8 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
     return found
 
 
-@click.command(
+@ctl_command(
     "blame",
-    cls=CtlCommand,
     arguments="<key> [<range_end>]",
     help="Print who changed a key, newest first: time, user, address of the client, request.",
 )
@@ -73,9 +72,7 @@ def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit
     _show(settings, arguments, is_prefix=prefix, start=1, limit=limit)
 
 
-@click.command(
-    "log", cls=CtlCommand, help="Print the newest changes: time, user, address, request and key."
-)
+@ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
 @click.option("--since", default="", help="for example 1h, 30m, 2d, or a time")
 @click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")

@@ -116,7 +116,6 @@ def random_puts(prefix: bytes, key_bytes: int, value_bytes: int) -> Iterator[rpc
 
 
 def paced(requests: Iterator[rpc_pb2.PutRequest], per_second: int, seconds: int) -> Iterator[Any]:
-    """Yield `per_second` requests per second, for `seconds` seconds."""
     start = monotonic()
     pause = threading.Event()
     with progress_bar() as update:

@@ -11,7 +11,7 @@ from kvserver.client.key_ranges import prefix_end
 from kvserver.errors import Code
 from kvserver.platform.durations import format_duration
 from kvserver.proto import clients_pb2
-from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
+from kvserver.tools.cli.arguments import CommandFailed, bad_arguments, expect_count
 from kvserver.tools.cli.output import columns, json_fields
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings
@@ -51,8 +51,7 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     help="Close the connection of a client. Most clients connect again by themselves.",
 )
 def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) != 1:
-        bad_arguments("clients disconnect needs the address of a client")
+    expect_count(arguments, 1, "clients disconnect needs the address of a client")
     connection = connect_to_all_members(settings)
     with requiring_clients_service():
         clients_service.disconnect(connection.client, connection.seconds, arguments[0])
@@ -65,8 +64,7 @@ def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     help="Cancel a watch, such as 3/0 in the list. Most clients don't start it again.",
 )
 def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) != 2:
-        bad_arguments("clients cancel-watch needs the address of a client and a watch")
+    expect_count(arguments, 2, "clients cancel-watch needs the address of a client and a watch")
     address, watch = arguments
     stream_id, _, watch_id = watch.partition("/")
     if not (stream_id.isdecimal() and watch_id.isdecimal()):

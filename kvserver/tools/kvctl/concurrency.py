@@ -16,7 +16,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import range_fields
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import kv_lines
 from kvserver.tools.kvctl.watch import run_program
 
@@ -64,9 +64,8 @@ class EventQueue:
         return found
 
 
-@click.command(
+@ctl_command(
     "lock",
-    cls=CtlCommand,
     arguments="<name> [<program> <argument>…]",
     help="Hold a lock while a program runs, or until a signal. The program finds the lock's key in "
     "ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV.",
@@ -126,9 +125,8 @@ def hold(
         raise CommandFailed(expired) from None
 
 
-@click.command(
+@ctl_command(
     "locks",
-    cls=CtlCommand,
     arguments="[<prefix>]",
     help="Print the locks and elections: who holds them and for how long, and who waits.",
 )
@@ -179,9 +177,8 @@ def _show(connection: Connection, response: rpc_pb2.RangeResponse) -> None:
     )
 
 
-@click.command(
+@ctl_command(
     "elect",
-    cls=CtlCommand,
     arguments="<election> [<proposal>]",
     help="Become the leader of an election and stay it until a signal, or print its leaders.",
 )

@@ -9,6 +9,7 @@ import ssl
 import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -17,7 +18,7 @@ import click
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, EndpointResult
 from kvserver.client.client import MethodSelector, monotonic
 from kvserver.client.txn import Txn, txn_request
-from kvserver.errors import Code
+from kvserver.errors import Code, FatalError
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     DURATION,
@@ -44,103 +45,63 @@ SEND_BYTES_MAX = 2 * 1024 * 1024
 RECEIVE_BYTES_MAX = 2**31 - 1
 
 
-def _option(kind: type[GlobalOption], *names: str, **settings: Any) -> GlobalOption:
+def _option(*names: str, kind: type[GlobalOption] = GlobalOption, **settings: Any) -> GlobalOption:
     variable = "ETCDCTL_" + names[0].removeprefix("--").upper().replace("-", "_")
     return kind(names, envvar=variable, hidden=True, **settings)
 
 
 OPTIONS: tuple[GlobalOption, ...] = (
     _option(
-        GlobalStrings,
         "--endpoints",
+        kind=GlobalStrings,
         default=["127.0.0.1:2379"],
         help="where members answer clients (default 127.0.0.1:2379)",
     ),
+    _option("--write-out", "-w", default="simple", help=f"the output format: {', '.join(FORMATS)}"),
+    _option("--hex", kind=GlobalSwitch, help="print keys, values and IDs in hexadecimal"),
+    _option("--command-timeout", type=DURATION, default=5.0, help="of short commands (default 5s)"),
+    _option("--dial-timeout", type=DURATION, default=2.0, help="to connect (default 2s)"),
     _option(
-        GlobalOption,
-        "--write-out",
-        "-w",
-        default="simple",
-        help=f"the output format: {', '.join(FORMATS)}",
-    ),
-    _option(GlobalSwitch, "--hex", help="print keys, values and IDs in hexadecimal"),
-    _option(
-        GlobalOption,
-        "--command-timeout",
-        type=DURATION,
-        default=5.0,
-        help="of short commands (default 5s)",
-    ),
-    _option(
-        GlobalOption, "--dial-timeout", type=DURATION, default=2.0, help="to connect (default 2s)"
-    ),
-    _option(
-        GlobalOption,
         "--keepalive-time",
         type=DURATION,
         default=2.0,
         help="between pings of an idle connection (default 2s; never below 10s)",
     ),
     _option(
-        GlobalOption,
-        "--keepalive-timeout",
-        type=DURATION,
-        default=6.0,
-        help="for a ping's answer (default 6s)",
+        "--keepalive-timeout", type=DURATION, default=6.0, help="for a ping's answer (default 6s)"
     ),
     _option(
-        GlobalOption,
-        "--max-request-bytes",
-        type=INTEGER,
-        default=0,
-        help="the largest request (default 2 MiB)",
+        "--max-request-bytes", type=INTEGER, default=0, help="the largest request (default 2 MiB)"
     ),
+    _option("--max-recv-bytes", type=INTEGER, default=0, help="the largest answer (default 2 GiB)"),
+    _option("--user", default="", help="NAME[:PASSWORD]; without a password it is asked for"),
+    _option("--password", default="", help="the password of --user"),
+    _option("--auth-jwt-token", default="", help="a token instead of --user"),
+    _option("--cacert", default="", help="PEM file with the certificates to trust"),
+    _option("--cert", default="", help="PEM file with the client's certificate"),
+    _option("--key", default="", help="PEM file with the key of --cert"),
     _option(
-        GlobalOption,
-        "--max-recv-bytes",
-        type=INTEGER,
-        default=0,
-        help="the largest answer (default 2 GiB)",
-    ),
-    _option(
-        GlobalOption,
-        "--user",
-        default="",
-        help="NAME[:PASSWORD]; without a password it is asked for",
-    ),
-    _option(GlobalOption, "--password", default="", help="the password of --user"),
-    _option(GlobalOption, "--auth-jwt-token", default="", help="a token instead of --user"),
-    _option(GlobalOption, "--cacert", default="", help="PEM file with the certificates to trust"),
-    _option(GlobalOption, "--cert", default="", help="PEM file with the client's certificate"),
-    _option(GlobalOption, "--key", default="", help="PEM file with the key of --cert"),
-    _option(
-        GlobalSwitch,
         "--insecure-transport",
+        kind=GlobalSwitch,
         default=True,
         help="no TLS for endpoints without https:// (default true)",
     ),
     _option(
-        GlobalSwitch,
         "--insecure-skip-tls-verify",
+        kind=GlobalSwitch,
         help="accept every certificate; for tests, because anyone can answer then",
     ),
     _option(
-        GlobalOption,
-        "--discovery-srv",
-        "-d",
-        default="",
-        help="domain whose SRV records have the endpoints",
+        "--discovery-srv", "-d", default="", help="domain whose SRV records have the endpoints"
     ),
+    _option("--discovery-srv-name", default="", help="suffix of the SRV service's name"),
     _option(
-        GlobalOption, "--discovery-srv-name", default="", help="suffix of the SRV service's name"
-    ),
-    _option(
-        GlobalSwitch,
         "--insecure-discovery",
+        kind=GlobalSwitch,
         default=True,
         help="accept SRV records of endpoints without TLS (default true)",
     ),
-    _option(GlobalSwitch, "--debug", help="print the settings in use to standard error"),
+    _option("--debug", kind=GlobalSwitch, help="print the settings in use to standard error"),
 )
 
 
@@ -186,6 +147,9 @@ class CtlCommand(Command):
             raise command_failure(failure) from None
 
 
+ctl_command = partial(click.command, cls=CtlCommand)
+
+
 class CtlGroup(Group):
     command_class = CtlCommand
     global_options = OPTIONS
@@ -222,9 +186,7 @@ class Connection:
         code: int = EXIT_FAILED,
     ) -> Any:
         """Send a read request to any member. While none is reachable, retry for up to `seconds`."""
-        return self._call(
-            lambda left: self.client.read(select_method, request, left), seconds, code
-        )
+        return self._call(partial(self.client.read, select_method, request), seconds, code)
 
     def write(
         self,
@@ -234,9 +196,7 @@ class Connection:
         code: int = EXIT_FAILED,
     ) -> Any:
         """Send a write request at most once, as soon as a member is reachable."""
-        return self._call(
-            lambda left: self.client.write(select_method, request, left), seconds, code
-        )
+        return self._call(partial(self.client.write, select_method, request), seconds, code)
 
     def write_once(
         self,
@@ -246,9 +206,7 @@ class Connection:
         code: int = EXIT_FAILED,
     ) -> Any:
         """Like `write`, for a streaming method that sends one response per request."""
-        return self._call(
-            lambda left: self.client.write_once(select_method, request, left), seconds, code
-        )
+        return self._call(partial(self.client.write_once, select_method, request), seconds, code)
 
     def _call(self, call: Callable[[float], T], seconds: float | None, code: int) -> T:
         deadline = monotonic() + (self.seconds if seconds is None else seconds)
@@ -391,7 +349,6 @@ def _unverified(
     instead. The names in the certificates differ, so only one endpoint can be used.
     """
     from kvserver.discovery.insecure_tls import disable_verification
-    from kvserver.errors import FatalError
 
     for endpoint in endpoints:
         try:

@@ -16,7 +16,7 @@ from kvserver.client.diagnosis import Finding, Health, Severity, diagnose
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import EXIT_FAILED, CommandFailed
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys
 
 RETRY_SECONDS = 0.5
@@ -25,9 +25,8 @@ MANY_KEYS = 100_000
 PREFIX_SHARE_MAX = 0.5
 
 
-@click.command(
+@ctl_command(
     "doctor",
-    cls=CtlCommand,
     arguments=" ",
     help="Look for problems: quorum, alarms, space, slow disks and networks, clocks, versions, "
     "certificates and prefixes with very many keys. Each problem comes with advice. The exit code "

@@ -18,24 +18,22 @@ import yaml
 
 from kvserver.client.batches import Change, txn_of
 from kvserver.proto import rpc_pb2
-from kvserver.tools.cli.arguments import CommandFailed, bad_arguments, os_reason
+from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 
 KINDS = {".json": "json", ".yaml": "yaml", ".yml": "yaml"}
 
 
-@click.command(
+@ctl_command(
     "edit",
-    cls=CtlCommand,
     arguments="<key>",
     help="Change a value in $EDITOR. It is stored only if nobody else has changed it meanwhile, "
     "and if JSON or YAML is still valid.",
 )
 def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) != 1:
-        bad_arguments("edit needs one key")
+    expect_count(arguments, 1, "edit needs one key")
     key = os.fsencode(arguments[0])
     connection = Connection(settings)
     found = connection.read(lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=key)).kvs
@@ -92,8 +90,7 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
             raise CommandFailed(f"{editor[0]}: {os_reason(error)}") from None
         if code:
             raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
-        with open(path, "rb") as file:
-            after = file.read()
+        after = Path(path).read_bytes()
         if after != before and not before.endswith(b"\n") and after == before + b"\n":
             after = before  # editors add a final newline
         reason = problem(after, kind)

@@ -20,12 +20,13 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
+    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys, write_guarded
 from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
 
@@ -36,9 +37,8 @@ KEYS_PER_READ = 100
 # -- tree
 
 
-@click.command(
+@ctl_command(
     "tree",
-    cls=CtlCommand,
     arguments="[<prefix>]",
     help="Print the keys as folders, with the number of keys in each.",
 )
@@ -88,9 +88,8 @@ class Folder:
 # -- export
 
 
-@click.command(
+@ctl_command(
     "export",
-    cls=CtlCommand,
     arguments="<prefix>",
     help="Write the keys with a prefix as text, which `kvctl import` and the console read.",
 )
@@ -103,8 +102,7 @@ class Folder:
 def export(
     settings: CtlSettings, arguments: tuple[str, ...], kind: str, rev: int, at: str, output: str
 ) -> None:
-    if len(arguments) != 1:
-        bad_arguments("export needs one prefix; an empty one stands for all keys")
+    expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
     connection = Connection(settings)
     prefix = os.fsencode(arguments[0])
     kvs = all_keys(connection, prefix, revision_at(settings, at, prefix) if at else rev)
@@ -130,9 +128,8 @@ def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
 # -- import
 
 
-@click.command(
+@ctl_command(
     "import",
-    cls=CtlCommand,
     arguments="[<file>]",
     help="Store the keys of an exported file, or of standard input, after a preview. Keys that "
     "aren't in the file stay as they are.",

@@ -11,11 +11,11 @@ from kvserver.client import Replay
 from kvserver.client.batches import Change
 from kvserver.client.line_diff import hunks
 from kvserver.proto import kv_pb2
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.ranges import all_keys, write_guarded
 from kvserver.tools.kvctl.revision_at import revision_at
@@ -48,9 +48,8 @@ def read_changes(
     return events, replay.compact_revision
 
 
-@click.command(
+@ctl_command(
     "history",
-    cls=CtlCommand,
     arguments="<key> [<range_end>]",
     help="Print the changes of a key, newest first, back to the last compaction.",
 )
@@ -97,9 +96,8 @@ def _summary(value: bytes) -> str:
 # -- diff
 
 
-@click.command(
+@ctl_command(
     "diff",
-    cls=CtlCommand,
     arguments="<prefix>",
     help="Print what has changed under a prefix between two revisions.",
 )
@@ -109,8 +107,7 @@ def _summary(value: bytes) -> str:
 def diff(
     settings: CtlSettings, arguments: tuple[str, ...], from_rev: int, to_rev: int, at: str
 ) -> None:
-    if len(arguments) != 1:
-        bad_arguments("diff needs one prefix; an empty one stands for all keys")
+    expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
     if at:
         from_rev = revision_at(settings, at, prefix)
@@ -167,9 +164,8 @@ def difference(
 # -- undelete
 
 
-@click.command(
+@ctl_command(
     "undelete",
-    cls=CtlCommand,
     arguments="<key>",
     help="Store deleted keys again with their last value. Works until the deletion is compacted.",
 )
@@ -181,8 +177,7 @@ def difference(
 def undelete(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, since_rev: int, yes: bool
 ) -> None:
-    if len(arguments) != 1:
-        bad_arguments("undelete needs one key")
+    expect_count(arguments, 1, "undelete needs one key")
     connection = Connection(settings)
     events, compacted = read_changes(
         connection, arguments, is_prefix=prefix, start=max(since_rev, 1)

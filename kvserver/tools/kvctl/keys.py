@@ -21,13 +21,14 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
+    expect_count,
 )
 from kvserver.tools.cli.fields import delete_fields, put_fields, range_fields, txn_fields
 from kvserver.tools.cli.printing import quoted, unquoted
 from kvserver.tools.kvctl.connection import (
     Connection,
-    CtlCommand,
     CtlSettings,
+    ctl_command,
     parse_id,
 )
 from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
@@ -35,6 +36,9 @@ from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
 INTERRUPTIBLE_SECONDS = 2.0
 BOTH_PREFIX_AND_FROM_KEY = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
 TOO_MANY = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
+CONSISTENCY = click.option(
+    "--consistency", default="l", help="l (linearizable, the default) or s (serializable)"
+)
 ORDERS = {"": 0, "ASCEND": 1, "DESCEND": 2}
 TARGETS = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
 
@@ -68,9 +72,8 @@ def key_range(
 # -- put
 
 
-@click.command(
+@ctl_command(
     "put",
-    cls=CtlCommand,
     arguments="<key> [<value>]",
     help="Store a value. Without a value it is read from standard input. A value that begins with "
     "a dash comes after `--`.",
@@ -120,15 +123,12 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 # -- get
 
 
-@click.command(
+@ctl_command(
     "get",
-    cls=CtlCommand,
     arguments="<key> [<range_end>]",
     help="Print a key, or the keys from one to before another.",
 )
-@click.option(
-    "--consistency", default="l", help="l (linearizable, the default) or s (serializable)"
-)
+@CONSISTENCY
 @click.option("--order", default="", help="ASCEND or DESCEND")
 @click.option("--sort-by", default="", help="CREATE, KEY, MODIFY, VALUE or VERSION")
 @click.option("--limit", type=INTEGER, default=0, help="the maximum number of keys")
@@ -252,9 +252,8 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
 # -- del
 
 
-@click.command(
+@ctl_command(
     "del",
-    cls=CtlCommand,
     arguments="<key> [<range_end>]",
     help="Delete a key, or the keys from one to before another.",
 )
@@ -303,9 +302,8 @@ def delete_lines(response: rpc_pb2.DeleteRangeResponse, is_hex: bool) -> Iterato
 # -- txn
 
 
-@click.command(
+@ctl_command(
     "txn",
-    cls=CtlCommand,
     arguments=" ",
     help="""Run a transaction that is read from standard input.
 
@@ -325,8 +323,7 @@ def delete_lines(response: rpc_pb2.DeleteRangeResponse, is_hex: bool) -> Iterato
 )
 @Switch.option("--interactive", "-i", help="print what to enter next")
 def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
-    if arguments:
-        bad_arguments("txn command does not accept argument")
+    expect_count(arguments, 0, "txn command does not accept argument")
     connection = Connection(settings)
 
     def part(title: str) -> Iterator[str]:
@@ -454,16 +451,14 @@ def txn_data(response: rpc_pb2.TxnResponse) -> dict[str, object]:
 # -- compaction
 
 
-@click.command(
+@ctl_command(
     "compaction",
-    cls=CtlCommand,
     arguments="<revision>",
     help="Remove the history of all keys before a revision.",
 )
 @Switch.option("--physical", help="wait until the old revisions are removed from the database")
 def compaction(settings: CtlSettings, arguments: tuple[str, ...], physical: bool) -> None:
-    if len(arguments) != 1:
-        bad_arguments("compaction command needs 1 argument")
+    expect_count(arguments, 1, "compaction command needs 1 argument")
     [text] = arguments
     if not re.fullmatch(r"[+-]?\d+", text):
         raise CommandFailed(f'strconv.ParseInt: parsing "{text}": invalid syntax')

@@ -14,6 +14,7 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
+    expect_count,
 )
 from kvserver.tools.cli.fields import header_fields, lease_fields, lease_list_fields, lease_text
 from kvserver.tools.cli.output import json_fields
@@ -25,8 +26,7 @@ ENDLESS_SECONDS = 86400.0
 
 
 def _lease_argument(arguments: tuple[str, ...], error: str) -> int:
-    if len(arguments) != 1:
-        bad_arguments(error)
+    expect_count(arguments, 1, error)
     return parse_id(arguments[0], "bad lease ID arg ({}), expecting ID in Hex", is_signed=True)
 
 
@@ -35,8 +35,7 @@ lease = CtlGroup("lease", help="Grant, renew, list and revoke leases.")
 
 @lease.command("grant", arguments="<ttl>", help="Create a lease that ends after TTL seconds.")
 def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) != 1:
-        bad_arguments("lease grant command needs TTL argument")
+    expect_count(arguments, 1, "lease grant command needs TTL argument")
     [text] = arguments
     if not re.fullmatch(r"[+-]?\d+", text):
         bad_arguments(f'bad TTL (strconv.ParseInt: parsing "{text}": invalid syntax)')

@@ -15,13 +15,14 @@ from kvserver.tools.cli.arguments import (
     EXIT_FAILED,
     CommandFailed,
     bad_arguments,
+    expect_count,
 )
 from kvserver.tools.cli.fields import alarm_fields
 from kvserver.tools.kvctl.connection import (
     Connection,
-    CtlCommand,
     CtlGroup,
     CtlSettings,
+    ctl_command,
     failure_text,
     member_endpoints,
     parse_id,
@@ -31,15 +32,13 @@ from kvserver.tools.kvctl.endpoints import CLUSTER
 # -- move-leader
 
 
-@click.command(
+@ctl_command(
     "move-leader",
-    cls=CtlCommand,
     arguments="<memberID>",
     help="Make another member the leader. The endpoints must include the current one.",
 )
 def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) != 1:
-        bad_arguments("move-leader command needs 1 argument")
+    expect_count(arguments, 1, "move-leader command needs 1 argument")
     target = parse_id(arguments[0], "{}")
     connection = Connection(settings)
     results = connection.fan_out(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
@@ -68,8 +67,7 @@ alarm = CtlGroup("alarm", help="List and disarm alarms.")
 def _alarms(
     settings: CtlSettings, arguments: Sequence[str], name: str, call: Callable[[Connection], Any]
 ) -> None:
-    if arguments:
-        bad_arguments(f"alarm {name} command accepts no arguments")
+    expect_count(arguments, 0, f"alarm {name} command accepts no arguments")
     connection = Connection(settings)
     response = call(connection)
     connection.output.show(
@@ -110,9 +108,8 @@ def disarm_all(connection: Connection) -> rpc_pb2.AlarmResponse:
 # -- defrag
 
 
-@click.command(
+@ctl_command(
     "defrag",
-    cls=CtlCommand,
     arguments=" ",
     params=[CLUSTER],
     help="Give the free space of each endpoint's database back to the file system.",

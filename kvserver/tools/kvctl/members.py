@@ -13,6 +13,7 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
+    expect_count,
 )
 from kvserver.tools.cli.fields import member_fields
 from kvserver.tools.cli.output import Rows, json_fields
@@ -23,7 +24,7 @@ from kvserver.tools.kvctl.connection import (
     CtlSettings,
     parse_id,
 )
-from kvserver.tools.kvctl.keys import parse_consistency
+from kvserver.tools.kvctl.keys import CONSISTENCY, parse_consistency
 
 BAD_MEMBER_ID = "bad member ID arg ({}), expecting ID in Hex"
 
@@ -32,9 +33,7 @@ member = CtlGroup("member", help="List, add, change and remove members.")
 
 
 @member.command("list", arguments=" ", help="Print all members.")
-@click.option(
-    "--consistency", default="l", help="l (linearizable, the default) or s (serializable)"
-)
+@CONSISTENCY
 def list_members(settings: CtlSettings, arguments: tuple[str, ...], consistency: str) -> None:
     is_serializable = parse_consistency(consistency)
     connection = Connection(settings)
@@ -135,8 +134,7 @@ def _change_member(
 
 
 def _member_argument(arguments: Sequence[str]) -> int:
-    if len(arguments) != 1:
-        bad_arguments("member ID is not provided")
+    expect_count(arguments, 1, "member ID is not provided")
     return parse_id(arguments[0], BAD_MEMBER_ID)
 
 

@@ -17,21 +17,20 @@ from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Txn
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.kvctl.connection import (
     Connection,
-    CtlCommand,
     CtlSettings,
     credentials,
+    ctl_command,
 )
 from kvserver.tools.kvctl.ranges import all_keys
 
 COUNT_SECONDS = 30.0
 
 
-@click.command(
+@ctl_command(
     "make-mirror",
-    cls=CtlCommand,
     arguments="<destination>",
     help="Copy the keys to the cluster at another endpoint, then every later change.",
 )
@@ -62,8 +61,7 @@ def make_mirror(
     max_txn_ops: int,
     **destination: Any,
 ) -> None:
-    if len(arguments) != 1:
-        bad_arguments("make-mirror takes one destination argument")
+    expect_count(arguments, 1, "make-mirror takes one destination argument")
     if no_dest_prefix and dest_prefix:
         bad_arguments(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one"

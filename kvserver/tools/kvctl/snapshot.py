@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from kvserver.client import CallFailed
 from kvserver.client.snapshot_download import SnapshotDownload
-from kvserver.tools.cli.arguments import EXIT_INTERRUPTED, CommandFailed, bad_arguments, os_reason
+from kvserver.tools.cli.arguments import (
+    EXIT_INTERRUPTED,
+    CommandFailed,
+    expect_count,
+    os_reason,
+)
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
@@ -17,8 +22,7 @@ snapshot = CtlGroup("snapshot", help="Back up a member. `kvutl snapshot` restore
 
 @snapshot.command("save", arguments="<filename>", help="Write a backup of one endpoint to a file.")
 def save(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) != 1:
-        bad_arguments("snapshot save expects one argument <filename>")
+    expect_count(arguments, 1, "snapshot save expects one argument <filename>")
     [path] = arguments
     connection = Connection(settings)
     if len(connection.endpoints) != 1:

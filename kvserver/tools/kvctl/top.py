@@ -5,12 +5,11 @@ from __future__ import annotations
 import click
 
 from kvserver.tools.cli.arguments import INTEGER
-from kvserver.tools.kvctl.connection import CtlCommand, CtlSettings
+from kvserver.tools.kvctl.connection import CtlSettings, ctl_command
 
 
-@click.command(
+@ctl_command(
     "top",
-    cls=CtlCommand,
     arguments=" ",
     help="Show the members, requests per second and the most written prefixes until a signal. "
     "Without a terminal it prints them once.",

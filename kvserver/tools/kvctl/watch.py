@@ -27,8 +27,8 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvctl.connection import (
     Connection,
-    CtlCommand,
     CtlSettings,
+    ctl_command,
     failure_text,
 )
 from kvserver.tools.kvctl.keys import key_range, kv_lines, split_words
@@ -39,9 +39,8 @@ KEY_VARIABLE = "ETCDCTL_WATCH_KEY"
 END_VARIABLE = "ETCDCTL_WATCH_RANGE_END"
 
 
-@click.command(
+@ctl_command(
     "watch",
-    cls=CtlCommand,
     arguments="[<key> [<range_end>]] [-- <program> <argument>…]",
     has_program=True,
     help="Print changes as they happen. A program after `--` runs for each event; the variables "

@@ -9,17 +9,17 @@ import click
 
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.tools.cli.arguments import (
-    Command,
     CommandFailed,
     Switch,
     bad_arguments,
+    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import quoted, unquoted
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.kvutl.database import BboltDatabase, LmdbDatabase, database_path, open_database
-from kvserver.tools.kvutl.options import one_file
+from kvserver.tools.kvutl.options import one_file, utl_command
 
 FORMATS = ("ascii-encoded", "hex", "bytes", "redacted")
 
@@ -32,36 +32,31 @@ def format_bytes(data: bytes, form: str) -> bytes:
     return data.hex().encode() if form == "hex" else quoted(data)[1:-1].encode()
 
 
-@click.command("buckets", cls=Command, arguments="<data-dir|file>", help="Print the buckets.")
+@utl_command("buckets", arguments="<data-dir|file>", help="Print the buckets.")
 def buckets(arguments: tuple[str, ...]) -> None:
     with open_database(one_file(arguments, "buckets")) as database:
         write_lines(database.buckets())
 
 
-@click.command(
-    "keys", cls=Command, arguments="<data-dir|file> <bucket>", help="Print the keys of a bucket."
-)
+@utl_command("keys", arguments="<data-dir|file> <bucket>", help="Print the keys of a bucket.")
 @click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
 def keys(arguments: tuple[str, ...], form: str) -> None:
-    if len(arguments) != 2:
-        bad_arguments("keys needs a database and a bucket")
+    expect_count(arguments, 2, "keys needs a database and a bucket")
     path, bucket = arguments
     with open_database(path) as database:
         for pairs in database.items(bucket):
             write_lines(format_bytes(key, form) for key, _ in pairs)
 
 
-@click.command(
+@utl_command(
     "get",
-    cls=Command,
     arguments="<data-dir|file> <bucket> <key>",
     help="Print a value of a bucket. Keys are given as `keys` prints them.",
 )
 @click.option("--parse-format", type=click.Choice(FORMATS[:2]), default="ascii-encoded")
 @click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
 def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
-    if len(arguments) != 3:
-        bad_arguments("get needs a database, a bucket and a key")
+    expect_count(arguments, 3, "get needs a database, a bucket and a key")
     path, bucket, name = arguments
     try:
         key = bytes.fromhex(name) if parse_format == "hex" else unquoted(f'"{name}"')
@@ -74,9 +69,8 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
     write_lines([format_bytes(value, form)])
 
 
-@click.command(
+@utl_command(
     "stats",
-    cls=Command,
     arguments="<data-dir|file>",
     help="Print the sizes of all buckets.",
 )
@@ -94,9 +88,8 @@ def stats(arguments: tuple[str, ...]) -> None:
     print(f"{sum(row[1] for row in rows)} entries in {sum(sum(row[3:6]) for row in rows)} pages")
 
 
-@click.command(
+@utl_command(
     "compact",
-    cls=Command,
     arguments="<data-dir|file>",
     help="Write a copy of a database without its free space.",
 )

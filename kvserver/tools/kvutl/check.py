@@ -22,10 +22,10 @@ from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
-from kvserver.tools.cli.arguments import EXIT_FAILED, Command
+from kvserver.tools.cli.arguments import EXIT_FAILED
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import BboltDatabase, Database, open_database
-from kvserver.tools.kvutl.options import one_file
+from kvserver.tools.kvutl.options import one_file, utl_command
 from kvserver.tools.kvutl.read_log import LogFiles, read_log
 
 PROBLEMS_MAX = 20
@@ -35,9 +35,8 @@ REPLACE = (
 )
 
 
-@click.command(
+@utl_command(
     "check",
-    cls=Command,
     arguments="<data-dir|file>",
     help="Check a data directory, or a database file alone, without changing it. Works next to a "
     "running member of Keydeck.",

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from typing import Any
@@ -31,17 +31,18 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import is_tombstone, main_of, sub_of
 from kvserver.tools.cli.arguments import (
     INTEGER,
-    Command,
     CommandFailed,
     Group,
     Switch,
     bad_arguments,
+    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.message_text import message_text
+from kvserver.tools.kvutl.options import utl_command
 from kvserver.tools.kvutl.read_log import LogFiles, read_log
 from kvserver.wire.internal_request import decode_internal_request
 
@@ -52,8 +53,7 @@ dump_db = Group("dump-db", help="Print the content of a database, bucket by buck
 
 
 def _arguments(arguments: tuple[str, ...], count: int, usage: str) -> tuple[str, ...]:
-    if len(arguments) != count:
-        bad_arguments(f"Must provide at least {count} arguments ({usage})")
+    expect_count(arguments, count, f"Must provide at least {count} arguments ({usage})")
     return arguments
 
 
@@ -193,9 +193,8 @@ REQUEST_TYPES = {
 ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQUEST_TYPES)
 
 
-@click.command(
+@utl_command(
     "dump-logs",
-    cls=Command,
     arguments="<data-dir>",
     help="Print the entries of a write-ahead log, Keydeck's or etcd's, without passwords.",
 )
@@ -260,7 +259,7 @@ def _head(log: LogFiles, entries: list[Entry], start_index: int) -> Iterator[str
     yield f"WAL entries: {len(entries)}"
     if entries:
         yield f"lastIndex={entries[-1].index}"
-    yield f"{'term':4}\t{'index':>10}\ttype\tdata" + ""
+    yield f"{'term':4}\t{'index':>10}\ttype\tdata"
 
 
 def _raw_lines(log: LogFiles) -> Iterator[str]:
@@ -311,10 +310,9 @@ def _entry_line(entry: Entry) -> str:
 
 def _conf_text(entry: Entry) -> str:
     if entry.type == EntryType.CONF_CHANGE:
-        change = raft_pb2.ConfChange.FromString(entry.data)
-        name = raft_pb2.ConfChangeType.Name(change.type)
-        return f"method={name} id={change.node_id:x}"
-    changes = raft_pb2.ConfChangeV2.FromString(entry.data).changes
+        changes: Sequence[Any] = [raft_pb2.ConfChange.FromString(entry.data)]
+    else:
+        changes = raft_pb2.ConfChangeV2.FromString(entry.data).changes
     return ", ".join(
         f"method={raft_pb2.ConfChangeType.Name(change.type)} id={change.node_id:x}"
         for change in changes

@@ -25,11 +25,11 @@ from kvserver.storage.datadir import (
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.hash_scan import STEP_RECORDS, HashScan, KVHash
 from kvserver.storage.mvcc.revision import bound_after, is_tombstone, main_of
-from kvserver.tools.cli.arguments import INTEGER, Command, CommandFailed
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed
 from kvserver.tools.cli.output import Output
 from kvserver.tools.kvutl.buckets import write_compact_copy
 from kvserver.tools.kvutl.database import Database, open_database
-from kvserver.tools.kvutl.options import UtlSettings, one_file
+from kvserver.tools.kvutl.options import UtlSettings, one_file, utl_command
 from kvserver.wire.key_value import decode_kv
 
 RETRY_SECONDS = 0.1
@@ -59,9 +59,8 @@ def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
 # -- defrag
 
 
-@click.command(
+@utl_command(
     "defrag",
-    cls=Command,
     arguments=" ",
     help="Give the free space of a stopped member's database back to the file system. `kvctl "
     "defrag` does it with a running one.",
@@ -81,9 +80,8 @@ def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> 
 # -- hashkv
 
 
-@click.command(
+@utl_command(
     "hashkv",
-    cls=Command,
     arguments="<data-dir|file>",
     help="Print the hash of the keys' history. It is equal to the one of `kvctl endpoint hashkv`.",
 )
@@ -177,9 +175,8 @@ class LiveRecordFilter:
 # -- migrate
 
 
-@click.command(
+@utl_command(
     "migrate",
-    cls=Command,
     arguments=" ",
     help="Convert a stopped member's data directory for etcd, or back. Its identity and data stay.",
 )

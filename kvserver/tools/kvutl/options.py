@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
-from kvserver.tools.cli.arguments import DURATION, GlobalOption, bad_arguments
+from functools import partial
+
+import click
+
+from kvserver.tools.cli.arguments import (
+    DURATION,
+    Command,
+    GlobalOption,
+    expect_count,
+)
 from kvserver.tools.cli.output import FORMATS
 from kvserver.tools.kvctl.connection import CtlSettings
+
+utl_command = partial(click.command, cls=Command)
 
 OPTIONS = (
     GlobalOption(
@@ -27,6 +38,5 @@ class UtlSettings(CtlSettings):
 
 
 def one_file(arguments: tuple[str, ...], command: str) -> str:
-    if len(arguments) != 1:
-        bad_arguments(f"{command} requires exactly one argument")
+    expect_count(arguments, 1, f"{command} requires exactly one argument")
     return arguments[0]

@@ -13,7 +13,7 @@ from lightkube.types import PatchType
 
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock, utc
-from kvserver.tools.operator.objects import CONFLICT, NOT_FOUND
+from kvserver.tools.operator.objects import CONFLICT, Objects
 
 NAME = "keydeck-operator"
 
@@ -32,6 +32,7 @@ class LeaderLease:
         log: Logger,
     ) -> None:
         self._client = client
+        self._objects = Objects(client, namespace, clock)
         self._namespace = namespace
         self._identity = identity
         self._lease_seconds = lease_seconds
@@ -77,7 +78,7 @@ class LeaderLease:
         the update if another operator has changed the lease meanwhile."""
         self._is_held = False
         try:
-            found: Any = self._find()
+            found = self._objects.find(Lease, NAME)
             if found is None:
                 self._client.create(self._lease(None))
             elif found.spec.holderIdentity in ("", None, self._identity) or self._is_expired(found):
@@ -99,14 +100,6 @@ class LeaderLease:
         if version != self._seen_version:
             self._seen_version, self._seen_at = version, now
         return now - self._seen_at >= (lease.spec.leaseDurationSeconds or 0)
-
-    def _find(self) -> Lease | None:
-        try:
-            return self._client.get(Lease, NAME, namespace=self._namespace)
-        except ApiError as error:
-            if error.status.code == NOT_FOUND:
-                return None
-            raise
 
     def _lease(self, version: str | None) -> Lease:
         lease: Any = Lease.from_dict(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -114,23 +115,17 @@ class Members:
     def _has_history(self) -> bool:
         latest = self._read(lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"\0"))
         before = latest.header.revision - 1
-        try:
-            self._read(
-                lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"\0", revision=before)
-            )
-        except CallFailed as error:
-            if "has been compacted" in error.message:
-                return False
-            raise
-        return True
+        request = rpc_pb2.RangeRequest(key=b"\0", revision=before)
+        has_history = False
+        with _ignoring("has been compacted"):
+            self._read(lambda stubs: stubs.kv.Range, request)
+            has_history = True
+        return has_history
 
     def _has_auth(self) -> bool:
-        try:
+        status = rpc_pb2.AuthStatusResponse()
+        with _ignoring("not enabled"):
             status = self._read(lambda stubs: stubs.auth.AuthStatus, rpc_pb2.AuthStatusRequest())
-        except CallFailed as error:
-            if "not enabled" in error.message:
-                return False
-            raise
         return bool(status.enabled)
 
     # Changes
@@ -160,11 +155,8 @@ class Members:
     def announce_downgrade(self, version: str) -> None:
         action = rpc_pb2.DowngradeRequest.ENABLE
         request = rpc_pb2.DowngradeRequest(action=action, version=version)
-        try:
+        with _ignoring("has a downgrade job in progress"):
             self._write(lambda stubs: stubs.maintenance.Downgrade, request)
-        except CallFailed as error:
-            if "has a downgrade job in progress" not in error.message:
-                raise
 
     def enable_auth(self) -> None:
         """Create the user root with the Secret's password and role root; enable authentication."""
@@ -177,22 +169,16 @@ class Members:
             (lambda stubs: stubs.auth.AuthEnable, rpc_pb2.AuthEnableRequest()),
         ]
         for select_method, request in calls:
-            try:
+            with _ignoring("already exists"):
                 self._write(select_method, request)
-            except CallFailed as error:
-                if "already exists" not in error.message:
-                    raise
 
     def free_space(self, leader: str, quota_bytes: int) -> None:
         """Compact, defragment the members one at a time (the leader last), and disarm the alarm."""
         request = rpc_pb2.RangeRequest(key=b"\0", limit=1, count_only=True)
         latest = self._read(lambda stubs: stubs.kv.Range, request)
         compact = rpc_pb2.CompactionRequest(revision=latest.header.revision, physical=True)
-        try:
+        with _ignoring("has been compacted"):
             self._write(lambda stubs: stubs.kv.Compact, compact, LONG_CALL_SECONDS)
-        except CallFailed as error:
-            if "has been compacted" not in error.message:
-                raise
         self._wait_until_freed(quota_bytes)
         for name in sorted(self._endpoints, key=lambda name: name == leader):
             self._client.write_to(
@@ -233,6 +219,16 @@ class Members:
 
     def _write(self, select_method: Any, request: Any, seconds: float = CALL_SECONDS) -> None:
         self._client.write_to(self._voters[0], select_method, request, seconds)
+
+
+@contextmanager
+def _ignoring(text: str) -> Iterator[None]:
+    """Suppress a `CallFailed` whose message contains `text`."""
+    try:
+        yield
+    except CallFailed as error:
+        if text not in error.message:
+            raise
 
 
 def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection[str]) -> Health:

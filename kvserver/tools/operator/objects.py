@@ -62,13 +62,9 @@ class Objects:
 
     def secret(self, name: str) -> dict[str, bytes]:
         """The content of a Secret; empty if there is none."""
-        try:
-            found = self._client.get(Secret, name, namespace=self._namespace)
-        except ApiError as error:
-            if error.status.code == NOT_FOUND:
-                return {}
-            raise
-        return {key: b64decode(value) for key, value in (found.data or {}).items()}
+        found = self.find(Secret, name)
+        content = {} if found is None else found.data or {}
+        return {key: b64decode(value) for key, value in content.items()}
 
     def find(self, kind: Any, name: str) -> Any | None:
         try:

@@ -16,7 +16,6 @@ from typing import cast
 
 from kvserver.observability.logs import Logger
 from kvserver.transport import host_and_port
-from kvserver.transport.relay import Relay
 
 CONNECT_SECONDS_MAX = 10.0
 PROBE_INTERVAL_SECONDS = 1.0
@@ -159,13 +158,27 @@ async def _probe(remote: Remote) -> OSError | None:
     return None
 
 
-class Side(Relay):
-    """One side of a proxied connection. Each direction can be closed separately."""
+class Side(asyncio.Protocol):
+    """One side of a proxied connection. It isn't read while the other side accepts no more data.
+    Each direction can be closed separately."""
 
     def __init__(self) -> None:
-        super().__init__()
+        self.transport: asyncio.Transport | None = None
+        self.other: asyncio.Transport | None = None
         self.opposite: Side | None = None
         self.has_ended = False
+
+    def data_received(self, data: bytes) -> None:
+        assert self.other is not None
+        self.other.write(data)
+
+    def pause_writing(self) -> None:
+        if self.other is not None and not self.other.is_closing():
+            self.other.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self.other is not None and not self.other.is_closing():
+            self.other.resume_reading()
 
     def eof_received(self) -> bool:
         """Handle a half-close; return whether the connection stays open for the other direction."""
@@ -178,7 +191,8 @@ class Side(Relay):
 
     def connection_lost(self, error: Exception | None) -> None:
         self.opposite = None
-        super().connection_lost(error)
+        if self.other is not None:
+            self.other.close()
 
 
 class Inbound(Side):

@@ -291,5 +291,4 @@ def fetch_metrics(url: str, context: Any) -> bytes:
     with urllib.request.urlopen(
         f"{url}/metrics", timeout=HEALTH_SECONDS_MAX, context=context
     ) as response:
-        page: bytes = response.read()
-        return page
+        return bytes(response.read())

@@ -8,8 +8,8 @@ import json
 from pathlib import Path
 
 from kvserver.proto import internal_pb2
-from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.raft.codec import encode_message
+from kvserver.raft.types import Entry, EntryType, Message, MessageType
 from tests.fuzz import api
 from tests.fuzz.choices import Choices, field
 from tests.fuzz.loop import until

@@ -7,8 +7,8 @@ import asyncio
 from pathlib import Path
 
 from kvserver.proto import lease_pb2, raft_pb2, rpc_pb2
-from kvserver.raft import ConfState, Entry, EntryType, Message, MessageType, Snapshot
 from kvserver.raft.codec import decode_message, encode_message
+from kvserver.raft.types import ConfState, Entry, EntryType, Message, MessageType, Snapshot
 from kvserver.rafthttp.frames import LENGTH, AppendWriter, EntryCache
 from tests.fuzz import api, files
 from tests.fuzz.choices import Choices, field

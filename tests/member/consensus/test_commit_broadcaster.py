@@ -9,16 +9,10 @@ import pytest
 
 from kvserver.limits import COMMIT_DELAY_SECONDS, COMMIT_EAGER_SECONDS
 from kvserver.member.consensus.commit_broadcaster import CommitBroadcaster
-from kvserver.raft import (
-    ConfChange,
-    ConfChangeType,
-    Config,
-    ConfState,
-    MemoryStorage,
-    Message,
-    MessageType,
-    RawNode,
-)
+from kvserver.raft.config import Config
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Message, MessageType
 
 OURS, SECOND, THIRD = 1, 2, 3
 

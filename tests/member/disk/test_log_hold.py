@@ -6,7 +6,8 @@ import pytest
 
 from kvserver.member.disk import storage as storage_module
 from kvserver.member.disk.storage import may_hold
-from kvserver.raft import Entry, EntryType, MemoryStorage
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import Entry, EntryType
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvserver.apply.auth import AuthApplier
-from kvserver.auth import AuthStore
+from kvserver.auth.store import AuthStore
 from kvserver.auth.tokens import NoTokens, SimpleTokens
 from kvserver.member.applying.snapshot_installer import SnapshotInstaller
 from tests.sim.mutants.mutant import Mutant, by_name

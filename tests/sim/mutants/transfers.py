@@ -12,7 +12,7 @@ from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.received_files import ReceivedBackend
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
-from kvserver.rafthttp.timeout_reader import TimeoutReader
+from kvserver.rafthttp.transfer import TimeoutReader
 from kvserver.storage.backend.api import FileBackend, Job
 from tests.sim import schedules
 from tests.sim.mutants.mutant import Mutant, by_name

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.membership import cluster_id, member_id
-from kvserver.raft import HardState
+from kvserver.raft.types import HardState
 from kvserver.storage.backend.api import Pair as Row
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
@@ -18,8 +18,9 @@ from kvserver.storage.bbolt.reader import Pair
 from kvserver.storage.bbolt.restore import STAGING_NAME
 from kvserver.storage.datadir import DataDir, DataDirError, prepare
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.snap import Snapshotter
-from kvserver.storage.wal import Wal, decode_metadata
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.wal.payload import decode_metadata
+from kvserver.storage.wal.wal import Wal
 from kvserver.tools.cli.printing import human_size, table
 from kvserver.tools.kvutl.main import run
 from tests.storage.bbolt.images import revision, store_image

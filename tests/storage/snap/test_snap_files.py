@@ -7,9 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.raft.types import ConfState, HardState, Snapshot
-from kvserver.storage.snap import SnapshotFile, Snapshotter, open_starting_point, snapshot_db_name
-from kvserver.storage.snap.snapshotter import decode_file, encode_file
-from kvserver.storage.wal import WalCorrupt
+from kvserver.storage.snap.snapshotter import (
+    SnapshotFile,
+    Snapshotter,
+    decode_file,
+    encode_file,
+    snapshot_db_name,
+)
+from kvserver.storage.snap.starting_point import open_starting_point
+from kvserver.storage.wal.errors import WalCorrupt
 from tests.storage.wal.logs_for_tests import DIRECTORY, SEGMENT_BYTES, create, disk, entries, entry
 from tests.support.sim_fs import SimFs
 

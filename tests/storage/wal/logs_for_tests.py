@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from kvserver.raft.types import Entry, EntryType, HardState
-from kvserver.storage.wal import Wal, WalMetadata, encode_metadata
+from kvserver.storage.wal.payload import WalMetadata, encode_metadata
+from kvserver.storage.wal.wal import Wal
 from tests.support.sim_fs import SimFs
 
 DIRECTORY = "/member/wal"

@@ -12,7 +12,7 @@ import pytest
 
 from kvserver.platform import failpoints
 from kvserver.raft.types import ConfState, Snapshot
-from kvserver.storage.snap import Snapshotter
+from kvserver.storage.snap.snapshotter import Snapshotter
 from tests.storage.wal.logs_for_tests import create, disk, entries
 
 

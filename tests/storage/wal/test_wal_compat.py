@@ -17,14 +17,16 @@ import pytest
 from kvserver.raft.codec import decode_entry
 from kvserver.raft.types import EntryType
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.snap import Snapshotter, open_starting_point
-from kvserver.storage.wal import Wal, decode_metadata
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.snap.starting_point import open_starting_point
 from kvserver.storage.wal.payload import (
     decode_hard_state,
+    decode_metadata,
     decode_snapshot_record,
     encode_snapshot_record,
 )
 from kvserver.storage.wal.reader import SegmentReader
+from kvserver.storage.wal.wal import Wal
 from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.wal_frame import RecordType, encode_entries, encode_record
 from tests.support.etcd_binaries import EtcdRelease, etcd_release

@@ -14,8 +14,11 @@ from dataclasses import dataclass, field
 import pytest
 
 from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
-from kvserver.storage.snap import Snapshotter, open_starting_point
-from kvserver.storage.wal import Wal, WalError, WalWriteFailed, has_segments, purge_segments
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.snap.starting_point import open_starting_point
+from kvserver.storage.wal.errors import WalError, WalWriteFailed
+from kvserver.storage.wal.segment import has_segments, purge_segments
+from kvserver.storage.wal.wal import Wal
 from tests.storage.wal.logs_for_tests import (
     DIRECTORY,
     METADATA,

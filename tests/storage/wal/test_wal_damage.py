@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvserver.errors import FatalError
 from kvserver.raft.types import HardState
-from kvserver.storage.wal import WalCorrupt, WalError
+from kvserver.storage.wal.errors import WalCorrupt, WalError
 from kvserver.wire.wal_frame import FRAME_LENGTH_BYTES, split_length
 from tests.storage.wal.logs_for_tests import (
     DIRECTORY,

@@ -7,20 +7,19 @@ import errno
 import pytest
 
 from kvserver.raft.types import ConfState, HardState
-from kvserver.storage.wal import (
+from kvserver.storage.wal.errors import (
     SnapshotMismatch,
     SnapshotNotFound,
-    SnapshotRecord,
-    Wal,
     WalCorrupt,
     WalError,
     WalExists,
     WalFileNotFound,
     WalLocked,
     WalWriteFailed,
-    has_segments,
-    purge_segments,
 )
+from kvserver.storage.wal.payload import SnapshotRecord
+from kvserver.storage.wal.segment import has_segments, purge_segments
+from kvserver.storage.wal.wal import Wal
 from tests.storage.wal.logs_for_tests import (
     DIRECTORY,
     METADATA,

@@ -6,7 +6,7 @@ import pytest
 
 from kvserver.proto import raft_pb2
 from kvserver.raft.types import EntryType, HardState
-from kvserver.storage.wal import WalCorrupt, WalError
+from kvserver.storage.wal.errors import WalCorrupt, WalError
 from kvserver.storage.wal.reader import LogReader, WalContents
 from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.varint import varint

@@ -11,7 +11,8 @@ import hashlib
 from typing import TYPE_CHECKING, Any
 
 from kvserver import errors
-from kvserver.auth import AuthStore, Identity
+from kvserver.auth.identity import Identity
+from kvserver.auth.store import AuthStore
 from kvserver.proto import auth_pb2, kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc.event import Event

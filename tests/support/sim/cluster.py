@@ -10,7 +10,7 @@ from typing import Any
 
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.raft import Role
+from kvserver.raft.types import Role
 from tests.support.linearizability import Operation, Start, check
 from tests.support.sim import thresholds
 from tests.support.sim.admin import Admin

@@ -15,7 +15,10 @@ from typing import TYPE_CHECKING, Any
 from kvserver.app.bootstrap import Recovered
 from kvserver.errors import FatalError
 from kvserver.proto import kv_pb2
-from kvserver.raft import Entry, EntryType, HardState, Message, MessageType, RawNode, Ready, plan
+from kvserver.raft import plan
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.ready import Ready
+from kvserver.raft.types import Entry, EntryType, HardState, Message, MessageType
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import LEASE
 from kvserver.storage.mvcc.event import Event, event_of

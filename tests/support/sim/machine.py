@@ -25,7 +25,9 @@ from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.membership import Membership
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Message, Ready, plan
+from kvserver.raft import plan
+from kvserver.raft.ready import Ready
+from kvserver.raft.types import Message
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.rafthttp.transfer import TransferLimits

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvserver.membership import Membership
-from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreachable
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.network import without_stale_acknowledgements

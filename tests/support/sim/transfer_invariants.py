@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Any
 
-from kvserver.raft import Message
+from kvserver.raft.types import Message
 from kvserver.rafthttp.peer import RaftHandler
 from tests.support.sim.world import Violation, World
 
