@@ -32,6 +32,12 @@ class Code(IntEnum):
     DATA_LOSS = 15
     UNAUTHENTICATED = 16
 
+    @property
+    def go_name(self) -> str:
+        """The name that Go prints, such as PermissionDenied."""
+        name = self.name.title().replace("_", "")
+        return {"Ok": "OK", "Cancelled": "Canceled"}.get(name, name)
+
 
 class KeydeckError(Exception):
     """Root of every exception this server raises on purpose."""

@@ -29,7 +29,6 @@ from kvserver.member.runtime import Runtime, Wakeup
 from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.platform.durations import parse_duration
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft.config import Config as RaftConfig
 from kvserver.raft.plan import plan_ready
@@ -111,7 +110,6 @@ class Core:
         tokens = make_tokens(
             config.auth_token,
             simple_ttl_seconds=config.auth_token_ttl,
-            parse_duration=parse_duration,
             read_file=deps.fs.read_file,
             monotonic=deps.clock.monotonic,
             wall=deps.clock.wall,

@@ -16,7 +16,9 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tls import ClientTls, ServerTls, TlsSettings
 from kvserver.transport import Server as Transport
-from kvserver.transport import TlsSource, address_to_listen_at, host_and_port
+from kvserver.transport.remote import host_and_port
+from kvserver.transport.sockets import address_to_listen_at
+from kvserver.transport.tls import TlsSource
 
 SECURE_SCHEMES = ("https", "unixs")
 

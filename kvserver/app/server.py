@@ -19,7 +19,6 @@ from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
 from kvserver.config import Config
 from kvserver.errors import FatalError, KeydeckError
-from kvserver.http.failpoints import answer_failpoints
 from kvserver.limits import PEER_DIAL_SECONDS_BASE, QUOTA_BYTES_WARN, SHUTDOWN_GRACE_SECONDS_MIN
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
@@ -39,6 +38,7 @@ from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport import Server as Transport
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
@@ -287,3 +287,8 @@ def freeze_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 1000)
+
+
+async def answer_failpoints(request: HttpRequest) -> HttpResponse:
+    status, text = failpoints.handle_request(request.method, request.path, request.body.decode())
+    return HttpResponse(status, {"Content-Type": "text/plain; charset=utf-8"}, text.encode())

@@ -19,15 +19,18 @@ from kvserver.config import Config
 from kvserver.http.access_control import HttpAccessControl
 from kvserver.http.client_app import ClientApp
 from kvserver.http.gateway.gateway import Gateway
-from kvserver.http.metrics import register_metrics
-from kvserver.http.monitoring_app import HealthCounters, MonitoringApp
+from kvserver.http.metrics import grpc as grpc_metrics
+from kvserver.http.metrics import peers as peer_metrics
+from kvserver.http.metrics import process as process_metrics
+from kvserver.http.metrics import server as server_metrics
+from kvserver.http.metrics import storage as storage_metrics
+from kvserver.http.monitoring_app import MonitoringApp
 from kvserver.http.peer_app import PeerApp
 from kvserver.http.pprof import ROOT as PPROF_ROOT
 from kvserver.http.pprof import Pprof
 from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
-from kvserver.observability.metrics import Registry
 from kvserver.platform.clock import Clock
 from kvserver.platform.file_limits import connections_max, raise_limit
 from kvserver.platform.processors import available_cores
@@ -64,8 +67,9 @@ from kvserver.rpc.services.reflection import ReflectionService
 from kvserver.rpc.services.snapshot import SnapshotService
 from kvserver.rpc.services.watch import WatchService, progress_interval
 from kvserver.storage.datadir import DataDir
-from kvserver.transport import Method, TransportLimits
+from kvserver.transport import Method
 from kvserver.transport import Server as Transport
+from kvserver.transport.limits import TransportLimits
 from kvserver.transport.slow_calls import CallReporter, CompletedCall, SlowCall, report_all_calls
 from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
@@ -139,12 +143,11 @@ class Services:
             log,
             member.sliced_reads.backup_seconds,
         )
-        registry, health = Registry(), HealthCounters()
         is_profiled = config.enable_pprof or config.log_level == "debug"
         pprof = Pprof(clock) if is_profiled else None
         if pprof is not None:
             log.info("pprof is enabled", path=PPROF_ROOT)
-        app = MonitoringApp(member, registry, health, log, pprof)
+        app = MonitoringApp(member, log, pprof)
         shares = self._shares = connections_max(raise_limit())
         limits = TransportLimits(
             connections_max=shares.clients,
@@ -176,21 +179,29 @@ class Services:
             self._transport_log,
             turns=Turns(deps.scheduler),
         )
-        register_metrics(
-            registry,
-            member=member,
-            storage=storage,
-            periodic=core.periodic,
-            interceptor=interceptor,
-            changes=self._changes,
-            network=network,
-            received=self._snapshot_receiver,
-            health=health,
-            scrapes=app.scrapes,
-            methods=methods,
-            features=config.feature_gates,
-            is_extensive=config.metrics == "extensive",
-        )
+        self._register_metrics(core, interceptor, app, methods)
+
+    def _register_metrics(
+        self, core: Core, interceptor: Interceptor, app: MonitoringApp, methods: list[Method]
+    ) -> None:
+        registry, member, storage = app.registry, core.member, core.storage
+        server_metrics.register_raft(registry, member)
+        server_metrics.register_identity(registry, member, self._config.feature_gates)
+        server_metrics.register_requests(registry, member, interceptor)
+        server_metrics.register_health(registry, member, app.health)
+        server_metrics.register_promotions(registry, self._changes)
+        server_metrics.register_unused(registry)
+        storage_metrics.register_disk(registry, storage, self._snapshot_receiver)
+        storage_metrics.register_store(registry, member, storage)
+        storage_metrics.register_maintenance(registry, member)
+        storage_metrics.register_watches(registry, member)
+        storage_metrics.register_leases(registry, member)
+        peer_metrics.register_peers(registry, self._network, member.membership)
+        process_metrics.register_process(registry)
+        process_metrics.register_event_loop(registry, core.periodic, app.scrapes)
+        grpc_metrics.register_grpc(registry, methods)
+        if self._config.metrics == "extensive":
+            grpc_metrics.register_handling_times(registry, methods)
 
     def _client_transport(
         self, methods: list[Method], access: Access, app: MonitoringApp, limits: TransportLimits

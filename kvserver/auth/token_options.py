@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from kvserver.auth.tokens import NoTokens, SimpleTokens, Tokens
 from kvserver.errors import FatalError
+from kvserver.platform.durations import parse_duration
 
 JWT_TTL_SECONDS_DEFAULT = 300.0
 JWT_OPTIONS = ("sign-method", "priv-key", "pub-key", "ttl")
@@ -16,7 +17,6 @@ def make_tokens(
     flag: str,
     *,
     simple_ttl_seconds: float,
-    parse_duration: Callable[[str], float],
     read_file: Callable[[str], bytes],
     monotonic: Callable[[], float],
     wall: Callable[[], float],
@@ -34,7 +34,7 @@ def make_tokens(
     options = _options(rest)
     for name in options.keys() - set(JWT_OPTIONS):
         warn(f"unknown JWT option {name!r} is ignored")
-    return _jwt(options, parse_duration, read_file, wall)
+    return _jwt(options, read_file, wall)
 
 
 def _options(text: str) -> dict[str, str]:
@@ -48,10 +48,7 @@ def _options(text: str) -> dict[str, str]:
 
 
 def _jwt(
-    options: dict[str, str],
-    parse_duration: Callable[[str], float],
-    read_file: Callable[[str], bytes],
-    wall: Callable[[], float],
+    options: dict[str, str], read_file: Callable[[str], bytes], wall: Callable[[], float]
 ) -> Tokens:
     from kvserver.auth import jwt_tokens  # slow to import, and only needed for JWTs
 

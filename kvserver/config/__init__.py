@@ -7,9 +7,8 @@ If there is a config file, flags and variables are ignored. Otherwise an option 
 or its variable, but not from both.
 """
 
-from kvserver.config.complete import complete
 from kvserver.config.config import Config
-from kvserver.config.errors import ConfigError, UsageError
+from kvserver.config.errors import ConfigError
 from kvserver.config.load import load
 
-__all__ = ["Config", "ConfigError", "UsageError", "complete", "load"]
+__all__ = ["Config", "ConfigError", "load"]

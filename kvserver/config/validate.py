@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from kvserver.config.config import Config
@@ -234,45 +235,35 @@ def _check_tracing(config: Config) -> None:
     _reject_if(rate > limit, f"{message}less than {limit})")
 
 
-def warnings(config: Config) -> list[tuple[str, dict[str, object]]]:
+def warnings(config: Config) -> Iterator[tuple[str, dict[str, object]]]:
     """Warnings about valid but probably unintended values: (message, fields) for the log."""
-    found: list[tuple[str, dict[str, object]]] = []
     if config.max_request_bytes > 10 * 1024 * 1024:
-        found.append(
-            ("exceeded recommended request limit", {"max_request_bytes": config.max_request_bytes})
-        )
+        yield "exceeded recommended request limit", {"max_request_bytes": config.max_request_bytes}
     if config.bcrypt_cost not in BCRYPT_COSTS:
-        found.append(
-            (
-                "the cost of bcrypt is out of range, using the default",
-                {"given_cost": config.bcrypt_cost},
-            )
-        )
+        fields: dict[str, object] = {"given_cost": config.bcrypt_cost}
+        yield "the cost of bcrypt is out of range, using the default", fields
     if not config.is_explicit("data-dir"):
-        found.append(("'data-dir' was empty; using default", {"data_dir": config.data_dir}))
-    found += _ignored_tls(
+        yield "'data-dir' was empty; using default", {"data_dir": config.data_dir}
+    yield from _ignored_tls(
         config.listen_client_urls,
         bool(config.cert_file or config.key_file),
         "--client-cert-auth" if config.client_cert_auth else "",
     )
-    found += _ignored_tls(
+    yield from _ignored_tls(
         config.listen_peer_urls,
         bool(config.peer_cert_file or config.peer_key_file),
         "--peer-client-cert-auth" if config.peer_client_cert_auth else "",
     )
-    return found
 
 
 def _ignored_tls(
     urls: tuple[str, ...], has_files: bool, auth_flag: str
-) -> list[tuple[str, dict[str, object]]]:
-    found: list[tuple[str, dict[str, object]]] = []
+) -> Iterator[tuple[str, dict[str, object]]]:
     for url in urls:
         if urlsplit(url).scheme not in ("http", "unix"):
             continue
         if has_files:
             message = "scheme is HTTP while key and cert files are present; ignoring them"
-            found.append((message, {"url": url}))
+            yield message, {"url": url}
         if auth_flag:
-            found.append((f"scheme is HTTP while {auth_flag} is enabled; ignored", {"url": url}))
-    return found
+            yield f"scheme is HTTP while {auth_flag} is enabled; ignored", {"url": url}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -65,18 +66,6 @@ def _integer(text: str, minimum: int, limit: int) -> int:
     if not minimum <= value < limit:
         raise ValueError("value out of range")
     return value
-
-
-def _int(text: str) -> int:
-    return _integer(text, -(2**63), 2**63)
-
-
-def _uint(text: str) -> int:
-    return _integer(text, 0, 2**64)
-
-
-def _uint32(text: str) -> int:
-    return _integer(text, 0, 2**32)
 
 
 def _duration(text: str) -> float:
@@ -195,9 +184,9 @@ def removed(disabled: str, reason: str, *, is_switch: bool = False) -> Kind:
 
 STRING = Kind("string", str, (int,))
 BOOL = Kind("", _bool, (bool,), is_switch=True)
-INT = Kind("int", _int, (int,))
-UINT = Kind("uint", _uint, (int,))
-UINT32 = Kind("uint32", _uint32, (int,))
+INT = Kind("int", partial(_integer, minimum=-(2**63), limit=2**63), (int,))
+UINT = Kind("uint", partial(_integer, minimum=0, limit=2**64), (int,))
+UINT32 = Kind("uint32", partial(_integer, minimum=0, limit=2**32), (int,))
 DURATION = Kind("duration", _duration, (int,))
 STRINGS = Kind("list", _strings, (list,))
 URLS = Kind("urls", parse_urls, ())

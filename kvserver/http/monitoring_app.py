@@ -61,18 +61,11 @@ class ScrapeCounters:
 
 
 class MonitoringApp:
-    def __init__(
-        self,
-        member: MemberLoop,
-        registry: Registry,
-        counters: HealthCounters,
-        log: Logger,
-        pprof: Pprof | None = None,
-    ) -> None:
+    def __init__(self, member: MemberLoop, log: Logger, pprof: Pprof | None = None) -> None:
+        self.registry = Registry()
+        self.health = HealthCounters()
         self.scrapes = ScrapeCounters()
         self._member = member
-        self._registry = registry
-        self._counters = counters
         self._log = log
         self._routes = {
             "/version": self._version,
@@ -133,7 +126,7 @@ class MonitoringApp:
         scrapes.in_flight += 1
         code = 500
         try:
-            body = self._registry.render()
+            body = self.registry.render()
             code = 200
         finally:
             scrapes.in_flight -= 1
@@ -176,10 +169,10 @@ class MonitoringApp:
         fields = {"health": "false" if reason else "true", "reason": reason}
         text = json.dumps(fields, separators=(",", ":"))
         if reason:
-            self._counters.failures += 1
+            self.health.failures += 1
             self._log.warn("/health error", output=text, status_code=503)
             return text_response(503, text)
-        self._counters.success += 1
+        self.health.success += 1
         return HttpResponse(200, TEXT_HEADERS, text.encode())
 
     async def _unhealthy_reason(self, excluded: set[str], is_serializable: bool) -> str:
@@ -228,8 +221,8 @@ class MonitoringApp:
             await self._checks[name]()
         except errors.RequestError as error:
             reason = error.message
-        self._counters.last[root, name] = 0 if reason else 1
-        self._counters.checks[root, name, "error" if reason else "success"] += 1
+        self.health.last[root, name] = 0 if reason else 1
+        self.health.checks[root, name, "error" if reason else "success"] += 1
         return reason
 
     async def _check_corruption(self) -> None:

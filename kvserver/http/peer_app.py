@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -13,6 +12,7 @@ from kvserver import errors
 from kvserver.http.canonical_path import redirect_to_canonical_path
 from kvserver.limits import PEER_APPLIED_WAIT_SECONDS
 from kvserver.member.loop import MemberLoop
+from kvserver.membership.codec import member_fields
 from kvserver.membership.ids import format_id
 from kvserver.membership.member import Member
 from kvserver.platform import failpoints
@@ -83,7 +83,7 @@ class PeerApp:
 
     def _member_list(self, members: list[Member]) -> HttpResponse:
         headers = {**JSON_HEADERS, "X-Etcd-Cluster-ID": format_id(self._identity.cluster_id)}
-        body = json.dumps([_fields(member) for member in members], separators=(",", ":"))
+        body = json.dumps([member_fields(member) for member in members], separators=(",", ":"))
         return HttpResponse(200, headers, body.encode() + b"\n")
 
     async def _promote(self, request: HttpRequest) -> HttpResponse:
@@ -201,14 +201,3 @@ class PeerApp:
             return text_response(500, f"failed linearized read: {error.message}")
         answer = b"true" if self._member.membership.downgrade_target else b"false"
         return HttpResponse(200, {"Content-Type": "text/plain; charset=utf-8"}, answer)
-
-
-def _fields(member: Member) -> dict[str, Any]:
-    fields: dict[str, Any] = {"id": member.id, "peerURLs": list(member.peer_urls)}
-    if member.is_learner:
-        fields["isLearner"] = True
-    if member.name:
-        fields["name"] = member.name
-    if member.client_urls:
-        fields["clientURLs"] = list(member.client_urls)
-    return fields

@@ -24,8 +24,8 @@ from kvserver.observability.profiling import (
     thread_stacks,
 )
 from kvserver.platform.clock import Clock, thread_cpu_seconds
-from kvserver.transport import HttpError, HttpRequest, HttpResponse
-from kvserver.transport.http_message import TEXT_HEADERS
+from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.http_message import TEXT_HEADERS, HttpError
 
 ROOT = "/debug/pprof"
 ABSENT = ("allocs", "block", "heap", "mutex", "trace")

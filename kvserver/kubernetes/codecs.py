@@ -11,6 +11,7 @@ import binascii
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from kvserver.kubernetes import timestamps
@@ -178,7 +179,9 @@ CODECS: Final[dict[str, Codec]] = {
     "double": Scalar(FIXED64, _read_double, _write_double),
     "bytes": Scalar(BYTES, _read_base64, write_base64),
     "time": Simple(BYTES, timestamps.read_time, timestamps.write_time),
-    "microtime": Simple(BYTES, timestamps.read_microtime, timestamps.write_microtime),
+    "microtime": Simple(
+        BYTES, timestamps.read_microtime, partial(timestamps.write_time, keeps_fraction=True)
+    ),
     "raw": Simple(BYTES, _read_raw, _write_raw),
     "quantity": Simple(BYTES, _read_quantity, _write_quantity),
     "int|string": Simple(BYTES, _read_int_or_string, _write_int_or_string),

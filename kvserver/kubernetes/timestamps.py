@@ -28,14 +28,6 @@ def read_microtime(data: bytes) -> str | None:
     return f"{moment.isoformat()}.{nanoseconds // 1000:06d}Z"
 
 
-def write_time(text: str | None) -> bytes:
-    return _write(text, keeps_fraction=False)
-
-
-def write_microtime(text: str | None) -> bytes:
-    return _write(text, keeps_fraction=True)
-
-
 def _read(data: bytes) -> tuple[datetime | None, int]:
     """Decode a timestamp into a time in whole seconds and the remaining nanoseconds."""
     numbers = {number: value for number, _, value in read_fields(data) if isinstance(value, int)}
@@ -48,7 +40,7 @@ def _read(data: bytes) -> tuple[datetime | None, int]:
         raise ObjectError(f"{seconds} seconds after 1970 is no time") from None
 
 
-def _write(text: str | None, keeps_fraction: bool) -> bytes:
+def write_time(text: str | None, *, keeps_fraction: bool = False) -> bytes:
     if text is None:
         return b""
     match = FORM.fullmatch(text) if isinstance(text, str) else None

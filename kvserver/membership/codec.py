@@ -24,19 +24,24 @@ def _dump(fields: dict[str, Any]) -> bytes:
     return text.encode()
 
 
-def encode_conf_context(
-    member: Member, *, is_promote: bool = False, peer_urls: Sequence[str] | None = ()
-) -> bytes:
-    """Encode the context of a conf change. `peer_urls=None` is written as null, as in a
-    promotion."""
-    urls = None if peer_urls is None else list(peer_urls or member.peer_urls)
-    fields: dict[str, Any] = {"id": member.id, "peerURLs": urls}
+def member_fields(member: Member) -> dict[str, Any]:
+    fields: dict[str, Any] = {"id": member.id, "peerURLs": list(member.peer_urls)}
     if member.is_learner:
         fields["isLearner"] = True
     if member.name:
         fields["name"] = member.name
     if member.client_urls:
         fields["clientURLs"] = list(member.client_urls)
+    return fields
+
+
+def encode_conf_context(
+    member: Member, *, is_promote: bool = False, peer_urls: Sequence[str] | None = ()
+) -> bytes:
+    """Encode the context of a conf change. `peer_urls=None` is written as null, as in a
+    promotion."""
+    fields = member_fields(member)
+    fields["peerURLs"] = None if peer_urls is None else list(peer_urls or member.peer_urls)
     if is_promote:
         fields["isPromote"] = True
     return _dump(fields)

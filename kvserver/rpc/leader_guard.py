@@ -9,43 +9,35 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Protocol
 
 from kvserver import errors
+from kvserver.member.loop import MemberLoop
+from kvserver.rpc.local_call import AnyStream
 
 LEADERLESS_CHECKS_MAX = 3
-
-
-class LeaderState(Protocol):
-    @property
-    def has_leader(self) -> bool: ...
-
-
-class GuardedStream(Protocol):
-    def fail(self, code: int, message: str) -> None: ...
 
 
 class LeaderGuard:
     """The open streams that require a leader. Owner: the loop."""
 
     def __init__(
-        self, member: LeaderState, loop: asyncio.AbstractEventLoop, election_timeout_seconds: float
+        self, member: MemberLoop, loop: asyncio.AbstractEventLoop, election_timeout_seconds: float
     ) -> None:
         self._member = member
         self._loop = loop
         self._seconds = election_timeout_seconds
-        self._streams: dict[GuardedStream, Callable[[], object]] = {}
+        self._streams: dict[AnyStream, Callable[[], object]] = {}
         self._leaderless = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, stream: GuardedStream, ended: Callable[[], object] = lambda: None) -> None:
+    def add(self, stream: AnyStream, ended: Callable[[], object] = lambda: None) -> None:
         """Guard a stream. `ended` is called if the guard ends it."""
         self._streams[stream] = ended
         if self._timer is None:
             self._leaderless = 0
             self._timer = self._loop.call_later(self._seconds, self._run)
 
-    def discard(self, stream: GuardedStream) -> None:
+    def discard(self, stream: AnyStream) -> None:
         self._streams.pop(stream, None)
         if not self._streams and self._timer is not None:
             self._timer.cancel()

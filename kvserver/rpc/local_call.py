@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any
 
 from kvserver.errors import Code, RequestError
-from kvserver.transport import Method, Remote, RpcError, StreamingCall, UnaryCall
+from kvserver.transport import Method, RpcError, StreamingCall, UnaryCall
+from kvserver.transport.remote import Remote
 
 Metadata = Mapping[str, str | bytes]
 Handler = Callable[[Any, bytes], Any]

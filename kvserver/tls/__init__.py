@@ -11,6 +11,6 @@ allowed names, revoked serial numbers, and for members their address.
 
 from kvserver.tls.client import ClientTls
 from kvserver.tls.server import ServerTls
-from kvserver.tls.settings import TlsError, TlsSettings, client_context
+from kvserver.tls.settings import TlsSettings, client_context
 
-__all__ = ["ClientTls", "ServerTls", "TlsError", "TlsSettings", "client_context"]
+__all__ = ["ClientTls", "ServerTls", "TlsSettings", "client_context"]

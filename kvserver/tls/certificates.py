@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvserver.tls.settings import TlsError, read_file
-from kvserver.transport import TlsRefused
 from kvserver.transport.remote import common_name_of
+from kvserver.transport.tls import TlsRefused
 
 Leaf = Mapping[str, Any]
 _PEM = b"-----BEGIN"

@@ -12,7 +12,7 @@ import socket
 from typing import Protocol
 
 from kvserver.tls.certificates import Leaf, addresses, dns_names, is_for, parse_address
-from kvserver.transport import TlsRefused
+from kvserver.transport.tls import TlsRefused
 
 
 class Resolver(Protocol):

@@ -14,7 +14,7 @@ from kvserver.tls.error_messages import explain
 from kvserver.tls.origin import Resolver, SystemResolver, check_origin
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
-from kvserver.transport import TlsRefused
+from kvserver.transport.tls import TlsRefused
 
 NOT_ALLOWED = "client certificate authentication failed"
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from kvserver.errors import FatalError
 from kvserver.tls.ciphers import openssl_ciphers
-from kvserver.transport import ALPN_PROTOCOLS
+from kvserver.transport.server import ALPN_PROTOCOLS
 
 VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 _PEM_BEGIN = b"-----BEGIN "

@@ -9,27 +9,15 @@ from kvserver.transport.errors import RpcError
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http2.streaming_call import StreamingCall
 from kvserver.transport.http2.unary_call import UnaryCall
-from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse
-from kvserver.transport.limits import TransportLimits
-from kvserver.transport.remote import Remote, host_and_port
-from kvserver.transport.server import ALPN_PROTOCOLS, Server
-from kvserver.transport.sockets import address_to_listen_at
-from kvserver.transport.tls import TlsRefused, TlsSource
+from kvserver.transport.http_message import HttpRequest, HttpResponse
+from kvserver.transport.server import Server
 
 __all__ = [
-    "ALPN_PROTOCOLS",
-    "HttpError",
     "HttpRequest",
     "HttpResponse",
     "Method",
-    "Remote",
     "RpcError",
     "Server",
     "StreamingCall",
-    "TlsRefused",
-    "TlsSource",
-    "TransportLimits",
     "UnaryCall",
-    "address_to_listen_at",
-    "host_and_port",
 ]

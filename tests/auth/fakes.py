@@ -13,7 +13,7 @@ from kvserver.auth.store import AuthStore
 from kvserver.auth.tokens import SimpleTokens, Tokens
 from kvserver.proto import auth_pb2
 from kvserver.rpc.access import Access
-from kvserver.transport import Remote
+from kvserver.transport.remote import Remote
 
 
 class DictTables:

@@ -18,7 +18,6 @@ from kvserver.auth.jwt_tokens import JwtTokens, VerifyOnly
 from kvserver.auth.token_options import make_tokens
 from kvserver.auth.tokens import NoTokens, SimpleTokens, TokenAhead, Tokens
 from kvserver.errors import FatalError
-from kvserver.platform.durations import parse_duration
 from tests.auth.fakes import FakeClock
 
 SECRET = b"0123456789abcdef" * 4
@@ -73,7 +72,6 @@ def make(files: dict[str, bytes], now: FakeClock, warnings: list[str]) -> Make:
         return make_tokens(
             flag,
             simple_ttl_seconds=300,
-            parse_duration=parse_duration,
             read_file=read,
             monotonic=now,
             wall=now,

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.config import Config, ConfigError, complete, load
+from kvserver.config import Config, ConfigError, load
+from kvserver.config.complete import complete
 from kvserver.config.flags import ALIASES, FLAGS, GATE_FLAGS, GROUPS, REMOVED, lookup
 from kvserver.config.load import add_other_sources, default_route_host
 from kvserver.config.sources import read_arguments, resolve_older_names
@@ -244,7 +245,7 @@ def test_probably_unintended_values_cause_warnings() -> None:
         "--client-cert-auth is enabled; ignored",
     ):
         assert part in messages
-    assert warnings(checked("--data-dir=d")) == []
+    assert list(warnings(checked("--data-dir=d"))) == []
 
 
 def test_config_has_a_field_for_every_flag() -> None:

@@ -20,7 +20,7 @@ import hpack
 from google.protobuf.message import Message
 
 from kvserver.app import server
-from kvserver.config import complete
+from kvserver.config.complete import complete
 from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
 from kvserver.rules.checker import RuleChecker

@@ -9,8 +9,9 @@ import pytest
 from kvserver.http.access_control import HttpAccessControl
 from kvserver.http.client_app import ClientApp
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
-from kvserver.transport import HttpRequest, HttpResponse, Remote
+from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import TEXT_HEADERS
+from kvserver.transport.remote import Remote
 
 PAGE = {"origin": "https://evil.example", "host": "127.0.0.1:2379"}
 JSON = {"content-type": "application/json"}

@@ -15,7 +15,7 @@ from kvserver.proto.lock_pb2 import LockRequest, UnlockRequest
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import LocalCall
 from kvserver.rpc.retries import REPEATED_TEXTS
-from kvserver.transport import Remote
+from kvserver.transport.remote import Remote
 from tests.rpc.member import SECONDS_MAX, RpcClient, refusal
 from tests.support.servers import keydeck_server, running, wait_until
 from tests.transport.running import H2Client, message

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.storage.author_log import ENTRY_BYTES, FILES, Author, AuthorLog
-from kvserver.transport import Remote
+from kvserver.transport.remote import Remote
 
 
 class Time:

@@ -12,7 +12,8 @@ from typing import Any
 import grpc.aio
 
 from kvserver.app.server import MemberServer
-from kvserver.config import Config, complete
+from kvserver.config import Config
+from kvserver.config.complete import complete
 from kvserver.observability.logs import Level, Logger
 from kvserver.proto import rpc_pb2_grpc
 

@@ -11,10 +11,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.tls import ClientTls, ServerTls, TlsError
+from kvserver.tls import ClientTls, ServerTls
 from kvserver.tls.certificates import is_for, presented_serials, revoked_serials, serial_text
 from kvserver.tls.origin import check_origin
-from kvserver.transport import TlsRefused
+from kvserver.tls.settings import TlsError
+from kvserver.transport.tls import TlsRefused
 from tests.support.certificates import Authority
 from tests.tls.handshakes import Files, Warnings, admitted, handshake
 

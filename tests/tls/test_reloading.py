@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from kvserver.tls import ClientTls, ServerTls, TlsError, TlsSettings
+from kvserver.tls import ClientTls, ServerTls, TlsSettings
+from kvserver.tls.settings import TlsError
 from tests.tls.handshakes import Files, Warnings, admitted, handshake
 
 

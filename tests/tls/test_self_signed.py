@@ -13,8 +13,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvserver.platform.clock import utc
-from kvserver.tls import ClientTls, ServerTls, TlsError, TlsSettings
+from kvserver.tls import ClientTls, ServerTls, TlsSettings
 from kvserver.tls.self_signed import self_signed_pair
+from kvserver.tls.settings import TlsError
 from tests.tls.handshakes import Warnings, handshake
 
 NOW = 1_800_000_000.0

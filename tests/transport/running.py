@@ -14,15 +14,9 @@ import h2.config
 import h2.connection
 import h2.events
 
-from kvserver.transport import (
-    HttpRequest,
-    HttpResponse,
-    Method,
-    RpcError,
-    Server,
-    TlsRefused,
-    TransportLimits,
-)
+from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError, Server
+from kvserver.transport.limits import TransportLimits
+from kvserver.transport.tls import TlsRefused
 
 WAIT_SECONDS = 60.0
 """The timeout for a test that hangs."""

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from kvserver.transport import TransportLimits
 from kvserver.transport.errors import ENHANCE_YOUR_CALM, REFUSED_STREAM
 from kvserver.transport.http2 import frames, hpack_encoder
+from kvserver.transport.limits import TransportLimits
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import Running, message, running, wait_for
 

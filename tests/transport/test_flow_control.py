@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from kvserver.transport import TransportLimits
 from kvserver.transport.errors import REFUSED_STREAM
 from kvserver.transport.http2 import frames
+from kvserver.transport.limits import TransportLimits
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import WAIT_SECONDS, H2Client, message, running, wait_for
 

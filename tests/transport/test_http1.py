@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from kvserver.transport import TransportLimits
+from kvserver.transport.limits import TransportLimits
 from tests.transport.raw import RawClient, slow_socket
 from tests.transport.running import WAIT_SECONDS, Running, running
 

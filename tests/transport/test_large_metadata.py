@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.transport import TransportLimits
 from kvserver.transport.errors import REFUSED_STREAM, ConnectionFault
 from kvserver.transport.http2 import frames, hpack_encoder, huffman
 from kvserver.transport.http2.continued_block import ContinuedBlock
+from kvserver.transport.limits import TransportLimits
 from tests.transport.raw import REQUEST, RawClient, replaced
 from tests.transport.running import WAIT_SECONDS, running
 

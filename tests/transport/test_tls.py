@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 
 from kvserver.platform.file_limits import raise_limit
 from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
-from kvserver.transport import ALPN_PROTOCOLS, TransportLimits
 from kvserver.transport.http2 import frames
+from kvserver.transport.limits import TransportLimits
+from kvserver.transport.server import ALPN_PROTOCOLS
 from kvserver.transport.tls import server_name_of
 from kvserver.transport.turns import Turns
 from tests.support.certificates import Authority

@@ -11,12 +11,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.transport import RpcError, TransportLimits
+from kvserver.transport import RpcError
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
 from kvserver.transport.grpc import framing
 from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.http2.keepalive import Keepalive, PingPolicy
+from kvserver.transport.limits import TransportLimits
 
 
 class FakeTimer:

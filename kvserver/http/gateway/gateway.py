@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterable
 
 from google.protobuf.message import Message
 
-from kvserver.errors import RequestError
+from kvserver.errors import Code, RequestError
 from kvserver.http.gateway import responses
 from kvserver.http.gateway.bindings import Binding, bindings
 from kvserver.http.gateway.json_decoder import decode
@@ -49,9 +49,9 @@ class Gateway:
     async def answer(self, path: str, request: HttpRequest) -> HttpResponse:
         binding = self._bindings.get(path)
         if binding is None:
-            return responses.not_found()
+            return responses.refusal(Code.NOT_FOUND, "Not Found")
         if request.method != "POST":
-            return responses.not_allowed()
+            return responses.refusal(Code.UNIMPLEMENTED, "Method Not Allowed")
         try:
             if binding.is_stream:
                 return await self._stream(binding, request)

@@ -40,14 +40,6 @@ def refusal(code: int, message: str, status: int | None = None) -> HttpResponse:
     return HttpResponse(status or HTTP_STATUS.get(code, 500), headers, body)
 
 
-def not_found() -> HttpResponse:
-    return refusal(Code.NOT_FOUND, "Not Found")
-
-
-def not_allowed() -> HttpResponse:
-    return refusal(Code.UNIMPLEMENTED, "Method Not Allowed")
-
-
 def stream_error(code: int, message: str) -> bytes:
     """The last line of a stream that failed."""
     return _dump({"error": {"code": int(code), "message": message}}) + b"\n"

@@ -7,29 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvserver.errors import Code
 from kvserver.observability.histogram import Histogram
 from kvserver.observability.metrics import Registry, Samples
 from kvserver.transport import Method
 
-CODES = (
-    "OK",
-    "Canceled",
-    "Unknown",
-    "InvalidArgument",
-    "DeadlineExceeded",
-    "NotFound",
-    "AlreadyExists",
-    "PermissionDenied",
-    "ResourceExhausted",
-    "FailedPrecondition",
-    "Aborted",
-    "OutOfRange",
-    "Unimplemented",
-    "Internal",
-    "Unavailable",
-    "DataLoss",
-    "Unauthenticated",
-)
+CODE_NAMES = {code.value: code.go_name for code in Code}
 STREAM_TYPES = {
     "/etcdserverpb.Watch/Watch": "bidi_stream",
     "/etcdserverpb.Lease/LeaseKeepAlive": "bidi_stream",
@@ -78,8 +61,8 @@ def register_grpc(registry: Registry, methods: Sequence[Method]) -> None:
     def handled() -> Samples:
         for label, counters in labelled:
             by_code = counters.handled
-            for number, code in enumerate(CODES):
-                yield {"grpc_code": code, **label}, by_code.get(number, 0)
+            for code, name in CODE_NAMES.items():
+                yield {"grpc_code": name, **label}, by_code.get(code, 0)
 
     registry.labelled("grpc_server_started_total", "counter", "Started calls.", started)
     registry.labelled("grpc_server_handled_total", "counter", "Ended calls, by status.", handled)
@@ -109,7 +92,7 @@ def _stream_failures(methods: Sequence[Method]) -> Samples:
         name = FAILING_STREAMS.get(method.path)
         if name is not None:
             codes = method.counters.failed.items()
-            count = sum(count for code, count in codes if CODES[code] != "Canceled")
+            count = sum(count for code, count in codes if code != Code.CANCELLED)
             if count:
                 yield {"Type": "receive", "API": name}, count
 

@@ -11,35 +11,26 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any
 
 from kvserver.errors import Code, RequestError
 from kvserver.limits import WATCH_QUEUE_RESPONSES_MAX
+from kvserver.member.loop import MemberLoop
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import AnyCall, AnyStream, CleanUpCall, Handler, LocalCall, LocalStream
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
-from kvserver.watch.hub import WatchHub
 from kvserver.watch.stream import WatchStream
 
 Caller = AnyCall | AnyStream
-
-
-class WatchMember(Protocol):
-    """The part of the member that a watch uses."""
-
-    @property
-    def hub(self) -> WatchHub: ...
-
-    def schedule_hub(self) -> None: ...
 
 
 class LocalClient:
     """Sends requests on behalf of the `caller` argument. All methods raise `RequestError`."""
 
     def __init__(
-        self, member: WatchMember, kv: KVService, lease: LeaseService, access: Access
+        self, member: MemberLoop, kv: KVService, lease: LeaseService, access: Access
     ) -> None:
         self._member = member
         self._kv = kv
@@ -97,7 +88,7 @@ class LocalWatch:
     Ends when a compaction has cancelled the watcher. Raises `RequestError` if it has failed.
     """
 
-    def __init__(self, member: WatchMember, request: rpc_pb2.WatchCreateRequest) -> None:
+    def __init__(self, member: MemberLoop, request: rpc_pb2.WatchCreateRequest) -> None:
         self._member = member
         self._responses: deque[bytes] = deque()
         self._arrived = asyncio.Event()

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 
 from google.protobuf.message import Message
 
 from kvserver.member.loop import MemberLoop
 from kvserver.membership.member import Member
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.call_tasks import CallTasks
-from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.call_tasks import CallTasks, Work
+from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.transport import Method
@@ -28,12 +28,12 @@ class ClusterService:
         self._tasks = CallTasks()
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        unary = {
+        unary: dict[str, UnaryHandler] = {
             "MemberList": self.member_list,
-            "MemberAdd": self.member_add,
-            "MemberRemove": self.member_remove,
-            "MemberUpdate": self.member_update,
-            "MemberPromote": self.member_promote,
+            "MemberAdd": self._change(rpc_pb2.MemberAddRequest, self._add),
+            "MemberRemove": self._change(rpc_pb2.MemberRemoveRequest, self._remove),
+            "MemberUpdate": self._change(rpc_pb2.MemberUpdateRequest, self._update),
+            "MemberPromote": self._change(rpc_pb2.MemberPromoteRequest, self._promote),
         }
         return self._interceptor.methods(PREFIX, unary, request_bytes_max)
 
@@ -53,47 +53,27 @@ class ClusterService:
 
     # -- changes: answered once they are applied here
 
-    def member_add(self, call: AnyCall, body: bytes) -> None:
-        request = parse(rpc_pb2.MemberAddRequest, body)
+    def _change(self, message: type[Message], change: Work) -> UnaryHandler:
+        """Return a handler whose task outlives the call, because a change may be partly done."""
+        return lambda call, body: self._tasks.start(
+            call, change, parse(message, body), outlives_call=True
+        )
 
-        async def change() -> bytes:
-            added = await self._changes.add(request.peerURLs, request.isLearner)
-            return self._reply(
-                rpc_pb2.MemberAddResponse(member=_member_message(added), members=self._members())
-            )
+    async def _add(self, request: rpc_pb2.MemberAddRequest) -> bytes:
+        added = _member_message(await self._changes.add(request.peerURLs, request.isLearner))
+        return self._reply(rpc_pb2.MemberAddResponse(member=added, members=self._members()))
 
-        self._run(call, change)
+    async def _remove(self, request: rpc_pb2.MemberRemoveRequest) -> bytes:
+        await self._changes.remove(request.ID)
+        return self._reply(rpc_pb2.MemberRemoveResponse(members=self._members()))
 
-    def member_remove(self, call: AnyCall, body: bytes) -> None:
-        request = parse(rpc_pb2.MemberRemoveRequest, body)
+    async def _update(self, request: rpc_pb2.MemberUpdateRequest) -> bytes:
+        await self._changes.update(request.ID, request.peerURLs)
+        return self._reply(rpc_pb2.MemberUpdateResponse(members=self._members()))
 
-        async def change() -> bytes:
-            await self._changes.remove(request.ID)
-            return self._reply(rpc_pb2.MemberRemoveResponse(members=self._members()))
-
-        self._run(call, change)
-
-    def member_update(self, call: AnyCall, body: bytes) -> None:
-        request = parse(rpc_pb2.MemberUpdateRequest, body)
-
-        async def change() -> bytes:
-            await self._changes.update(request.ID, request.peerURLs)
-            return self._reply(rpc_pb2.MemberUpdateResponse(members=self._members()))
-
-        self._run(call, change)
-
-    def member_promote(self, call: AnyCall, body: bytes) -> None:
-        request = parse(rpc_pb2.MemberPromoteRequest, body)
-
-        async def change() -> bytes:
-            await self._changes.promote(request.ID)
-            return self._reply(rpc_pb2.MemberPromoteResponse(members=self._members()))
-
-        self._run(call, change)
-
-    def _run(self, call: AnyCall, change: Callable[[], Awaitable[bytes]]) -> None:
-        """Run a change in a task that outlives the call, because it may be partly done."""
-        self._tasks.start(call, change, outlives_call=True)
+    async def _promote(self, request: rpc_pb2.MemberPromoteRequest) -> bytes:
+        await self._changes.promote(request.ID)
+        return self._reply(rpc_pb2.MemberPromoteResponse(members=self._members()))
 
     def _reply(self, response: Message) -> bytes:
         return self._member.header(0) + response.SerializeToString()

@@ -39,10 +39,6 @@ class HealthService:
         self._serving = True
         self._changed = asyncio.Event()
 
-    @property
-    def serving(self) -> bool:
-        return self._serving
-
     def set_serving(self, serving: bool) -> None:
         if serving != self._serving:
             self._serving = serving

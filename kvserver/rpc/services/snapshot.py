@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import TypeVar
 
 from kvserver import errors
@@ -81,8 +82,7 @@ class SnapshotService:
             self.streams -= 1
 
     async def _build_and_send(self, stream: AnyStream) -> None:
-        builder = ImageBuilder(self._open_view())
-        try:
+        with closing(ImageBuilder(self._open_view())) as builder:
             file = SpoolFile(self._directory)
             try:
                 await self._build(builder, file)
@@ -91,8 +91,6 @@ class SnapshotService:
                 # Close only after the thread has finished, so that the descriptor isn't reused
                 # before.
                 self._thread.submit(file.close)
-        finally:
-            builder.close()
 
     async def _build(self, builder: ImageBuilder, file: SpoolFile) -> None:
         """Build the image into `file`, one megabyte ahead of the thread that writes it."""
@@ -125,7 +123,7 @@ class SnapshotService:
             for first in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
                 await stream.drain()
                 stream.send(messages.chunk(data[first : first + SNAPSHOT_CHUNK_BYTES]))
-        stream.send(messages.digest(file.digest()))
+        stream.send(messages.encode(file.digest()))
         self._log.info(
             "successfully sent database snapshot to client",
             total_bytes=builder.size_bytes,
@@ -145,13 +143,9 @@ class SnapshotMessages:
 
     def chunk(self, blob: bytes) -> bytes:
         self.remaining -= len(blob)
-        return self._encode(blob)
+        return self.encode(blob)
 
-    def digest(self, digest: bytes) -> bytes:
-        """Encode the last message, which has the checksum."""
-        return self._encode(digest)
-
-    def _encode(self, blob: bytes) -> bytes:
+    def encode(self, blob: bytes) -> bytes:
         return rpc_pb2.SnapshotResponse(
             remaining_bytes=self.remaining, blob=blob, version=self._version
         ).SerializeToString()

@@ -256,8 +256,7 @@ def failure_text(failure: CallFailed) -> str:
         return failure.message
     if failure.code is Code.DEADLINE_EXCEEDED or _is_unreachable(failure):
         return "context deadline exceeded"
-    name = failure.code.name.title().replace("_", "").replace("Cancelled", "Canceled")
-    return f"rpc error: code = {name} desc = {failure.message}"
+    return f"rpc error: code = {failure.code.go_name} desc = {failure.message}"
 
 
 def endpoint_texts(settings: CtlSettings) -> list[str]:

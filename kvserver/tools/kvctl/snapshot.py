@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from kvserver.client import CallFailed
 from kvserver.client.snapshot_download import SnapshotDownload
-from kvserver.tools.cli.arguments import (
-    EXIT_INTERRUPTED,
-    CommandFailed,
-    expect_count,
-    os_reason,
-)
+from kvserver.tools.cli.arguments import EXIT_INTERRUPTED, CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text

@@ -6,12 +6,7 @@ from functools import partial
 
 import click
 
-from kvserver.tools.cli.arguments import (
-    DURATION,
-    Command,
-    GlobalOption,
-    expect_count,
-)
+from kvserver.tools.cli.arguments import DURATION, Command, GlobalOption, expect_count
 from kvserver.tools.cli.output import FORMATS
 from kvserver.tools.kvctl.connection import CtlSettings
 

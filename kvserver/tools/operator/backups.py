@@ -19,6 +19,7 @@ from kvserver.tools.operator.manifests import (
     BACKUPS,
     CERTIFICATES,
     CLUSTER,
+    CONTAINER_SECURITY,
     POD_SECURITY,
     Manifest,
     backup_environment,
@@ -124,11 +125,7 @@ def backup_pod(backup: Mapping[str, Any], cluster: Mapping[str, Any], tools_imag
                     "env": environment,
                     "volumeMounts": mounts,
                     "terminationMessagePath": RESULT,
-                    "securityContext": {
-                        "allowPrivilegeEscalation": False,
-                        "readOnlyRootFilesystem": True,
-                        "capabilities": {"drop": ["ALL"]},
-                    },
+                    "securityContext": CONTAINER_SECURITY,
                 }
             ],
         },

@@ -138,6 +138,11 @@ POD_SECURITY: Manifest = {
     "fsGroupChangePolicy": "OnRootMismatch",
     "seccompProfile": {"type": "RuntimeDefault"},
 }
+CONTAINER_SECURITY: Manifest = {
+    "allowPrivilegeEscalation": False,
+    "readOnlyRootFilesystem": True,
+    "capabilities": {"drop": ["ALL"]},
+}
 
 
 def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> Manifest:
@@ -150,11 +155,7 @@ def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> 
             {"name": "tmp", "mountPath": "/tmp"},
             *mounts,
         ],
-        "securityContext": {
-            "allowPrivilegeEscalation": False,
-            "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"]},
-        },
+        "securityContext": CONTAINER_SECURITY,
     }
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime
 from typing import Any
 
 from kvserver.client.diagnosis import Health, MemberHealth
 from kvserver.client.observation import Member
+from kvserver.observability.logs import seconds_of
 from kvserver.platform.clock import utc
 from kvserver.tools.operator.manifests import CLUSTER, Manifest
 from kvserver.tools.operator.members import Report
@@ -25,14 +25,10 @@ def timestamp(wall_seconds: float) -> str:
     return utc(wall_seconds).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def seconds(text: str) -> float:
-    return datetime.fromisoformat(text).timestamp()
-
-
 def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
     """Return when each unhealthy member became so, in Unix seconds, from the previous status."""
     return {
-        member["name"]: seconds(member["unhealthySince"])
+        member["name"]: seconds_of(member["unhealthySince"])
         for member in status.get("members", [])
         if member.get("unhealthySince")
     }
@@ -67,7 +63,7 @@ def is_quorum_lost(health: Health, status: Mapping[str, Any], now: float) -> boo
     """Whether the diagnosis has found a lost quorum for QUORUM_LOST_SECONDS without a break."""
     return health.is_quorum_lost and any(
         (condition["type"], condition["reason"]) == ("Available", "QuorumLost")
-        and now - seconds(condition["lastTransitionTime"]) >= QUORUM_LOST_SECONDS
+        and now - seconds_of(condition["lastTransitionTime"]) >= QUORUM_LOST_SECONDS
         for condition in status.get("conditions", [])
     )
 

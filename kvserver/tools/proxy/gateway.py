@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from kvserver.observability.logs import Logger
-from kvserver.transport import host_and_port
+from kvserver.transport.remote import host_and_port
 
 CONNECT_SECONDS_MAX = 10.0
 PROBE_INTERVAL_SECONDS = 1.0

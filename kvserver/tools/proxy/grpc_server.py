@@ -32,7 +32,8 @@ from kvserver.tools.proxy.grpc_proxy import GrpcProxy, fetch_metrics
 from kvserver.tools.proxy.registration import Registration
 from kvserver.tools.proxy.upstream import Upstream
 from kvserver.transport import Server as Transport
-from kvserver.transport import TransportLimits, address_to_listen_at
+from kvserver.transport.limits import TransportLimits
+from kvserver.transport.sockets import address_to_listen_at
 from kvserver.transport.turns import Turns
 
 Options = Mapping[str, Any]

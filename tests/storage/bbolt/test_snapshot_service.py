@@ -99,7 +99,7 @@ def test_messages_contain_the_remaining_size() -> None:
         270_336, 237_568, 204_800, 172_032, 139_264, 106_496, 73_728, 40_960, 8_192, 0,
     ]  # fmt: skip
     assert [len(message.blob) for message in remaining] == [32_768] * 9 + [8_192]
-    last = rpc_pb2.SnapshotResponse.FromString(messages.digest(b"d" * 32))
+    last = rpc_pb2.SnapshotResponse.FromString(messages.encode(b"d" * 32))
     assert (last.blob, last.remaining_bytes, last.version) == (b"d" * 32, 0, "")
 
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from kvserver.errors import RequestError
 from kvserver.rpc.local_call import LocalStream
-from kvserver.transport import Remote
 from kvserver.transport.grpc.deadlines import expiry_seconds, expiry_status
+from kvserver.transport.remote import Remote
 from tests.support.sim.network import Fabric, Link
 
 if TYPE_CHECKING:

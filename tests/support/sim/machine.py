@@ -17,7 +17,8 @@ from typing import Any
 
 from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.core import Core, Dependencies, RaftLimits
-from kvserver.config import Config, complete
+from kvserver.config import Config
+from kvserver.config.complete import complete
 from kvserver.errors import FatalError
 from kvserver.http.peer_app import PeerApp
 from kvserver.limits import GRPC_OVERHEAD_BYTES

@@ -24,7 +24,8 @@ from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.transport import HttpRequest, HttpResponse, Remote
+from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.remote import Remote
 from tests.support.sim.world import World
 
 if TYPE_CHECKING:

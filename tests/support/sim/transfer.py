@@ -28,8 +28,9 @@ from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.storage.bbolt.spool import TEMPORARY_PREFIX
-from kvserver.transport import Server, TransportLimits
+from kvserver.transport import Server
 from kvserver.transport.acceptor import Acceptor
+from kvserver.transport.limits import TransportLimits
 from tests.support.sim.disk import Latency
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.world import Death, Violation
