@@ -1,7 +1,6 @@
 """Message handlers of candidates and pre-candidates (spec/raft.md §5).
 
-Their tables differ in one row: each counts the responses to its own kind of vote.
-"""
+The only difference: a candidate counts vote responses, and a pre-candidate pre-vote responses."""
 
 from __future__ import annotations
 

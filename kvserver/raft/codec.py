@@ -73,7 +73,7 @@ def encode_message(message: Message, entries: Sequence[bytes] | None = None) -> 
 
 
 def encode_conf_change(change: ConfChange | ConfChangeV2) -> bytes:
-    """Encode a change as the data of an entry of type `conf_change_entry_type(change)`."""
+    """Encode a configuration change as the `data` of a raft entry."""
     if isinstance(change, ConfChange):
         return raft_pb2.ConfChange(
             ID=change.id or None,

@@ -15,7 +15,7 @@ from kvserver.raft.types import EARLY_COMMIT, Message, MessageType, Role
 
 
 def min_sent(raft: Raft) -> int:
-    """The commit index that has been sent to all active members."""
+    """Return the lowest commit index that this leader has sent to any unpaused follower."""
     committed = raft.log.committed
     lacking = [
         progress.sent_commit
@@ -26,8 +26,8 @@ def min_sent(raft: Raft) -> int:
 
 
 def broadcast(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
-    """Send an empty append with the commit index to the members that may not know it. With
-    `lacking`, send it only to those that may not know that this index is committed."""
+    """Send the commit index, in an append, to the followers that may not know it. With `lacking`,
+    skip the followers that were already sent a commit index of at least `lacking`."""
     index = min(lacking, raft.log.committed)
     for member, progress in raft.tracker.progress.items():
         if member != raft.id and progress.may_lack_commit(index):
@@ -35,8 +35,8 @@ def broadcast(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
 
 
 def send(raft: Raft, member: int) -> None:
-    """Send the commit index to one member, unless it already knows the index or can derive it from
-    an early commit hint."""
+    """Send the commit index to one follower, unless the follower already knows the index or can
+    infer it from the leader's last synced index (`early_commit_hint`)."""
     progress = raft.tracker.progress.get(member)
     committed = raft.log.committed
     if (
@@ -49,8 +49,9 @@ def send(raft: Raft, member: int) -> None:
 
 
 def early_commit_hint(raft: Raft, to: int) -> Message | None:
-    """Return a message with the last index on this leader's disk, or None if the conditions of
-    spec/raft.md §6.6 don't hold. From now on, read indexes include the hinted entries."""
+    """Return a message that tells follower `to` the leader's last synced index, so that the
+    follower can commit up to it after its own sync. Return None if spec/raft.md §6.6 forbids
+    that."""
     log = raft.log
     index = log.persisted
     configuration = raft.configuration
@@ -79,12 +80,12 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
 
 
 def accept_early_commit_hint(raft: Raft) -> None:
-    """Commit the entries that are on the leader's disk and on this one (`early_commit_hint`)."""
+    """On a follower, commit the entries that both the leader and this member have synced."""
     log = raft.log
     log.commit_to(min(raft.early_commit_index, log.persisted))
 
 
 def observable_commit_index(raft: Raft) -> int:
-    """The highest index whose effects a client of any member may have seen. It is the commit index,
-    or higher after an early commit hint."""
+    """Return the highest index that any member may have committed. This exceeds the leader's commit
+    index if a follower may have committed first (`early_commit_hint`)."""
     return max(raft.log.committed, raft.early_commit_index if raft.role is Role.LEADER else 0)

@@ -57,7 +57,6 @@ class Configuration(NamedTuple):
 
 
 def restore(conf_state: ConfState) -> Configuration:
-    """The configuration a ConfState describes."""
     configuration = Configuration(
         voters=frozenset(conf_state.voters),
         voters_outgoing=frozenset(conf_state.voters_outgoing),
@@ -69,7 +68,6 @@ def restore(conf_state: ConfState) -> Configuration:
 
 
 def change(configuration: Configuration, conf_change: ConfChangeV2) -> Configuration:
-    """Returns the configuration after a change."""
     changes = conf_change.changes
     if not changes and conf_change.transition is ConfChangeTransition.AUTO:
         return _leave_joint(configuration)

@@ -21,11 +21,10 @@ class Config:
     pre_vote: bool = True
     check_quorum: bool = True
     broadcasts_commits: bool = True
-    """Whether a leader sends every new commit index at once, if necessary in appends without
-    entries. Otherwise the owner decides when (`RawNode.send_commit`); entries and heartbeats always
-    contain it."""
+    """Whether a leader sends each new commit index to its followers at once. If False, the index
+    goes out with the next entries or heartbeat, or when `RawNode.send_commit` is called."""
     supports_early_commit: bool = False
-    """Whether forwarded proposals announce that this member understands early commit hints."""
+    """Whether this member offers to commit entries once it and the leader have synced them."""
     append_bytes_max: int = limits.APPEND_BYTES_MAX
     """Size limit of the entries in one append message. It contains at least one entry."""
     inflight_appends_max: int = limits.INFLIGHT_APPENDS_MAX

@@ -35,8 +35,8 @@ def _tick_leader(raft: Raft) -> None:
 
 
 def hup(raft: Raft, is_transfer: bool = False) -> None:
-    """Start a campaign if this member may. After a leadership transfer there is no pre-vote,
-    because the leader has requested the campaign."""
+    """Start an election if this member is eligible. With `is_transfer`, the leader has requested
+    the election, so the pre-vote is skipped."""
     if raft.role is Role.LEADER or not raft.is_promotable:
         return
     # The voters aren't certain while a committed configuration change isn't applied.
@@ -58,8 +58,8 @@ def _pre_campaign(raft: Raft) -> None:
 
 
 def _campaign(raft: Raft, is_transfer: bool) -> None:
-    """Become a candidate and request votes. The vote for itself is counted by `vote_persisted`,
-    once it is on disk."""
+    """Become a candidate and request votes. The candidate's own vote only counts once it is on disk
+    (`vote_persisted`)."""
     raft.become_candidate()
     context = CAMPAIGN_TRANSFER if is_transfer else b""
     _request_votes(raft, MessageType.VOTE, raft.term, context)

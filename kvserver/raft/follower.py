@@ -102,7 +102,7 @@ def handle_snapshot(raft: Raft, message: Message) -> None:
 
 
 def _restore(raft: Raft, snapshot: Snapshot) -> bool:
-    """Replace the log with a snapshot if it is newer. Returns whether it was."""
+    """Replace the log with the leader's snapshot if needed. Return whether it was replaced."""
     log = raft.log
     if not log.committed < snapshot.index <= NUMBER_MAX:
         return False
@@ -137,7 +137,7 @@ def handle_propose(raft: Raft, message: Message) -> None:
 
 
 def handle_read_index(raft: Raft, message: Message) -> None:
-    """Forward a read to the leader. Without a leader it is dropped, and the owner retries."""
+    """Forward a read index request to the leader, or drop it if there is no leader."""
     if raft.leader != NO_ID:
         raft.send(message._replace(to=raft.leader, term=0))
 

@@ -69,7 +69,7 @@ def check_cursors(log: RaftLog) -> None:
 
 
 def check_state(raft: Raft) -> None:
-    """Check the log's cursors, and leader and vote against the role; run once per Ready."""
+    """Check the order of the log's indexes, and that leader and vote fit the member's role."""
     check_cursors(raft.log)
     role, leader = raft.role, raft.leader
     if role is Role.LEADER and leader != raft.id:

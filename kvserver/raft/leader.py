@@ -15,7 +15,7 @@ from kvserver.raft.types import NO_ID, Entry, EntryType, Message, MessageType
 
 
 def propose_datas(raft: Raft, datas: Sequence[bytes]) -> None:
-    """Append and send normal entries. Hot path: takes hundreds at once, with no work per entry."""
+    """Append one normal entry for each item of `datas`, and send the entries to the followers."""
     _check_accepts_proposals(raft)
     replication.append_datas(raft, datas, EntryType.NORMAL)
     replication.broadcast_append(raft)
@@ -48,7 +48,7 @@ def _check_accepts_proposals(raft: Raft) -> None:
 
 
 def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
-    """Whether no other change is in progress and the change fits the current configuration."""
+    """Whether the configuration change in `entry` is valid, and no other one is in progress."""
     if raft.pending_conf_index > raft.log.applied:
         return False
     leaves_joint = not codec.decode_conf_change(entry).as_v2().changes

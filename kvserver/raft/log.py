@@ -25,7 +25,7 @@ from kvserver.raft.types import ENTRY_OVERHEAD_BYTES, Entry, EntryType, Snapshot
 
 
 class PendingWrite:
-    """An unfinished disk write of one Ready: the entries up to `last_index`, term and vote."""
+    """An unfinished WAL write: the index of its last entry, and the term and vote it stores."""
 
     __slots__ = ("last_index", "number", "term", "vote")
 
@@ -109,7 +109,7 @@ class RaftLog:
         return entries[: max(fitting, 1)]
 
     def last_index_with_term_up_to(self, index: int, term: int) -> int:
-        """Highest position <= index whose term is <= term, or whose term is unknown.
+        """Return the highest index up to `index` whose term is at most `term`, or is unknown.
 
         Leader and follower use it to skip whole terms when a follower's log differs
         (spec/raft.md §6).
@@ -192,13 +192,13 @@ class RaftLog:
 
     @property
     def appliable(self) -> int:
-        """Last index that may be handed out for apply now."""
+        """Return the index of the last entry that may be applied now."""
         if self.pending_snapshot is not None:
             return self.applying
         return min(self.committed, self.persisted)
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
-        """Return the next entries to apply, and advance `applying` past them."""
+        """Return the next committed entries to apply, and mark them as being applied."""
         last = self.appliable
         if last <= self.applying:
             return []
@@ -236,8 +236,8 @@ class RaftLog:
 
     @property
     def last_pending_write(self) -> int:
-        """The number of the newest Ready that is still being written; 0 if there is none. Messages
-        that depend on the disk wait for it."""
+        """Return the sequence number of the newest `Ready` that is still being written to disk, or
+        0 if there is none."""
         return self.pending_writes[-1].number if self.pending_writes else 0
 
     def take_snapshot(self) -> Snapshot | None:
@@ -254,8 +254,7 @@ class RaftLog:
         return self.storage.slice(first, self.last_index) if first <= self.last_index else []
 
     def record_pending_write(self, number: int, term: int, vote: int) -> None:
-        """Record that Ready `number` writes the entries up to `last_index`, this term and this
-        vote."""
+        """Record that the `Ready` with this `number` writes all entries, `term` and `vote`."""
         self.pending_writes.append(PendingWrite(number, self.last_index, term, vote))
 
     def persisted_up_to(self, number: int) -> PendingWrite | None:

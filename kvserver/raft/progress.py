@@ -47,7 +47,7 @@ class Progress:
         self.sent_commit = 0
         """The highest commit index that was sent to this member, as far as the leader knows."""
         self.early_commit_index = 0
-        """The index up to which this member knows that its own disk and ours are a majority."""
+        """The leader's last synced index, as last sent to this member (`early_commit_hint`)."""
         self.inflights = inflights
 
     # -- transitions
@@ -92,12 +92,11 @@ class Progress:
 
     @property
     def may_carry_entries(self) -> bool:
-        """Whether an append may contain entries: not if the window is full."""
+        """Whether an append may contain entries: False if too many appends are unacknowledged."""
         return self.state is not ProgressState.REPLICATE or not self.inflights.is_full
 
     def sent(self, count: int, commit: int) -> None:
-        """Record that an append with `count` entries from `next` on and this commit index was
-        sent."""
+        """Record that an append was sent, with `count` entries and the commit index `commit`."""
         if commit > self.sent_commit:
             self.sent_commit = commit
         if self.state is ProgressState.REPLICATE:
@@ -129,11 +128,9 @@ class Progress:
         return True
 
     def maybe_step_back(self, rejected: int, hint: int) -> bool:
-        """Lower `next` because the append after index `rejected` was rejected, using the member's
-        `hint`. Return False if the rejection is stale.
-
-        A rejection is recognised as stale by its index, not by its order (spec/raft.md §13.5).
-        """
+        """Lower the next index to send, after the follower rejected the append that follows index
+        `rejected`. `hint` is the last index at which the logs may match. Return False if the
+        rejection is out of date (spec/raft.md §13.5)."""
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False

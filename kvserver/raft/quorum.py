@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Final
 
 INFINITE_INDEX: Final = 2**64 - 1
-"""The acknowledged index of an empty set of voters."""
+"""An index above all real ones. An empty set of voters counts as having acknowledged it."""
 
 
 class VoteResult(Enum):
@@ -21,7 +21,7 @@ class VoteResult(Enum):
 
 
 def majority_index(voters: Collection[int], acknowledged: Callable[[int], int]) -> int:
-    """Highest number that a majority of the voters has acknowledged."""
+    """Return the highest index that a majority of the voters has acknowledged."""
     if not voters:
         return INFINITE_INDEX
     ordered = sorted(map(acknowledged, voters))
@@ -31,7 +31,7 @@ def majority_index(voters: Collection[int], acknowledged: Callable[[int], int]) 
 def joint_index(
     incoming: Collection[int], outgoing: Collection[int], acknowledged: Callable[[int], int]
 ) -> int:
-    """Highest number that a majority of each half has acknowledged."""
+    """Return the highest index acknowledged by a majority of both sets of voters."""
     index = majority_index(incoming, acknowledged)
     return min(index, majority_index(outgoing, acknowledged)) if outgoing else index
 

@@ -69,7 +69,7 @@ _RESPONSES: Final = frozenset(
         MessageType.READ_INDEX_RESPONSE,
     }
 )
-"""Messages that are ignored unless they come from members (spec/raft.md §3)."""
+"""Response types, which are ignored if the sender isn't a member (spec/raft.md §3)."""
 
 
 class RawNode:
@@ -125,7 +125,7 @@ class RawNode:
 
     @property
     def has_pending_conf_change(self) -> bool:
-        """Whether a configuration change in this leader's log isn't applied here."""
+        """Whether this leader's log has a configuration change that it hasn't applied yet."""
         return self._raft.pending_conf_index > self._raft.log.applied
 
     @property
@@ -146,11 +146,10 @@ class RawNode:
         election.tick(self._raft)
 
     def step(self, message: Message) -> None:
-        """Process a message from the network.
+        """Process a raft message from another member.
 
-        Raises ProposalDropped for a proposal that can't be processed. The sender isn't informed, so
-        the owner may hold the proposal until there is a leader, or drop it.
-        """
+        Raises ProposalDropped for a forwarded proposal that can't be processed. The sender isn't
+        informed, so the caller may retry the proposal once there is a leader."""
         kind = message.type
         if kind in _LOCAL_TYPES or (message.term == 0 and kind not in _WITHOUT_TERM):
             return
@@ -184,8 +183,7 @@ class RawNode:
     def apply_conf_change(self, change: ConfChange | ConfChangeV2) -> ConfState:
         """Put a committed configuration change into effect, and return the new configuration.
 
-        An application that refuses the change passes it with node_id 0, which changes nothing.
-        """
+        To reject the change, the caller passes it with `node_id` 0, which changes nothing."""
         reconfigure.apply_conf_change(self._raft, change.as_v2())
         return self.conf_state
 
@@ -193,10 +191,9 @@ class RawNode:
         """Request the index that a linearizable read must wait for. The result appears in
         `Ready.read_states`.
 
-        Contexts must be unique in the cluster. The response never comes if a message is lost or
-        the leader changes: the owner repeats the request, with the same context so that a response
-        that is only late still counts.
-        """
+        `context` identifies the request and must be unique in the cluster. No result comes if a
+        message is lost or the leader changes. The caller should then retry with the same
+        `context`."""
         raft = self._raft
         entry = Entry(0, 0, EntryType.NORMAL, context)
         step(raft, Message(MessageType.READ_INDEX, from_=raft.id, entries=(entry,)))
@@ -241,33 +238,33 @@ class RawNode:
         return len(self._raft.tracker.progress) == 1
 
     def min_known_commit(self) -> int:
-        """The commit index that all active members have been sent."""
+        """Return the lowest commit index that this leader has sent to any unpaused follower."""
         return commits.min_sent(self._raft)
 
     def broadcast_commit(self, lacking: int = INFINITE_INDEX) -> None:
-        """Send an empty append with the commit index to the members that may not know it. With
-        `lacking`, send it only to those that may not know that this index is committed."""
+        """Send the commit index, in an append, to the followers that may not know it. With
+        `lacking`, skip the followers that were already sent a commit index of at least
+        `lacking`."""
         if self._raft.role is Role.LEADER:
             commits.broadcast(self._raft, lacking)
 
     def send_commit(self, member: int) -> None:
-        """Send the commit index to one member, unless it already knows the index or can derive it
-        from an early commit hint."""
+        """Send the commit index to one follower, unless the follower already knows the index or can
+        infer it from the leader's last synced index (`early_commit_hint`)."""
         if self._raft.role is Role.LEADER:
             commits.send(self._raft, member)
 
     def early_commit_hint(self, member: int) -> Message | None:
-        """Return an early commit hint for `member`: a message with the last index on this leader's
-        disk. Return None if the two members would not be a majority. The member must support
-        hints."""
+        """Return a message that lets `member` commit the leader's synced entries after its own
+        sync, or None if that is unsafe. Only for members with `Config.supports_early_commit`."""
         if self._raft.role is not Role.LEADER:
             return None
         return commits.early_commit_hint(self._raft, member)
 
     @property
     def observable_commit_index(self) -> int:
-        """The highest index whose effects a client of any member may have seen. It is the commit
-        index, or higher after an early commit hint."""
+        """Return the highest index that any member may have committed. This exceeds the leader's
+        commit index if a follower may have committed first (`early_commit_hint`)."""
         return commits.observable_commit_index(self._raft)
 
     # -- outputs
@@ -291,7 +288,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Return the work that is due now. It isn't returned again. See Ready and plan_ready."""
+        """Return the new entries to write or apply and the messages to send, each only once."""
         raft = self._raft
         log = raft.log
         invariants.check_state(raft)
@@ -331,7 +328,7 @@ class RawNode:
         return ready
 
     def persisted(self, number: int) -> None:
-        """Report that all Readys up to `number` are on the local disk."""
+        """Report that every `Ready` up to the sequence number `number` is on the local disk."""
         raft = self._raft
         finished = raft.log.persisted_up_to(number)
         if finished is None:

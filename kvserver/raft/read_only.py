@@ -36,26 +36,26 @@ class ReadOnly:
 
     def __init__(self) -> None:
         self.requested = 0
-        """The number of the latest read in this term."""
+        """The sequence number of the latest read index request in this term."""
         self.postponed: list[tuple[int, bytes]] = []
-        """(from, context) of reads that wait for the first commit of the term."""
+        """The (member ID, context) of each read that waits for the first commit of the term."""
         self._pending: deque[PendingRead] = deque()
         self._echoed: dict[int, int] = {}
 
     def add(self, from_: int, context: bytes, commit: int) -> None:
-        """Record a read; it may be answered with `commit` once confirmed."""
+        """Queue a read, whose read index is `commit` once a majority confirms the leader."""
         self.requested += 1
         self._pending.append(PendingRead(self.requested, from_, context, commit))
 
     @property
     def heartbeat_context(self) -> bytes:
-        """The context that the next heartbeat contains; empty if no read waits."""
+        """Return the newest waiting read's sequence number for a heartbeat; empty if none."""
         if not self._pending:
             return b""
         return self.requested.to_bytes(_CONTEXT_BYTES, "little")
 
     def echoed(self, from_: int, context: bytes) -> None:
-        """Record the context of a member's heartbeat response."""
+        """Record that member `from_` has confirmed the reads up to the number in `context`."""
         if len(context) == _CONTEXT_BYTES:
             number = int.from_bytes(context, "little")
             if self._echoed.get(from_, 0) < number <= self.requested:

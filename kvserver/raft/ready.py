@@ -31,15 +31,14 @@ class Ready(NamedTuple):
     entries: list[Entry]
     """Entries to write to the WAL. They replace existing entries from the first one's index on."""
     must_sync: bool
-    """Whether persisted() has to be called for this Ready, because entries, term, vote or snapshot
-    must be on disk before messages that depend on them are sent. If False, there is at most a
-    commit index to write, which may be lost."""
+    """Whether this Ready must be synced to disk and then reported with `RawNode.persisted`. If
+    False, at most a new commit index has to be written, and losing that is harmless."""
     committed_entries: list[Entry]
     """Entries to apply. All of them are on the local disk."""
     read_states: list[ReadState]
     messages_now: list[Message]
     """Messages that may be sent before anything of this Ready is written."""
     messages_after_persist: list[Message]
-    """Messages that may be sent once persisted(n) has been called with n >= after_persist."""
+    """Messages to send only after the Ready numbered `after_persist` is on disk."""
     after_persist: int
-    """Number of the newest Ready, this one or an earlier one, that waits for the disk."""
+    """The number of the newest Ready that isn't on disk yet, possibly this one."""

@@ -8,7 +8,7 @@ from kvserver.raft.types import NO_ID, ConfChangeV2, EntryType, Role
 
 
 def apply_conf_change(raft: Raft, change: ConfChangeV2) -> None:
-    """Adopt the configuration after a change; a leader sends it to all members."""
+    """Switch to the configuration that results from a committed configuration change."""
     raft.tracker.adopt(confchange.change(raft.configuration, change), raft.log.last_index)
     if raft.role is not Role.LEADER:
         return

@@ -15,8 +15,7 @@ from kvserver.raft.types import Entry, EntryType, Message, MessageType, ReadStat
 def append_datas(raft: Raft, datas: Sequence[bytes], kind: EntryType) -> None:
     """Append one entry for each item of `datas`, with consecutive indexes and the current term.
 
-    Hot path: map and zip build the tuples without a bytecode per entry (0.13 against 0.28 us).
-    """
+    For speed, the entries are built with `map` and `zip` instead of a Python loop."""
     rows = zip(count(raft.log.last_index + 1), repeat(raft.term), repeat(kind), datas)
     raft.log.append(list(map(tuple.__new__, repeat(Entry), rows)))
 
@@ -61,8 +60,7 @@ def maybe_commit(raft: Raft) -> bool:
 
 
 def maybe_commit_and_broadcast(raft: Raft) -> None:
-    """Like `maybe_commit`, and send the new commit index to all members, unless the owner does
-    that."""
+    """Commit what a majority has. With `Config.broadcasts_commits`, tell the followers."""
     if maybe_commit(raft) and raft.config.broadcasts_commits:
         broadcast_append(raft)
 
@@ -144,8 +142,8 @@ def broadcast_heartbeat(raft: Raft) -> None:
 
 
 def request_read(raft: Raft, from_: int, context: bytes) -> None:
-    """Start a read. It is postponed until the first commit of the term. A sole voter responds
-    immediately; other leaders send heartbeats to confirm it."""
+    """Start a read index request on the leader. The request waits for the first commit of the term.
+    Then heartbeats confirm the leadership, unless the leader is the only voter."""
     if not has_committed_in_term(raft):
         raft.read_only.postponed.append((from_, context))
     elif raft.tracker.sole_voter == raft.id:

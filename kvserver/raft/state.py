@@ -28,9 +28,8 @@ _AFTER_PERSIST: Final = frozenset(
         MessageType.PRE_VOTE_RESPONSE,
     }
 )
-"""Messages that depend on what is on disk (spec/raft.md §2). This includes requests for votes: a
-leader that forgets its term in a crash could be elected again in the same term, with other entries
-(§5)."""
+"""Message types that may only be sent after the current state is on disk (spec/raft.md §2). Vote
+requests are included, or a member could win the same term twice after a crash (§5)."""
 
 
 class Raft:
@@ -75,8 +74,8 @@ class Raft:
         self.pending_conf_index = 0
         """Index of the last conf change that may be unapplied (leader only)."""
         self.early_commit_index = 0
-        """On a leader, the highest index that a follower may have committed because of a hint. On a
-        follower, the last index known to be on the leader's disk."""
+        """The leader's last synced index, as sent or received in an `early_commit_hint`. A follower
+        may commit up to this index once it has synced the same entries."""
         self.read_only = ReadOnly()
         self.read_states: list[ReadState] = []
         self.messages_now: list[Message] = []
@@ -118,8 +117,7 @@ class Raft:
     # -- sending
 
     def send(self, message: Message) -> None:
-        """Queue a message with this member as sender. Messages that depend on the disk wait for
-        it."""
+        """Queue a message from this member. Votes and acknowledgements wait for the disk write."""
         if message.from_ == NO_ID:
             message = message._replace(from_=self.id)
         if message.type in _AFTER_PERSIST:

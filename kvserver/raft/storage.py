@@ -29,12 +29,9 @@ class MemoryStorage:
         entries: Iterable[Entry] = (),
         conf_state: ConfState | None = None,
     ) -> None:
-        """Start with the state that was read from disk. `conf_state` is the configuration at the
-        applied index; the default is that of the snapshot.
-
-        The entries are those after the snapshot. hard_state and conf_state are the initial ones;
-        they are not kept up to date here.
-        """
+        """Start with the state that was read from disk; `entries` are those after the snapshot.
+        `conf_state` is the configuration at the applied index, by default the snapshot's. This
+        object never updates `hard_state` and `conf_state`."""
         self.snapshot = snapshot or Snapshot(0, 0, ConfState())
         self.hard_state = hard_state
         self.conf_state = self.snapshot.conf_state if conf_state is None else conf_state
@@ -84,12 +81,11 @@ class MemoryStorage:
         del self.entries[index - self.offset - 1 :]
 
     def create_snapshot(self, index: int, conf_state: ConfState, data: bytes = b"") -> Snapshot:
-        """Store the state at `index` as the snapshot for followers that lag.
+        """Store a snapshot at `index`, for followers that need compacted entries.
 
-        The index must be applied, and no received snapshot may wait for installation. The transport
-        replaces it with the current state when it sends it, because a new member ignores a snapshot
-        whose configuration doesn't contain it (spec/raft.md §6.4).
-        """
+        `index` must be applied, and no received snapshot may be waiting for installation. The
+        transport sends the current state instead, because a new member ignores a snapshot that
+        doesn't list it as a member (spec/raft.md §6.4)."""
         check(index >= self.snapshot.index, "snapshot %d behind %d", index, self.snapshot.index)
         term = self.term(index)
         check(term is not None, "snapshot at %d, last entry %d", index, self.last_index)

@@ -19,13 +19,13 @@ NO_ID: Final = 0
 """The ID that stands for no member."""
 
 CAMPAIGN_TRANSFER: Final = b"CampaignTransfer"
-"""Context of a vote request in a leader transfer; it overrides the lease rule."""
+"""Marks a vote request of a leader transfer, which is granted despite an active leader."""
 
 EARLY_COMMIT: Final = b"EarlyCommit"
-"""Context of an early commit hint: an append without entries, whose index is on the leader's disk
-(spec/raft.md §6.6). A member that doesn't know the context sees an ordinary empty append."""
+"""The `context` of an empty append whose index the leader has synced. The follower may commit up to
+that index after its own sync (spec/raft.md §6.6). Other implementations ignore it."""
 SUPPORTS_EARLY_COMMIT: Final = b"SupportsEarlyCommit"
-"""Context of a forwarded proposal whose sender understands early commit hints."""
+"""The `context` of a forwarded proposal whose sender understands `EARLY_COMMIT` appends."""
 
 
 class EntryType(IntEnum):
@@ -109,7 +109,7 @@ class SoftState(NamedTuple):
 
 
 class ConfState(NamedTuple):
-    """A configuration as stored and sent; IDs ascending."""
+    """The voters and learners of a cluster as they are stored and sent, with ascending IDs."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()

@@ -34,10 +34,10 @@ FILES: Final = 8
 """The maximum number of log files. The oldest file is deleted as a whole."""
 AUTHOR_BITS: Final = 32
 LATE: Final = 1 << (AUTHOR_BITS - 1)
-"""The flag of a record whose revision may have been written long before the recorded time."""
+"""The flag of a record that this member may have applied long after the client wrote it."""
 AUTHOR_MASK: Final = LATE - 1
 LATE_SKIPPED_MAX: Final = 1000
-"""The maximum number of late records that `revision_at` skips to find an upper bound."""
+"""The maximum number of records with the `LATE` flag that `revision_at` skips."""
 
 
 class Author(NamedTuple):
@@ -52,8 +52,7 @@ class Author(NamedTuple):
 
 
 class KnownAuthor:
-    """The author entry of a client connection, kept for its next request. It is valid as long as
-    user and request type stay the same."""
+    """A connection's cached author, reused while its user and request type stay the same."""
 
     __slots__ = ("batch", "entry", "kind", "user")
 
@@ -74,8 +73,8 @@ class AuthorLog:
         call_later: Callable[[float, Callable[[], None]], Any] | None = None,
         requests: Mapping[Any, str] | None = None,
     ) -> None:
-        """Without `bytes_max`, nothing is recorded and no clock is needed. `seconds_max` is the
-        retention time; 0 means no limit. `requests` maps request types to their names."""
+        """Open the log. With `bytes_max` 0, nothing is recorded. `seconds_max` is the retention
+        time (0: no limit). `requests` maps request types to their names."""
         self.is_enabled = bytes_max > 0
         self._directory = directory
         self._file_bytes_max = max(bytes_max // FILES, ENTRY_BYTES)
@@ -88,7 +87,7 @@ class AuthorLog:
         self._seconds = 0
         """The Unix time of the revisions in `_entries`."""
         self._batch = object()
-        """A token for the current batch, replaced by each flush."""
+        """A marker that each flush replaces, which invalidates every cached `KnownAuthor`."""
         self._known_without_peer: KnownAuthor | None = None
         self._numbers: dict[tuple[str, str, str], int] = {}
         self._new_authors: list[tuple[str, str, str]] = []
@@ -117,9 +116,8 @@ class AuthorLog:
     def record(
         self, revision: int, remote: Any, user: str, kind: int, is_late: bool = False
     ) -> None:
-        """Record the author of a revision (hot path). `remote` is None if the client is unknown. An
-        existing record is kept, because after a crash the entry is applied again without its
-        client."""
+        """Record who wrote a revision. `remote` is the client's connection, or None if unknown. A
+        revision that is applied again after a crash keeps its first record."""
         if not self._entries or revision != self._last + 1:
             if revision <= self._last:
                 return
@@ -136,7 +134,7 @@ class AuthorLog:
         self._entries.append(known.entry | LATE if is_late else known.entry)
 
     def _begin_batch(self) -> None:
-        """Flush, and start a batch of consecutive revisions that ends with the current second."""
+        """Flush the buffered records, and schedule the next flush for the end of this second."""
         self.flush()
         assert self._wall is not None and self._call_later is not None
         now = self._wall()
@@ -158,7 +156,7 @@ class AuthorLog:
         return known
 
     def flush(self) -> None:
-        """Write the new entries. A disk error loses these entries and has no other effect."""
+        """Write the buffered author records. A disk error only loses these records."""
         authors, self._entries = self._entries, []
         if not authors:
             return
@@ -180,8 +178,8 @@ class AuthorLog:
         self._size += len(entries) * entries.itemsize
 
     def _begin_file(self, entries: array[int]) -> None:
-        """Start a new file, and delete the oldest ones if necessary. Author numbers are per file,
-        so `entries` are renumbered."""
+        """Start a new log file, and delete the oldest files if necessary. Each file has its own
+        list of authors, so the author numbers in `entries` are reassigned."""
         known = list(self._numbers)
         used = sorted({number & AUTHOR_MASK for number in entries[1::2]})
         renumbered = {number: position for position, number in enumerate(used)}

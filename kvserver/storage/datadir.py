@@ -101,8 +101,8 @@ class DataDirLock:
         self._handle = handle
 
     def release(self) -> None:
-        """Release the lock. Before that, give files that root has created to the directory's owner,
-        and remove Keydeck's files if the directory is still etcd's."""
+        """Release the lock. First, give files created by root to the directory's owner. If the
+        directory still has etcd's database, also remove Keydeck's own files."""
         fs, layout = self._fs, self._layout
         with suppress(OSError):
             if holds_etcd_database(fs, layout):
@@ -140,12 +140,11 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
 
 @contextmanager
 def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
-    """Keep etcd from opening its database, if the directory has one. Raises `DataDirLocked` if etcd
+    """Lock etcd out of the data directory during the `with` block. Raises `DataDirLocked` if etcd
     is running.
 
-    Both locks are checked: etcd doesn't lock the database during a defragmentation, and its WAL,
-    which is always locked, may be in a directory that the caller doesn't know.
-    """
+    Both the database lock and the WAL lock are checked. etcd doesn't lock its database during a
+    defragmentation, and its WAL may be in a directory that the caller doesn't know."""
     if not holds_etcd_database(fs, layout):
         yield
         return
@@ -235,7 +234,7 @@ def _check_format(fs: FileSystem, layout: DataDir) -> None:
 
 
 def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
-    """Reject data that another program has written."""
+    """Raise `DataDirError` if a directory without a format file has a database or a WAL."""
     if not fs.exists(layout.database):
         if fs.is_dir(layout.wal) and any(n.endswith(".wal") for n in fs.listdir(layout.wal)):
             raise DataDirError(
@@ -259,8 +258,8 @@ def holds_etcd_database(fs: FileSystem, layout: DataDir) -> bool:
 
 @contextmanager
 def replacing_database(fs: FileSystem, layout: DataDir) -> Iterator[str]:
-    """Yields the path for a new database, which then replaces the old one in one step and gets its
-    owner and mode. After an error it is deleted; after a crash `remove_leftovers` does that."""
+    """Yield a path at which to build a new database. On success, the new file atomically replaces
+    the old database and gets its owner and mode. On an error, the new file is deleted."""
     new = layout.database + ".tmp.new"
     try:
         yield new

@@ -93,7 +93,7 @@ class FileSystem(Protocol):
         """Make the directory's entries durable."""
 
     def mode(self, path: str) -> int:
-        """The permission bits."""
+        """Return the permission bits of `path`."""
 
     def set_mode(self, path: str, mode: int) -> None: ...
 

@@ -14,20 +14,19 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Final, NamedTuple, Protocol
 
 Pair = tuple[bytes, bytes]
-"""A key and its value, or a revision key and its record."""
+"""A table row as (key, value). In the key table: (revision key, encoded KeyValue)."""
 
 Pause = AbstractContextManager[object]
-"""A context manager around a slice of many small LMDB calls. In the flush thread, entering it
-pauses the event loop, because py-lmdb releases the GIL around every call, and next to a busy loop
-it takes a millisecond to get it back."""
+"""A context manager that pauses the event loop while the flush thread makes many small LMDB calls.
+Each call releases the GIL, and a busy event loop would keep the GIL for a millisecond."""
 
 NO_PAUSE: Final[Pause] = nullcontext()
 """A `Pause` that does nothing, for tests, tools, startup and shutdown, which have no event loop."""
 
 
 class AppliedPosition(NamedTuple):
-    """The position in the raft log that the stored state corresponds to. It is written in the same
-    transaction as the changes up to it."""
+    """The last raft entry that was applied to the stored data. The position and the data are
+    written in one transaction."""
 
     consistent_index: int = 0
     term: int = 0
@@ -59,7 +58,7 @@ class Span(NamedTuple):
 
 
 Upcoming = Sequence[bytes] | Span
-"""Records that are read next: their revision keys, or the span of a scan."""
+"""The records that a reader needs next: a list of revision keys, or a key range."""
 
 
 class ReadAheadJob(Protocol):
@@ -72,54 +71,52 @@ class ReadAheadJob(Protocol):
 
 
 class Snapshot(Protocol):
-    """A read-only view of one moment. Close it soon, because it keeps pages from being reused."""
+    """A read-only view of the database at one moment. While it is open, the file may grow."""
 
     @property
     def applied_position(self) -> AppliedPosition: ...
 
     def items(self, table: str) -> Iterator[list[Pair]]:
-        """Yield all rows of a table in ascending order, in slices of about 1,000 pairs or 1 MB."""
+        """Yield all rows of a table in ascending order, in lists of about 1,000 rows or 1 MB."""
 
     def close(self) -> None: ...
 
 
 class Backend(Protocol):
-    """The tables of one member."""
+    """The interface of a member's database: MVCC records, and small tables such as leases."""
 
     # Records of the key table
 
     def append(self, revision_key: bytes, record: bytes) -> None:
-        """Add a record. Its key must be higher than all keys before it."""
+        """Add an MVCC record. `revision_key` must be higher than all stored revision keys."""
 
     def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
-        """Add a large batch of tombstones in constant time. Their revision keys must ascend, and
-        the sequence must never change. Scans and snapshots contain them; `get` may not find
-        them."""
+        """Add many deletion records in constant time. Their revision keys must ascend, and the
+        caller must not modify `tombstones` later. `scan` finds these records; `get` may not."""
 
     def get(self, revision_key: bytes) -> bytes | None: ...
 
     def get_many(self, revision_keys: Sequence[bytes]) -> list[bytes]:
-        """The records of these keys, in the same order. A missing one is a FatalError, because the
-        index contains only keys of existing records."""
+        """Return the MVCC records for these revision keys, in the same order. Raises FatalError if
+        a record is missing."""
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
-        """At most `limit` records with first <= key < last, ascending. With `bytes_max`, the
-        record that reaches this total size is the last one."""
+        """Return at most `limit` records with first <= key < last, in ascending order. The list
+        ends early once its total size reaches `bytes_max`."""
 
     def scan_all(self) -> Iterator[list[Pair]]:
-        """Yield all records in ascending order and in slices, to rebuild the index at startup. The
-        backend must not change during the iteration."""
+        """Yield all MVCC records in ascending order, a list at a time, to rebuild the key index at
+        startup. The backend must not change during the iteration."""
 
     reads_ahead: bool
-    """Whether reads need read-ahead, because the database doesn't fit into memory. Readers then
-    call `begin_read_ahead`, and continue when it returns None or its job has run."""
+    """Whether records must be loaded by another thread before the event loop reads them
+    (`begin_read_ahead`). This is needed when the database doesn't fit into memory."""
 
     def set_reads_ahead(self, value: bool) -> None:
-        """Turn read-ahead on or off. Every call clears the list of records known to be in
-        memory."""
+        """Set `reads_ahead`, and forget which records are known to be in memory."""
 
     def begin_read_ahead(self, upcoming: Upcoming) -> ReadAheadJob | None:
-        """A job that reads these records; None if they are in memory."""
+        """Return a job that loads the records from disk, or None if they are already in memory."""
 
     def finish_read_ahead(self, job: ReadAheadJob) -> None: ...
 
@@ -141,38 +138,37 @@ class Backend(Protocol):
     # Durability
 
     def set_applied_position(self, consistent_index: int, term: int, conf_state: bytes) -> None:
-        """Record that the changes so far are those of the entries up to `consistent_index`. An
-        empty `conf_state` keeps the previous one. A flush writes the newest position, so call this
-        after each applied entry or batch, before the next `begin_flush`."""
+        """Record that the raft entries up to `consistent_index` are applied. An empty `conf_state`
+        keeps the previous configuration. Call this after applying entries and before the next
+        `begin_flush`."""
 
     @property
     def applied_position(self) -> AppliedPosition:
-        """The newest applied position, which may not be flushed yet."""
+        """Return the position of the last applied raft entry, even if it isn't flushed yet."""
 
     @property
     def durable_index(self) -> int:
-        """The consistent index that is on disk and would survive a crash."""
+        """Return the index of the last raft entry whose changes are flushed to disk."""
 
     @property
     def pending_records(self) -> int:
-        """Number of changes that the next flush would write; the applied position doesn't count."""
+        """Return the number of buffered row changes that the next flush would write."""
 
     @property
     def pending_bytes(self) -> int:
-        """The size of the records that aren't flushed yet. A quota check may add it to
-        `size_bytes`, which only changes with a flush."""
+        """Return the size of the records that aren't flushed yet. `size_bytes` excludes them."""
 
     def begin_flush(self) -> Job | None:
-        """Start a new active buffer, and return a job that writes the previous one. None if nothing
-        has changed, not even the applied position, or if a job is in progress."""
+        """Return a job that writes the buffered changes to disk. Return None if there is nothing to
+        write, or if another job is in progress."""
 
     def finish_flush(self, job: Job) -> int:
-        """Finish a flush after its job has run, so that reads use the written state. Return the
-        durable consistent index."""
+        """Complete a flush on the event loop after `job` has run. Return the index of the last raft
+        entry whose changes are now on disk."""
 
     def begin_defragment(self) -> Job | None:
-        """A job that rewrites the file without its free pages. Flush first: buffered changes stay
-        in the buffers. Until `finish_defragment`, `begin_flush` returns None."""
+        """Return a job that rewrites the database file without its free pages. The job doesn't
+        write buffered changes, and no flush can start until `finish_defragment`."""
 
     def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
         """Switch to the defragmented file. Return the result, and a job for the flush thread that
@@ -201,7 +197,7 @@ class FileBackend(Backend, Protocol):
 
     @property
     def removed_temporaries(self) -> tuple[str, ...]:
-        """Temporary files of an earlier process that were removed when this was opened."""
+        """The leftover temporary files that were deleted when this database was opened."""
 
     def adopt(self, path: str) -> Job:
         """Replace this database with the complete file at `path`, and drop all buffers. No job may

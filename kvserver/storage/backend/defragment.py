@@ -82,7 +82,7 @@ class DefragmentJob:
 
 
 class CloseJob:
-    """Unmaps a file that is no longer read."""
+    """Closes a replaced LMDB file in the flush thread, because unmapping it is slow."""
 
     def __init__(self, environment: Environment | None) -> None:
         self._environment = environment

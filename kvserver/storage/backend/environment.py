@@ -28,8 +28,8 @@ META_PAGES: Final = 2
 TEMPORARY: Final = ".tmp."
 LOCK: Final = "-lock"
 PARTIAL_FLUSH: Final = b"partialFlush"
-"""A key in LMDB's main database, left by a crash of an earlier Keydeck that split flushes into
-several transactions. Its value is the revision key of the first record of the incomplete flush."""
+"""The LMDB key that marks an incomplete flush; its value is the flush's first revision key. Only
+older Keydeck releases, which split a flush into several transactions, wrote this marker."""
 
 RESTORE_HINT = (
     "Restore this member from a backup, or remove its data directory and add it to the cluster "
@@ -47,8 +47,7 @@ class Environment:
         self.snapshots = 0
         """Number of open snapshots, counted on the event loop."""
         self.is_retired = False
-        """Whether another environment has replaced this one. It then closes with its last
-        snapshot."""
+        """Whether this file was replaced. A replaced file is closed when no snapshot reads it."""
         is_new = not os.path.exists(path)
         with lmdb_errors(f"cannot open the backend {path}"):
             self.lmdb = lmdb.open(
@@ -80,8 +79,8 @@ class Environment:
                 self._roll_back_partial_flush(txn)
 
     def _roll_back_partial_flush(self, txn: lmdb.Transaction[bytes]) -> None:
-        """Delete the records of a partial flush and its marker, if there is one. The WAL still has
-        their entries."""
+        """Delete the records of a flush that a crash left incomplete. The WAL still has the raft
+        entries that wrote these records."""
         marker, records = txn.pop(PARTIAL_FLUSH), txn.cursor(self.tables[KEY])
         while marker is not None and records.last() and records.key() >= marker:
             records.delete()
@@ -100,7 +99,7 @@ class Environment:
         return True
 
     def _verify_tables(self) -> None:
-        """Read the trees of all tables once. If the end of the file is missing, this fails."""
+        """Read every table once, so that a truncated file raises an error now."""
         with self.lmdb.begin() as txn:
             for table, handle in self.tables.items():
                 found = sum(1 for _ in txn.cursor(handle))
@@ -113,8 +112,7 @@ class Environment:
         return self.lmdb.begin(db=self.tables[KEY])
 
     def in_use_bytes(self, txn: lmdb.Transaction[bytes]) -> int:
-        """The space in use as `txn` sees it: the pages of all trees and two meta pages. A compact
-        copy has the same size."""
+        """Return the size of the database without its free pages, as `txn` sees it."""
         pages = META_PAGES
         for handle in (self._main, *self.tables.values()):
             stat = txn.stat(handle)
@@ -128,8 +126,7 @@ class Environment:
         return (last_page + 1) * self.page_bytes
 
     def release(self) -> None:
-        """Record that a snapshot was closed. Close a retired environment after its last
-        snapshot."""
+        """Count one snapshot as closed. After the last one, close the file if it was replaced."""
         self.snapshots -= 1
         if self.is_retired and not self.snapshots:
             self.close()
@@ -171,22 +168,21 @@ def temporary_path(path: str, number: int) -> str:
 
 
 def create_file(path: str) -> int:
-    """Create an empty, private file for synchronous writes. Otherwise a large copy would end with
-    one long sync that delays the WAL's syncs (for 500 MB, their p99 was 50 ms instead of 15 ms)."""
+    """Create an empty file that syncs every write, and return its descriptor. One long sync at the
+    end of a large copy would delay the WAL's syncs."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_DSYNC
     return os.open(path, flags, FILE_MODE)
 
 
 def discard(path: str) -> None:
-    """Delete the files of a copy that wasn't completed, and its lock file."""
+    """Delete an incomplete copy of the database, and the copy's lock file."""
     for name in (path, path + LOCK):
         with suppress(FileNotFoundError):
             os.unlink(name)
 
 
 def rename_over(new: str, old: str) -> None:
-    """Replace the files of one environment with those of another open one. This includes the lock
-    file, whose reader table belongs to the pages of its own database."""
+    """Rename the LMDB file `new` over `old`, and do the same with their lock files."""
     os.rename(new, old)
     os.rename(new + LOCK, old + LOCK)
     sync_directory(os.path.dirname(old))

@@ -24,7 +24,7 @@ MAGIC_OFFSET = 16
 
 
 class FileReader:
-    """The tables of a file as they were when it was opened. Made by `open_file`."""
+    """Reads the tables of a backend file as they were when `open_file` opened it."""
 
     def __init__(self, environment: lmdb.Environment, txn: lmdb.Transaction[bytes]) -> None:
         self._environment = environment
@@ -46,13 +46,13 @@ class FileReader:
         return self._txn.cursor(self._handles[table])
 
     def items(self, table: str) -> Iterator[list[Pair]]:
-        """Yield the rows of a table in ascending order, in slices."""
+        """Yield the rows of a table in ascending order, a list of rows at a time."""
         pieces = slices(self._pairs(table), PIECE_PAIRS)
         return full_names(pieces) if table in NAMED_TABLES else pieces
 
     def _pairs(self, table: str) -> Iterator[Pair]:
-        """Yield the rows of a table and check their number, because LMDB ends an iteration at a
-        zeroed page without an error."""
+        """Yield the rows of a table, and fail if there are fewer than LMDB's statistics say. LMDB
+        itself stops at a zeroed page without an error."""
         count = 0
         for pair in self._cursor(table).iternext():
             count += 1
@@ -72,7 +72,7 @@ class FileReader:
         return self._txn.stat(self._handles[table])
 
     def copy(self, descriptor: int) -> None:
-        """Write the whole file without its free pages."""
+        """Write a copy of the database, without its free pages, to a file descriptor."""
         self._environment.copyfd(descriptor, compact=True)
 
 

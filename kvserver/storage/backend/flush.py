@@ -25,12 +25,12 @@ from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, s
 
 
 class FlushJob:
-    """Writes a frozen buffer, whose rows include the applied position, to an environment."""
+    """Writes the changes of one write buffer to the LMDB file, in one transaction."""
 
     def __init__(
         self, environment: Environment, buffer: WriteBuffer, reads_ahead: bool = False
     ) -> None:
-        """With `reads_ahead`, the records to remove may have to be read from the disk first."""
+        """With `reads_ahead`, records are loaded from disk before the job deletes them."""
         self.environment = environment
         self.reads_ahead = reads_ahead
         self.buffer = buffer
@@ -65,7 +65,7 @@ class FlushJob:
                     )
 
     def _write_changes(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:
-        """Write the removals and the small tables, then compute the size in use."""
+        """Delete compacted records, update all tables but the key table, and measure the size."""
         tables = self.environment.tables
         for keys in slices(self.buffer.removed, FLUSH_SLICE_REMOVALS):
             if self.reads_ahead:  # load the pages without pausing the event loop

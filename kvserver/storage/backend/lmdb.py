@@ -48,8 +48,8 @@ from kvserver.storage.backend.write_buffer import (
 )
 
 BULK_RECORDS: Final = 100
-"""Records per slice of `scan_all`. A slice this small stays in the CPU cache; with 10,000, building
-the index takes 50 % longer."""
+"""The number of records in each list that `scan_all` yields. A list this small stays in the CPU
+cache, which speeds up building the key index."""
 
 
 class LmdbBackend:

@@ -33,10 +33,9 @@ def stored_key(name: bytes) -> bytes:
 
 
 def full_names(pieces: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
-    """Restore the full names in the rows of a user or role table, and sort the rows by name."""
+    """Yield the rows of a user or role table, sorted, with shortened names restored in full."""
     same_prefix: list[Pair] = []
-    """Rows whose stored keys begin with the same bytes. They are sorted when all of them have been
-    read."""
+    """Rows whose shortened names begin alike, collected to be sorted by full name."""
     for piece in pieces:
         rows: list[Pair] = []
         for key, record in piece:
@@ -53,7 +52,7 @@ def full_names(pieces: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
 
 
 def full_name(key: bytes, record: bytes) -> bytes:
-    """The name that is stored under `key` with this record."""
+    """Return the user or role name of a row, whose `key` may be a shortened form of the name."""
     if len(key) < STORED_KEY_BYTES_MAX:
         return key
     try:

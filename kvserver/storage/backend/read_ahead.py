@@ -16,7 +16,7 @@ from kvserver.storage.backend.environment import Environment, lmdb_errors
 
 RESIDENT_KEYS_MAX: Final = 50_000
 _MAJOR_FAULTS: Final = 7
-"""Position of `ru_majflt`, whose attribute takes longer to read."""
+"""The index of `ru_majflt` in `getrusage`'s result; indexing is faster than the attribute."""
 
 
 def major_faults() -> int:
@@ -55,10 +55,9 @@ class ReadAheadJob:
 
 
 class ResidentRecords:
-    """Records that were read a short while ago, whose pages are therefore in memory.
+    """Remembers which records were read recently, and so are probably still in memory.
 
-    Two generations: when the younger one is full, the older one is forgotten.
-    """
+    The keys are kept in two sets. When the newer set is full, the older set is dropped."""
 
     __slots__ = ("_older", "_younger")
 

@@ -19,9 +19,8 @@ from kvserver.storage.backend.write_buffer import WriteBuffer, record_slices, ro
 
 
 class LmdbSnapshot:
-    """A read-only view of an LMDB transaction and of frozen write buffers, oldest first. The event
-    loop opens and closes it. The flush thread may read its items, with a pause around each step of
-    the iteration."""
+    """A read-only view of the database at one moment, including unflushed changes. The event loop
+    opens and closes the view. The flush thread may read it while the event loop is paused."""
 
     def __init__(
         self,

@@ -23,8 +23,8 @@ T = TypeVar("T")
 
 
 class WriteBuffer:
-    """The changes for one flush. The backend updates `records` and `record_bytes` directly, which
-    saves a call (0.1 us of a put's 10 us)."""
+    """The database changes that the next flush writes. For speed, the backend updates `records` and
+    `record_bytes` directly."""
 
     __slots__ = ("_sorted_keys", "record_bytes", "records", "removed", "tables", "tombstones")
 
@@ -35,7 +35,7 @@ class WriteBuffer:
         """The tombstones of large deletions, one sequence per deletion. They are not in
         `records`."""
         self.removed: dict[bytes, None] = {}
-        """Compacted keys that are in an older layer or in `tombstones`, in the order of removal."""
+        """The revision keys of compacted records that the flush must delete from LMDB."""
         self.tables: dict[str, dict[bytes, bytes | None]] = {table: {} for table in SMALL_TABLES}
         """The changed rows by table; None is a deletion. The applied position is stored in
         `meta`."""
@@ -47,8 +47,7 @@ class WriteBuffer:
 
     @property
     def pending_records(self) -> int:
-        """The number of changes, without the applied position. It is read after each applied entry,
-        so it avoids a generator, which would take 50 % longer."""
+        """Return the number of buffered row changes, not counting the applied raft position."""
         meta = self.tables[META]
         position_rows = (CONSISTENT_INDEX in meta) + (TERM in meta) + (CONF_STATE in meta)
         rows = sum(map(len, self.tables.values()))
@@ -57,7 +56,7 @@ class WriteBuffer:
         return len(self.records) + len(self.removed) + rows - position_rows
 
     def remove(self, revision_keys: Iterable[bytes]) -> None:
-        """Remove records. Those in `records` are dropped; the others are deleted by the flush."""
+        """Remove compacted records: at once if they are in `records`, else at the next flush."""
         for key in revision_keys:
             record = self.records.pop(key, None)
             if record is None:
@@ -82,7 +81,7 @@ class WriteBuffer:
         return iter(merge(*runs))
 
     def pairs(self) -> Iterator[Pair]:
-        """All records, ascending."""
+        """Yield all buffered (revision key, record) pairs in ascending order."""
         records = self.records.items()
         return iter(merge(records, *self.tombstones) if self.tombstones else records)
 
@@ -108,9 +107,8 @@ class WriteBuffer:
 def row_slices(
     stored: Iterator[Pair], layers: Sequence[WriteBuffer], table: str, size: int
 ) -> Iterator[list[Pair]]:
-    """Yield the rows of a small table in ascending order, merging `stored` with `layers` (oldest
-    first). Slices have about `size` rows, because a table with 100,000 leases takes too long to
-    read at once."""
+    """Yield a table's rows in ascending order, in lists of about `size` rows. The changes in the
+    write buffers `layers` (oldest first) override the `stored` rows."""
     changed: dict[bytes, bytes | None] = {}
     for layer in layers:
         changed.update(layer.tables[table])
@@ -133,8 +131,8 @@ def row_slices(
 def record_slices(
     stored: Iterator[Pair], layers: Sequence[WriteBuffer], size: int, bytes_max: int = 0
 ) -> Iterator[list[Pair]]:
-    """Yield the records of `stored` and then of `layers` (oldest first) in ascending order, without
-    removed ones. A slice ends after `size` records, or with the record that reaches `bytes_max`."""
+    """Yield the MVCC records of `stored` and of the write buffers `layers` (oldest first), without
+    compacted records. Each yielded list ends at `size` records or once it reaches `bytes_max`."""
     removed: set[bytes] = set().union(*(layer.removed for layer in layers))
     for source in (stored, *(layer.pairs() for layer in layers)):
         pieces = bounded_slices(source, size, bytes_max) if bytes_max else slices(source, size)
@@ -150,7 +148,7 @@ def slices(items: Iterable[T], size: int) -> Iterator[list[T]]:
 
 
 def bounded_slices(source: Iterator[Pair], size: int, bytes_max: int) -> Iterator[list[Pair]]:
-    """Like `slices`, but a slice also ends with the record that reaches `bytes_max`."""
+    """Split `source` into lists that end at `size` records or once they reach `bytes_max`."""
     piece: list[Pair] = []
     piece_bytes = 0
     for pair in source:

@@ -12,7 +12,7 @@ from kvserver.storage.bbolt.tables import BUCKETS, Contents, Tables, bucket_slic
 
 
 class _MemberDatabase:
-    """Presents a member's LMDB file as the contents of a snapshot."""
+    """Lets a restore read a member's LMDB file as if it were a snapshot file."""
 
     def __init__(self, reader: FileReader) -> None:
         self.size_bytes = reader.size_bytes
@@ -24,8 +24,8 @@ class _MemberDatabase:
 
 @contextmanager
 def open_backup(path: str, *, needs_digest: bool) -> Iterator[Contents]:
-    """Open a snapshot or a member's database. Raises `ImageError` or `FatalError` if it is damaged.
-    Only snapshots have a digest."""
+    """Open a snapshot file or a member's database. Raises `ImageError` or `FatalError` if the file
+    is damaged. `needs_digest` requires the SHA-256 that ends a snapshot file."""
     if not is_lmdb_file(path):
         with open_snapshot_file(path) as file:
             if needs_digest:

@@ -23,7 +23,7 @@ DATABASE_NAME = "db"
 
 
 class SnapshotFile:
-    """A file that holds an image, open for reading."""
+    """An open file with a bbolt database, which may be followed by its SHA-256 digest."""
 
     def __init__(self, path: str, descriptor: int) -> None:
         self.path = path

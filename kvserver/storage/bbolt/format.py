@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvserver.errors import KeydeckError
 
 PAGE_BYTES: Final = 4096
-"""The page size of written files. On other machines it may be 16384 or 65536 (F1)."""
+"""The page size of the bbolt files that Keydeck writes. etcd may use larger pages (F1)."""
 PAGE_BYTES_MIN: Final = 1024
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 
@@ -51,11 +51,11 @@ FIRST_TREE_PAGE: Final = 2
 ELEMENTS_MAX: Final = 0xFFFE
 KEY_BYTES_MAX: Final = 32768
 SNAPSHOT_TXIDS: Final = (2, 1)
-"""The txids of a snapshot's two meta pages. The newer one is page 0 (F6)."""
+"""The transaction IDs of a snapshot's two meta pages. Page 0 has the newer one (F6)."""
 
 
 class ImageError(KeydeckError):
-    """The bytes are not a valid image; the message says where."""
+    """A bbolt database or snapshot file is invalid. The message says where."""
 
 
 class Meta(NamedTuple):
@@ -93,8 +93,7 @@ def encode_meta_page(number: int, meta: Meta) -> bytes:
 
 
 def decode_meta(page: bytes) -> Meta:
-    """The meta at the beginning of a page. Raises ImageError with bbolt's message if it is invalid
-    (F5)."""
+    """Decode a bbolt meta page. Raises ImageError with bbolt's message if it is invalid (F5)."""
     if len(page) < META_END:
         raise ImageError("invalid database: too short")
     body = page[HEADER_BYTES : HEADER_BYTES + META_BODY.size]

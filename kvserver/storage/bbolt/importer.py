@@ -60,16 +60,16 @@ class Bump(NamedTuple):
 
 
 class Importer:
-    """Fills a new backend and flushes regularly, so that memory is only needed for one flush."""
+    """Copies a snapshot's tables into a new backend, with regular flushes to limit memory use."""
 
     def __init__(self, backend: Backend, extra_tables: Sequence[str] = ()) -> None:
-        """`extra_tables` are tables of the old cluster that are imported too."""
+        """`extra_tables` names tables to import that are normally skipped as cluster-specific."""
         self._backend = backend
         self._tables = (*PASSED_TABLES, *extra_tables)
         self._last_main = 0
 
     def run(self, tables: Tables, bump: Bump | None) -> None:
-        """Import all tables. Raises ImageError for a record that doesn't belong there."""
+        """Import all tables. Raises ImageError for a record that is invalid in its table."""
         for name, slices in tables:
             if name == KEY.encode():
                 for _ in self.record_slices(slices):
@@ -108,8 +108,7 @@ class Importer:
             self.flush()
 
     def record_slices(self, slices: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
-        """Import the records of the key bucket, and yield each slice so that the caller can
-        flush."""
+        """Import the key bucket's records. Yield after each list, so that the caller can flush."""
         append = self._backend.append
         parse = kv_pb2.KeyValue.FromString
         revision = b""

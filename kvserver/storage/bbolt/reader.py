@@ -40,12 +40,12 @@ Element = tuple[int, bytes, bytes]
 DEPTH_MAX = 32
 """The maximum depth of a tree and of nested buckets. A billion records need four levels."""
 BUCKETS_MAX = 1000
-"""The maximum number of top-level buckets; etcd has ten. Tools read each bucket separately, and in
-a malicious image all could refer to the same pages."""
+"""The maximum number of top-level buckets in a file; etcd has ten. The limit bounds the work for a
+malicious file whose buckets all share the same pages."""
 
 
 class PageMap:
-    """The pages that have been read so far; each may be used only once (F15)."""
+    """Tracks which pages of a bbolt file were read, to detect a page that is used twice (F15)."""
 
     def __init__(self, high_water: int) -> None:
         self._used = bytearray(high_water)
@@ -61,7 +61,7 @@ class PageMap:
 
 
 class Image:
-    """An open bbolt image. The caller closes the descriptor."""
+    """A bbolt database, open for reading. The caller closes the file descriptor."""
 
     def __init__(
         self,
@@ -69,8 +69,8 @@ class Image:
         size_bytes: int,
         pread: Callable[[int, int, int], bytes] = os.pread,
     ) -> None:
-        """`size_bytes` is the size of the image without its digest. `pread` reads from the
-        descriptor; a simulated file system replaces it."""
+        """`size_bytes` is the size of the database without the trailing SHA-256. `pread` works like
+        `os.pread`; the simulator passes its own."""
         self._descriptor = descriptor
         self._pread = pread
         self.meta = self._newest_meta(size_bytes)
@@ -88,7 +88,7 @@ class Image:
     # -- metas (F5)
 
     def _newest_meta(self, size_bytes: int) -> Meta:
-        """The valid meta with the higher txid. It is no error if the other one is damaged."""
+        """Return the newer of the two meta pages, or the valid one if the other is damaged."""
         metas: list[Meta] = []
         first_error: ImageError | None = None
         try:
@@ -148,13 +148,13 @@ class Image:
             bucket.check(used)
 
     def tables(self, used: PageMap | None = None) -> Iterator[tuple[bytes, Iterator[list[Pair]]]]:
-        """The name of each bucket and its pairs, leaf by leaf. No page is read twice."""
+        """Yield each bucket's name and its key-value pairs, one list per leaf page."""
         used = used or PageMap(self.meta.high_water)
         for bucket in self.buckets(used):
             yield bucket.name, bucket.items(used)
 
     def buckets(self, used: PageMap | None = None) -> list[Bucket]:
-        """The image's buckets, in the order of their names."""
+        """Return the top-level buckets, sorted by name. `used` records the pages that are read."""
         if any(self.root.items()):
             raise ImageError("corrupt image: its root holds something that is no bucket")
         found = self.root.buckets(used)
@@ -181,16 +181,16 @@ class Bucket:
         self._image = image
         self.root_page = root
         self.inline = inline
-        """The leaf page inside the bucket's own value, when there is one (F10)."""
+        """The leaf page of a small bucket that is stored inside its parent's page (F10)."""
         self._depth = depth
 
     def items(self, used: PageMap | None = None) -> Iterator[list[Pair]]:
-        """The pairs, ascending, leaf by leaf."""
+        """Yield the bucket's key-value pairs in ascending order, one list per leaf page."""
         for elements in self.elements(used):
             yield [(key, value) for flags, key, value in elements if not flags & IS_BUCKET]
 
     def descending(self) -> Iterator[Pair]:
-        """The pairs, last one first."""
+        """Yield the bucket's key-value pairs in descending key order."""
         for elements in self.elements(backwards=True):
             for flags, key, value in reversed(elements):
                 if not flags & IS_BUCKET:
@@ -217,13 +217,13 @@ class Bucket:
             bucket.check(used)
 
     def pages(self) -> Iterator[tuple[int, int, int]]:
-        """Yield (flags, span, depth) for every page of the tree. An inline bucket has no pages."""
+        """Yield (flags, length in pages, depth) for each node of the bucket's B+ tree."""
         if self.inline is None:
             for leaf, span, depth in self._walk(None, backwards=False):
                 yield BRANCH if leaf is None else LEAF, span, depth + 1
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of one key: one page of each level is read."""
+        """Return the value of `key`, or None if the bucket doesn't contain the key."""
         for flags, found, value in self._leaf_of(key):
             if found == key and not flags & IS_BUCKET:
                 return value
@@ -263,8 +263,8 @@ class Bucket:
     def _walk(
         self, used: PageMap | None, backwards: bool
     ) -> Iterator[tuple[list[Element] | None, int, int]]:
-        """Yield (elements, span, depth) for every page; elements is None for a branch. Reading a
-        page twice is an error, so cycles are detected."""
+        """Yield (elements, length in pages, depth) for each node of the bucket's B+ tree. A branch
+        has None as elements. `used` detects cycles by rejecting a page that is read twice."""
         image = self._image
         used = used or PageMap(image.meta.high_water)
         # (page, least key, first key beyond or None, depth)

@@ -45,7 +45,7 @@ FIRST_TERM = 1
 
 
 class RestoreRefused(KeydeckError):
-    """The target cannot be used; nothing was changed."""
+    """The restore can't use the target data directory. Nothing was changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +80,7 @@ def restore(
     segment_bytes: int = WAL_SEGMENT_BYTES,
 ) -> None:
     """Restore a snapshot into the data directory `target`. Raises `RestoreRefused`, `ImageError`
-    for an invalid snapshot, or `OSError`; the target is then unchanged. Only the simulator passes
-    the last two arguments."""
+    for an invalid snapshot, or `OSError`; the target is then unchanged."""
     refuse_used_target(fs, target)
     with (
         open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents,
@@ -119,7 +118,7 @@ def _relative_wal_path(target: DataDir) -> str:
 
 @contextmanager
 def _staging(fs: FileSystem, target: DataDir) -> Iterator[DataDir]:
-    """A temporary directory for the new files, which are moved into place at the end or deleted."""
+    """Yield a temporary data directory. Move it to `target` on success, else delete it."""
     root = os.path.join(target.root, STAGING_NAME)
     separate_wal = target.wal if _has_separate_wal_directory(target) else ""
     existed = {path: fs.exists(path) for path in (target.root, target.wal)}

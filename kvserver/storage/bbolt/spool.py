@@ -1,4 +1,4 @@
-"""Writes an image to a temporary file without a name, in short slices.
+"""Writes a snapshot's bbolt database (the image) to a temporary file, in short steps.
 
 The first page of an image and the first message of a snapshot contain its size, which is only known
 at the end. Also, a slow client must not keep a read transaction open. So the image is first written
@@ -23,13 +23,13 @@ from kvserver.storage.bbolt.tables import View, bucket_slices, storage_version
 from kvserver.storage.bbolt.writer import ImageWriter
 
 TEMPORARY_PREFIX = "tmp-snapshot-"
-"""The prefix of the file's name, if the file system needs a name. `datadir.remove_leftovers`
-deletes `tmp*`."""
+"""The name prefix of the temporary file, on file systems without anonymous files.
+`datadir.remove_leftovers` deletes files with this prefix."""
 
 
 STEP_RECORDS = 250
-"""Records per step, which takes a third of a millisecond. Steps are short because a put passes
-through the event loop three or four times, and may wait for a step each time."""
+"""The number of records that one step copies into a snapshot. A step blocks the event loop for
+about 0.3 ms, and a put may have to wait for three or four steps."""
 
 
 class ClosableView(View, Protocol):
@@ -37,12 +37,12 @@ class ClosableView(View, Protocol):
 
 
 class ImageBuilder:
-    """Builds the pages of an image from a view, and then closes the view. Owner: the event loop."""
+    """Builds a bbolt database from a view of the backend, in steps on the event loop."""
 
     def __init__(self, view: ClosableView) -> None:
         self.version = storage_version(view)
         self.metas = b""
-        """The first pages of the file; complete after the last `step`."""
+        """The two meta pages that begin the file. They are known after the last `step`."""
         self._view = view
         self._writer = ImageWriter()
         self._steps = self._build()
@@ -59,8 +59,7 @@ class ImageBuilder:
         self.metas = writer.finish()
 
     def step(self) -> bool:
-        """Build a part of the image, which takes much less than a millisecond. Returns whether the
-        image is complete."""
+        """Build the next pages, in under a millisecond. Return whether the database is complete."""
         for _ in self._steps:
             return False
         self.close()
@@ -68,7 +67,7 @@ class ImageBuilder:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the whole image, once it is complete."""
+        """Return the size of the bbolt database. Only valid after the last `step`."""
         return self._writer.size_bytes
 
     @property
@@ -79,13 +78,13 @@ class ImageBuilder:
         return self._writer.take()
 
     def close(self) -> None:
-        """Close the view. Can be called more than once."""
+        """Close the view of the backend. Can be called more than once."""
         self._steps = iter(())
         self._view.close()
 
 
 class SpoolFile:
-    """The temporary file of an image. All calls must come from the same thread."""
+    """The temporary file from which a snapshot is streamed. Only one thread may use it."""
 
     def __init__(self, directory: str) -> None:
         self._file = tempfile.TemporaryFile(  # noqa: SIM115  # closed by `close`
@@ -96,8 +95,8 @@ class SpoolFile:
         self._hash = hashlib.sha256()
 
     def write(self, pages: bytes) -> None:
-        """Append to the file. Raises OSError if there is too little space on the disk, because a
-        backup must not stop the log."""
+        """Append to the file. Raises OSError if the disk is nearly full, so that a backup never
+        takes the space that the WAL needs."""
         descriptor = self._file.fileno()
         free = os.fstatvfs(descriptor)
         if free.f_bavail * free.f_frsize < len(pages) + SNAPSHOT_DISK_RESERVE_BYTES:
@@ -125,7 +124,7 @@ class SpoolFile:
         return data
 
     def digest(self) -> bytes:
-        """The digest of the data that has been read."""
+        """Return the SHA-256 of all bytes that `read` has returned."""
         return self._hash.digest()
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The information that `snapshot status` prints about an image (spec/bbolt.md §3.4)."""
+"""The information that `snapshot status` prints about a snapshot file (spec/bbolt.md §3.4)."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ class Status:
     revision: int
     """The revision of the last record; 0 if there is none."""
     total_keys: int
-    """Keys that exist at that revision, as etcd counts them since 3.6."""
+    """The number of keys that exist at the snapshot's revision, as in etcd 3.6 and later."""
     total_bytes: int
-    """The size of the image without its digest."""
+    """The size of the snapshot file without its trailing SHA-256."""
     version: str
     """The storage version; empty before etcd 3.6."""
 
 
 def image_status(image: Contents) -> Status:
-    """Compute the status of an image. This reads and validates all of it (S3)."""
+    """Compute the status of a snapshot's bbolt database, validating every page (S3)."""
     checksum = revision = 0
     keys: set[bytes] = set()
     version = b""

@@ -14,10 +14,10 @@ from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import CLUSTER, META, STORAGE_VERSION, TABLES
 
 Tables = Iterable[tuple[bytes, Iterator[list[Pair]]]]
-"""Buckets by name, with their pairs slice by slice."""
+"""The name of each bucket, with an iterator over lists of its key-value pairs."""
 
 BUCKETS = tuple(sorted(TABLES))
-"""The bucket names, sorted as in an image and in its hash."""
+"""The names of etcd's buckets, sorted as in a bbolt file."""
 CLUSTER_VERSION_KEY = b"clusterVersion"
 STORAGE_VERSION_FIRST = (3, 6)
 """The first release that stores a storage version. Older releases would ignore one."""
@@ -30,7 +30,7 @@ class View(Protocol):
 
 
 class Contents(Protocol):
-    """An image, or a database that is read like one."""
+    """The tables of a backup, which is either a bbolt database or a member's LMDB file."""
 
     @property
     def size_bytes(self) -> int: ...
@@ -39,7 +39,7 @@ class Contents(Protocol):
 
 
 def storage_version(view: View) -> str:
-    """Return the storage version for the image, or "" if the cluster has none."""
+    """Return the `storageVersion` to write into a snapshot, or "" if the cluster has none."""
     for rows in view.items(CLUSTER):
         for key, value in rows:
             if key == CLUSTER_VERSION_KEY:
@@ -61,7 +61,7 @@ def bucket_slices(view: View, version: str) -> Iterator[tuple[bytes, Iterator[li
 
 
 def _with_version(slices: Iterable[list[Pair]], version: str) -> Iterator[list[Pair]]:
-    """The rows of `meta`, with this server's storage version."""
+    """Yield the rows of the `meta` table, with `storageVersion` set to `version`."""
     rows = {key: value for pairs in slices for key, value in pairs}
     rows.pop(STORAGE_VERSION, None)
     if version:

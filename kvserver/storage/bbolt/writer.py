@@ -1,4 +1,4 @@
-"""Writes an image from ascending pairs in one pass (spec/bbolt.md §2.2).
+"""Writes a bbolt database from sorted key-value pairs in one pass (spec/bbolt.md §2.2).
 
 Call `begin` for a bucket, `add` with pairs, and `end`; after the last bucket `finish`. `take`
 returns finished pages in the order of the file. The two meta pages are the first ones but are known
@@ -34,19 +34,19 @@ Child = tuple[bytes, int]
 """The first key of a page and the page's number."""
 
 LEAF_PAGES_MAX = 8
-"""The maximum number of pages in a leaf. A leaf grows while its last page would waste space, which
-halves the size of an image with 2 kB values (B4)."""
+"""The maximum number of pages in a leaf node. A leaf gets more pages while much of its last page
+would be empty, which halves the size of a file with 2 kB values (B4)."""
 WASTE_PARTS = 8
 """A page wastes space if more than 1/WASTE_PARTS of it is unused."""
 WRITTEN_PAGE_BYTES_MAX = 65536
 assert LEAF_PAGES_MAX * WRITTEN_PAGE_BYTES_MAX // (ELEMENT_BYTES + 1) <= ELEMENTS_MAX
 CHILDREN_MIN = 3
-"""The minimum number of pending children before a branch page is written. The last of them starts
-the next page, so that no page has a single child (B5, F14)."""
+"""The number of children that must be collected before a branch page is written. The last child is
+kept for the next page, so that no page has a single child (B5, F14)."""
 
 
 class Pages:
-    """Numbers pages and collects finished ones until they are taken."""
+    """Assigns page numbers, and buffers the finished pages until `take` is called."""
 
     def __init__(self, page_bytes: int) -> None:
         self.page_bytes = page_bytes
@@ -183,7 +183,7 @@ class TreeWriter:
             height += 1
 
     def inline_value(self) -> bytes | None:
-        """The value of the bucket if it is small enough for the leaf of its parent (B6, F10)."""
+        """Return the bucket encoded for storage inside its parent; None if too large (B6, F10)."""
         if self._levels or self._leaf_bytes > self._pages.page_bytes // 4:
             return None
         head = BUCKET.pack(0, 0) + HEADER.pack(0, LEAF, len(self._leaf), 0)
@@ -205,7 +205,7 @@ class TreeWriter:
 
 
 class ImageWriter:
-    """Writes a complete image. Buckets must be added in the order of their names."""
+    """Writes a bbolt database. Buckets must be added in the order of their names."""
 
     def __init__(self, page_bytes: int = PAGE_BYTES) -> None:
         assert page_bytes <= WRITTEN_PAGE_BYTES_MAX
@@ -215,7 +215,7 @@ class ImageWriter:
         self._name = b""
         self._tree: TreeWriter | None = None
         self.size_bytes = 0
-        """The size of the whole image, once it is finished."""
+        """The size of the bbolt database. Only valid after `finish`."""
 
     def begin(self, name: bytes) -> None:
         assert self._tree is None, "the bucket before is not ended"

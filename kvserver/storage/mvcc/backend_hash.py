@@ -16,7 +16,7 @@ _BOOKKEEPING = frozenset((CONSISTENT_INDEX, TERM, CONF_STATE))
 
 
 class BackendHash:
-    """Computes one hash over a snapshot in slices of at most a thousand records."""
+    """Computes the hash of a whole backend for the Hash RPC, up to 1,000 records per step."""
 
     def __init__(self, backend: Backend) -> None:
         self._snapshot = backend.open_snapshot()
@@ -45,7 +45,7 @@ class BackendHash:
         return False
 
     def upcoming(self) -> None:
-        """Return nothing: the kernel reads ahead, because whole tables are read in order."""
+        """Request no records to preload: the kernel already reads ahead in sequential scans."""
 
     def result(self) -> int:
         return self._hash

@@ -33,14 +33,14 @@ from kvserver.storage.mvcc.revision import RevisionKey, bound_after, main_of, re
 
 NEVER_COMPACTED: Final = -1
 HASHES_MAX: Final = 10
-"""Compaction hashes that are remembered (X5)."""
+"""The number of recent compactions whose KV hash is kept for HashKV requests (X5)."""
 STEP_RECORDS: Final = 1000
-"""Records handled in one step. A write may have to wait for two or three steps."""
+"""The maximum number of records that a compaction handles before other requests can run."""
 PAGE_KEYS: Final = 250
 STEP_KEYS: Final = 10_000
-"""Keys that one step examines, a page at a time. Most have nothing to remove."""
+"""The maximum number of keys that a compaction examines before other requests can run."""
 STEP_HISTORIES: Final = 250
-"""Histories that one step searches."""
+"""The maximum number of keys whose revision history one compaction step searches."""
 BACKEND_PAGE_BYTES: Final = 4096
 
 
@@ -52,8 +52,8 @@ class _RevisionSet:
         self._shards: list[set[RevisionKey]] = [set() for _ in range(256)]
 
     def shard(self, revision: RevisionKey) -> set[RevisionKey]:
-        """Return the shard for a revision, chosen by the second lowest bytes of main and sub. With
-        the lowest bytes, all shards would be resized at the same moment."""
+        """Return the shard that holds `revision`. The shards fill unevenly on purpose, so that they
+        aren't all resized at the same moment."""
         return self._shards[revision[6] ^ revision[15]]
 
     def excluding(self, pairs: list[Pair]) -> list[Pair]:
@@ -61,7 +61,7 @@ class _RevisionSet:
         return [pair for pair in pairs if pair[0] not in self.shard(pair[0])]
 
     def take(self, pairs: list[Pair]) -> list[RevisionKey]:
-        """Remove the records' revisions from the set. Returns those that were in it."""
+        """Remove the revision keys of `pairs` from this set, and return those that were present."""
         taken = [revision for revision, _ in pairs if revision in self.shard(revision)]
         for revision in taken:
             self.shard(revision).remove(revision)
@@ -75,16 +75,16 @@ class Compactions:
         self.backend = backend
         self.index = index
         self.batch_revisions = COMPACTION_BATCH_REVISIONS
-        """Records removed per pause; `--compaction-batch-limit`."""
+        """The number of records removed between two pauses (`--compaction-batch-limit`)."""
         self.jobs: deque[CompactionJob] = deque()
         self.finished_revision = NEVER_COMPACTED
         self.removed_records = 0
         self.hashes: deque[KVHash] = deque(maxlen=HASHES_MAX)
         self.open_reads = OpenReads()
-        """Ranges and hashes that are being read."""
+        """The Range and HashKV requests in progress, which a compaction has to wait for."""
 
     def schedule(self, revision: int, previous: int) -> CompactionJob:
-        """Record a compaction. `previous` is the compact revision before it."""
+        """Queue a compaction to `revision`. `previous` is the compact revision until now."""
         # Keep the hash only if the previous compaction has removed all its records (X5).
         job = CompactionJob(self, revision, previous, hashes=previous == self.finished_revision)
         failpoints.hit("compactBeforeCommitScheduledCompact")
@@ -94,8 +94,8 @@ class Compactions:
         return job
 
     def restore(self, index: Index) -> CompactionJob | None:
-        """Switch to a rebuilt index and drop the jobs of the old one. Return the job that repeats
-        an interrupted compaction, if any (Z5)."""
+        """Switch to a rebuilt key index, and drop all queued compaction jobs. If the backend
+        records an unfinished compaction, return a job that repeats it (Z5)."""
         for job in self.jobs:
             job.is_finished = True
         self.jobs.clear()
@@ -124,25 +124,23 @@ class Compactions:
 
 
 class Step(NamedTuple):
-    """The work done in one step, which determines the pause after it."""
+    """The work done in one step of a compaction, which determines the pause after that step."""
 
     batches: float = 0.0
-    """Removed records, in batches."""
+    """The number of removed records, divided by `--compaction-batch-limit`."""
     dirty_bytes: int = 0
-    """Estimated size of the pages that the backend has to write for it."""
+    """The estimated size of the database pages that the step has modified."""
 
 
 WAITED: Final = Step(batches=1.0)
-"""The result of a step that had to wait. It pauses as long as one batch."""
+"""A step that only waited for reads. The pause after it is as long as after a full batch."""
 
 
 class CompactionJob:
-    """The background part of one compaction. Call `step` until it returns True.
+    """Removes the old revisions of one compaction. Call `step` until it returns True.
 
-    The first pass goes over the keys: it removes revisions from the index. The second goes over the
-    records, hashes them and removes them from the backend. In this order each page is written once;
-    in the order of the keys, every flush would write most of the file.
-    """
+    The first pass removes revisions from the key index. The second pass hashes the records and
+    removes them from the backend. It runs in revision order, so each page is written only once."""
 
     __slots__ = (
         "_bound",
@@ -167,11 +165,11 @@ class CompactionJob:
         self._hashes = hashes
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
-        """The key at which the first pass continues, or None once it has ended."""
+        """The next key to compact in the key index, or None when all keys are done."""
         self._removable = _RevisionSet()
         """Revisions that are removed from the index, but not yet from the backend."""
         self._oldest = self._bound
-        """The oldest removable revision. Without a hash, the second pass begins there."""
+        """The oldest revision to remove. If no hash is needed, the backend scan starts there."""
         step_records = min(STEP_RECORDS, max(compactions.batch_revisions, 1))
         self._scan = HashScan(
             compactions.backend, revision, previous, self._removable.excluding, step_records
@@ -196,7 +194,7 @@ class CompactionJob:
         return self.is_finished
 
     def upcoming(self) -> Span | None:
-        """Records that the next step reads in the second pass."""
+        """Return the range of records that the next step reads, or None if it reads none."""
         return self._scan.upcoming() if self._next_key is None else None
 
     def _next_keys(self) -> list[tuple[bytes, KeyHistory, int]]:

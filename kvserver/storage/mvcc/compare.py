@@ -25,8 +25,8 @@ Stored = TypeVar("Stored", int, bytes)
 
 
 def compare_holds(store: Store, compare: rpc_pb2.Compare) -> bool:
-    """Whether the condition is met. For a missing key all numbers are 0, and every comparison of
-    its value is false (C3, C4)."""
+    """Whether a Txn's compare is true. A missing key has 0 as its version, revisions and lease, and
+    every comparison of its value is false (C3, C4)."""
     key = compare.key
     range_end = compare.range_end
     if not range_end:
@@ -53,8 +53,8 @@ def _number_relates(store: Store, compare: rpc_pb2.Compare, key: bytes) -> bool:
 
 
 def _numbers(store: Store, compare: rpc_pb2.Compare, key: bytes) -> tuple[int, int]:
-    """Return the stored and the given number, without reading the record. A given number of another
-    kind counts as 0 (C2), and an unknown target gives two equal numbers (C5)."""
+    """Return the two numbers to compare: the key's version, revision or lease, and the request's.
+    An unset request field counts as 0 (C2). An unknown target gives (0, 0) (C5)."""
     index = store.index
     target: int = compare.target
     if target == _MOD:

@@ -1,4 +1,4 @@
-"""Reads the events and the previous values of a long deletion (long_delete.py) in steps."""
+"""Reads the events and previous values of a deletion of very many keys, in steps."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kvserver.wire.responses import prev_kvs
 
 
 class PreviousRecords:
-    """Reads the `prev_kvs` of a long deletion in steps. Compactions wait while it is referenced."""
+    """Reads the `prev_kvs` of a `LongDelete` in steps. It delays compactions until it is freed."""
 
     def __init__(self, store: Store, deletion: LongDelete) -> None:
         self.parts: list[bytes] = []
-        """Field 3 of the DeleteRangeResponse, one part for each step."""
+        """The encoded `prev_kvs` of the DeleteRangeResponse, one part for each step."""
         self._store = store
         self._keys = deletion.keys
         self._open_read = store.compactions.open_reads.begin(deletion.main - 1)
@@ -34,11 +34,10 @@ class PreviousRecords:
 
 
 class DeletionHistory:
-    """The `History` from which watchers read the events of a long deletion.
+    """Gives watchers the events of a deletion of very many keys (`LongDelete`).
 
-    It ignores later compactions, which wait while it is referenced. Previous values can only be
-    missing after a snapshot from the leader (spec/watch.md N3).
-    """
+    Later compactions wait until this object is freed. The keys' previous values can only be missing
+    after a snapshot from the leader (spec/watch.md N3)."""
 
     def __init__(self, store: Store, deletion: LongDelete) -> None:
         self.revision = deletion.main

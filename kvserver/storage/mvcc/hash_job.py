@@ -48,7 +48,8 @@ class HashJob:
         return self._scan.upcoming() if self.hash is None else None
 
     def result(self) -> Result:
-        """The current revision for the header, and the body of a HashKVResponse (X4)."""
+        """Return the store's current revision and the encoded HashKVResponse without header
+        (X4)."""
         assert self.hash is not None
         value, compacted, hashed = self.hash
         body = rpc_pb2.HashKVResponse(hash=value, compact_revision=compacted, hash_revision=hashed)
@@ -56,7 +57,7 @@ class HashJob:
 
 
 def _live_at(index: Index, bound: bytes) -> Kept:
-    """Return a filter for the records that are their key's newest put below `bound`."""
+    """Return a filter that keeps each key's newest put before the revision key `bound`."""
 
     def kept(pairs: list[Pair]) -> list[Pair]:
         return [pair for pair in pairs if index.find(key_of(pair[1]), bound) == pair[0]]

@@ -21,12 +21,11 @@ from kvserver.storage.mvcc.revision import FIRST, bound_after, is_tombstone
 SEED = extend_crc(0, b"key")
 """The initial hash value: the CRC of the table's name."""
 STEP_RECORDS = 500
-"""Records hashed per step. Each may need a key lookup in an index of a million keys."""
+"""The number of records that are hashed before other requests can run."""
 STEP_BYTES = 2_000_000
 
 Kept = Callable[[list[Pair]], list[Pair]]
-"""A filter for the records that are their key's live value at the hashed revision (the set L of
-X2)."""
+"""A function that keeps only the records that were current at the hashed revision (X2)."""
 
 
 class KVHash(NamedTuple):
@@ -39,7 +38,7 @@ class KVHash(NamedTuple):
 
 
 class HashScan:
-    """One pass over the records up to a revision, in steps."""
+    """Computes the HashKV checksum of the records up to a revision, in short steps."""
 
     __slots__ = (
         "_backend",
@@ -102,8 +101,7 @@ class HashScan:
         return is_last
 
     def skip_to(self, key: bytes) -> None:
-        """Continue the scan at this revision key. Only for callers that need `last_read` and no
-        hash."""
+        """Continue the scan at the revision key `key`. Skipping records makes the hash invalid."""
         self._next = key
 
     def upcoming(self) -> Span:
@@ -127,15 +125,15 @@ class HashScan:
         self._counted = _crc(pairs, self._counted)
 
     def _surviving(self, pairs: list[Pair], below: int) -> list[Pair]:
-        """Return the records that a running compaction won't remove. Otherwise the members' hashes
-        would differ while they compact."""
+        """Drop the records that a running compaction will remove, so that all members get the same
+        hash. Only the first `below` pairs are old enough to be affected."""
         if self._survives is None or not below:
             return pairs
         return self._survives(pairs[:below]) + pairs[below:]
 
     def _without_tombstones_at_compact_revision(self, pairs: list[Pair]) -> list[Pair]:
-        """Drop the tombstones at the compact revision, which a member that compacted at this
-        revision earlier has already removed."""
+        """Drop the tombstones whose revision is the compact revision. Other members may have
+        removed them already, and all members must get the same hash."""
         if pairs[0][0] >= self._compact_bound:
             return pairs
         at = self._compact_revision.to_bytes(8)

@@ -24,17 +24,17 @@ from kvserver.storage.mvcc.long_delete import LongDelete
 from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of
 
 CHANGES_MAX: Final = 32_768
-"""Number of recent creations and deletions of keys that are remembered, to count at a recent
-revision; half of them are dropped at a time. Searching all of them takes about 3 ms."""
+"""The number of recent key creations and deletions that the index remembers. `count_at` undoes them
+to count the keys at a past revision."""
 SKIPPED_KEYS: Final = 4000
-"""Length of a run of pending keys that is skipped at once."""
+"""The number of keys that `Index.keys` skips at once if a `LongDelete` deleted them all."""
 
 Page = tuple[list[RevisionKey], bytes | None]
-"""Revisions in key order, and the key at which to continue (None at the end of the interval)."""
+"""The revision keys of some keys in key order, and the next key to read (None at the end)."""
 
 
 class Index:
-    """All keys and their retained revisions."""
+    """The in-memory index of all keys and their uncompacted revisions."""
 
     __slots__ = ("_deleted", "changes", "changes_floor", "dead", "deletions", "live")
 
@@ -42,12 +42,12 @@ class Index:
         self.live = KeyTree()
         self.dead = KeyTree()
         self.deletions: list[LongDelete] = []
-        """The long deletions that have pending keys, oldest first. No key is pending in two of
-        them."""
+        """The large deletions whose keys aren't all removed from `live` yet, oldest first. Each
+        remaining key belongs to only one of them."""
         self.changes: list[tuple[int, bytes, int]] = []
-        """(main, key, 1) for each creation and (main, key, -1) for each deletion, oldest first."""
+        """(revision, key, 1) for each creation and (revision, key, -1) for each deletion."""
         self._deleted: list[tuple[int, list[bytes]]] = []
-        """(main, keys) of recent long deletions, which are not in `changes`."""
+        """(revision, keys) of each recent `LongDelete`. These deletions aren't in `changes`."""
         self.changes_floor = 0
         """The revision above which `changes` and `_deleted` are complete."""
 
@@ -71,21 +71,21 @@ class Index:
         self._note_change(main, key, -1)
 
     def begin_deletion(self, deletion: LongDelete) -> None:
-        """Record the deletion of very many live keys."""
+        """Mark very many keys as deleted. `step_deletions` removes them from the index later."""
         self.deletions.append(deletion)
         self._deleted.append((deletion.main, deletion.keys))
         while sum([len(keys) for _, keys in self._deleted]) > CHANGES_MAX:
             self.changes_floor = max(self.changes_floor, self._deleted.pop(0)[0])
 
     def step_deletions(self) -> None:
-        """Remove some pending keys, if there are any."""
+        """Remove the next few keys of the oldest unfinished `LongDelete` from the index."""
         if self.deletions and self.deletions[0].step():
             del self.deletions[0]
 
     def add_put(
         self, key: bytes, revision: RevisionKey, create_revision: int, version: int
     ) -> None:
-        """Add a stored put. Earlier records of the key may have been compacted."""
+        """Index a put that was read from the backend. The key's older records may be compacted."""
         if self.live.seek(key):
             history = self._history_at_cursor()
             key_history.add_put(history, revision, create_revision, version)
@@ -94,7 +94,7 @@ class Index:
             self._create(key, revision, create_revision, version)
 
     def add_tombstone(self, key: bytes, tombstone: RevisionKey) -> None:
-        """Add a stored deletion. Earlier records of the key may have been compacted."""
+        """Move a deleted key to `dead`. The key may be unknown if its puts were compacted."""
         if self.live.seek(key):
             history = self._history_at_cursor()
             self.live.remove()
@@ -107,7 +107,7 @@ class Index:
     def _create(
         self, key: bytes, revision: RevisionKey, create_revision: int, version: int
     ) -> None:
-        """Insert the key at the cursor of `live`."""
+        """Insert a new key into `live`, at the position that the preceding `seek` found."""
         history = self._take_dead(key)
         if history is not None or version != 1:
             history = history or key_history.empty()
@@ -129,8 +129,8 @@ class Index:
     def compactable(
         self, key: bytes, limit: int
     ) -> tuple[list[tuple[bytes, KeyHistory]], bytes | None]:
-        """Examine up to `limit` live and `limit` dead keys, starting at `key`. Return those with
-        superseded revisions or a tombstone in ascending order, and the key at which to continue."""
+        """Examine up to `limit` existing and `limit` deleted keys, starting at `key`. Return the
+        (key, history) pairs that have old revisions or a tombstone, and the next key to examine."""
         stop = self._skip(key, None, limit)
         found = []
         for tree, kept in ((self.live, 1), (self.dead, 0)):
@@ -144,7 +144,7 @@ class Index:
         return found, stop
 
     def remove_oldest(self, key: bytes, history: KeyHistory, count: int) -> None:
-        """Remove `count` revisions from the key's history."""
+        """Remove the `count` oldest revisions from the key's history."""
         key_history.remove_oldest(history, count)
         left = key_history.length(history)
         if not left:
@@ -163,7 +163,7 @@ class Index:
     # Looking up one key
 
     def _seek(self, key: bytes) -> bool:
-        """Move the cursor of `live` to the key; True if the key is live."""
+        """Move the cursor of the `live` tree to `key`. Return whether the key exists now."""
         for deletion in self.deletions:
             deletion.remove(key)
         return self.live.seek(key)
@@ -184,7 +184,7 @@ class Index:
         return key_history.generation(self._history_at_cursor()) if self._seek(key) else (0, 0)
 
     def find(self, key: bytes, bound: bytes) -> RevisionKey | None:
-        """Return the key's newest put below `bound`, which must be a result of `bound_after`."""
+        """Return the key's newest put before `bound`, a revision key from `bound_after`."""
         if self._seek(key):
             newest = self.live.revision()
             return newest if newest < bound else _find(self.live.history(), bound)
@@ -193,14 +193,14 @@ class Index:
     # Looking up several keys
 
     def count(self, key: bytes, end: bytes | None) -> int:
-        """The number of live keys."""
+        """Return the number of existing keys in [key, end)."""
         return self.live.count(key, end) - self.pending_count(key, end)
 
     def pending_count(self, key: bytes, end: bytes | None) -> int:
         return sum([deletion.pending_count(key, end) for deletion in self.deletions])
 
     def keys(self, key: bytes, end: bytes | None) -> list[bytes]:
-        """The live keys, ascending."""
+        """Return the existing keys in [key, end), in ascending order."""
         if not self.pending_count(key, end):
             return self.live.keys(key, end)
         keys: list[bytes] = []
@@ -215,8 +215,8 @@ class Index:
         return keys
 
     def page(self, key: bytes, end: bytes | None, limit: int) -> Page:
-        """Return the current revisions of at most `limit` keys, starting at `key`. Pending keys
-        count towards the limit."""
+        """Return the current revisions of at most `limit` keys in [key, end), and the next key to
+        read. Keys that a `LongDelete` has yet to remove are omitted, but count towards `limit`."""
         stop = self.live.skip(key, end, limit)
         following = None if stop == end else stop
         if not self.pending_count(key, stop):
@@ -228,8 +228,9 @@ class Index:
         return [revision for current_key, revision in rows if current_key not in pending], following
 
     def page_at(self, key: bytes, end: bytes | None, limit: int, bound: bytes) -> Page:
-        """Return the newest revisions below `bound` of at most `limit` live and `limit` dead keys,
-        starting at `key`. Keys that didn't exist at that time count towards the limit."""
+        """Like `page`, but for the past state just before the revision key `bound`. Examines at
+        most `limit` existing and `limit` deleted keys, including keys that didn't exist in that
+        state."""
         stop = self._skip(key, end, limit)
         following = None if stop == end else stop
         live, dead = self.live.revisions(key, stop), self.dead.revisions(key, stop)
@@ -249,7 +250,8 @@ class Index:
         return [revision for _, revision in rows], following
 
     def _pending(self, key: bytes, end: bytes | None, before: int | None = None) -> set[bytes]:
-        """The pending keys of the interval: all, or those deleted before a revision."""
+        """Return the keys in [key, end) that a `LongDelete` has yet to remove from the index. With
+        `before`, only deletions before that revision count."""
         found: set[bytes] = set()
         for deletion in self.deletions:
             if before is None or deletion.main < before:
@@ -257,7 +259,7 @@ class Index:
         return found
 
     def _skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
-        """Shorten the interval to at most `count` live and `count` dead keys; returns its end."""
+        """Return an end that limits [key, end) to `count` existing and `count` deleted keys."""
         return self.dead.skip(key, self.live.skip(key, end, count), count)
 
     # Counting at a recent revision

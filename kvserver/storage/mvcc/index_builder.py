@@ -42,8 +42,8 @@ class IndexBuilder:
 
 
 class ReceivedIndex:
-    """The key index of the database that was received last, until that database is installed. It is
-    built while the database arrives, so that installing takes no long pause."""
+    """Holds the key index of a database snapshot from the leader until the snapshot is installed.
+    The index is built during the transfer, so that the installation is quick."""
 
     __slots__ = ("_builder", "_snapshot_index")
 
@@ -55,12 +55,11 @@ class ReceivedIndex:
         self._snapshot_index, self._builder = snapshot_index, builder
 
     def take(self, snapshot_index: int) -> IndexBuilder | None:
-        """Remove and return the index of the database that was received with this snapshot, if
-        any."""
+        """Remove and return the key index built for the snapshot at this raft index, if any."""
         builder, self._builder = self._builder, None
         return builder if snapshot_index == self._snapshot_index else None
 
     def discard(self, builder: IndexBuilder) -> None:
-        """Free this index, unless it was taken or replaced."""
+        """Free the key index in `builder`, if this object still holds it."""
         if self._builder is builder:
             self._builder = None

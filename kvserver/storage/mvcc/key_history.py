@@ -45,7 +45,7 @@ def created_by(put: RevisionKey) -> KeyHistory:
 
 
 def length(history: KeyHistory) -> int:
-    """The number of revisions."""
+    """Return the number of revisions in a key's history."""
     return (len(history) - _HEADER_BYTES) // _ITEM_BYTES
 
 
@@ -65,7 +65,7 @@ def add_tombstone(history: KeyHistory, tombstone: RevisionKey) -> None:
 
 
 def find(history: KeyHistory, bound: bytes) -> RevisionKey | None:
-    """The newest put below `bound`; None if there is none or a tombstone follows it."""
+    """Return the key's newest put before the revision key `bound`; None if absent or deleted."""
     count = _count_below(history, bound)
     if not count:
         return None
@@ -74,11 +74,10 @@ def find(history: KeyHistory, bound: bytes) -> RevisionKey | None:
 
 
 def removable(history: KeyHistory, revision: int, bound: bytes) -> int:
-    """Return how many of the oldest revisions a compaction at `revision` can remove (Z3).
+    """Return how many of a key's oldest revisions a compaction at `revision` removes (Z3).
 
-    `bound` is `bound_after(revision)`. The newest record up to it stays if the key is live there,
-    or if it is a tombstone at exactly that revision, for watchers that start there.
-    """
+    `bound` is `bound_after(revision)`. The put that was current at `revision` is kept. A tombstone
+    at exactly `revision` is kept too, for watchers that start there."""
     count = _count_below(history, bound)
     if not count:
         return 0

@@ -59,8 +59,7 @@ class KeyTree:
         self._position = 0
         self._leaves = [self._leaf]
         self._separators: list[bytes] = []
-        """The keys between the leaves: separator n is above all keys of leaf n, and not above any
-        of the next leaf."""
+        """The boundary keys between leaves: keys of leaf n < separator n <= keys of leaf n + 1."""
         self._sizes = [0]
         """The number of keys in each leaf, for counting without reading the leaves."""
 
@@ -132,7 +131,7 @@ class KeyTree:
         return number, bisect_left(self._leaves[number].keys, key)
 
     def _rebalance(self, number: int, count: int, leaf: _Leaf) -> None:
-        """Replace `count` leaves from `number` on by `leaf`, or by its halves if it is too long."""
+        """Replace `count` leaves, starting at position `number`, with `leaf`, split if too long."""
         size = len(leaf.keys)
         leaves = [leaf]
         if size > LEAF_KEYS_MAX:
@@ -185,7 +184,7 @@ class KeyTree:
         return found
 
     def _spans(self, key: bytes, end: bytes | None) -> list[tuple[_Leaf, int, int]]:
-        """The leaves of the interval, each with the positions where it begins and ends there."""
+        """Return (leaf, start position, end position) for each leaf with keys in [key, end)."""
         number, first = self._locate(key)
         left = self.count(key, end)
         spans = []

@@ -18,7 +18,7 @@ from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
 from kvserver.wire.key_value import encode_tombstone
 
 LONG_KEYS = 500  # not Final: the simulator changes it
-"""The most keys that a deletion removes from the index at once. Above it, it is a long deletion."""
+"""A deletion of more keys than this is a `LongDelete`, which updates the index in steps."""
 STEP_KEYS = 100  # not Final: the simulator changes it
 """Keys removed from the index per step, which takes about half a millisecond."""
 
@@ -48,7 +48,7 @@ class Tombstones(Sequence[Pair]):
 
 
 class LongDelete:
-    """One deletion and its pending keys. Owner: the event loop."""
+    """A deletion of very many keys, which are removed from the key index in steps."""
 
     def __init__(
         self,
@@ -67,10 +67,10 @@ class LongDelete:
         self._remove = remove
         self._is_pending = bytearray(b"\1") * len(keys)
         self._first = 0
-        """The position before which no key is pending."""
+        """All of `keys` before this position have been removed from the key index."""
 
     def step(self) -> bool:
-        """Remove the next keys from the index. Return True when no key is pending."""
+        """Remove the next deleted keys from the key index. Return True when none is left."""
         last = min(self._first + STEP_KEYS, len(self.keys))
         for position in range(self._first, last):
             self._remove_at(position)
@@ -78,7 +78,7 @@ class LongDelete:
         return last == len(self.keys)
 
     def remove(self, key: bytes) -> None:
-        """Remove the key from the index now, if it is pending."""
+        """Remove `key` from the key index now, if this deletion has yet to remove it."""
         position = bisect_left(self.keys, key, self._first)
         if position < len(self.keys) and self.keys[position] == key:
             self._remove_at(position)
@@ -89,7 +89,7 @@ class LongDelete:
             self._remove(self.keys[position], tombstone_key(self.main, position))
 
     def pending(self, key: bytes, end: bytes | None) -> Iterator[bytes]:
-        """The pending keys of the interval."""
+        """Yield the deleted keys in [key, end) that are still in the key index."""
         span = self._span(key, end)
         return compress(self.keys[span], self._is_pending[span])
 
@@ -97,7 +97,7 @@ class LongDelete:
         return self._is_pending[self._span(key, end)].count(True)
 
     def without_pending(self, keys: list[bytes]) -> list[bytes]:
-        """Return the keys that are not pending. `keys` must be sorted."""
+        """Return the sorted `keys` without those that this deletion has yet to remove."""
         if not keys or not self.pending_count(keys[0], keys[-1] + b"\0"):
             return keys
         deleted, position = self.keys, self._first

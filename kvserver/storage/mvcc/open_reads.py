@@ -15,7 +15,7 @@ class OpenRead:
 
 
 class OpenReads:
-    """The reads in progress. An abandoned reader needs no cleanup."""
+    """Tracks the reads that compactions must wait for. A read ends when its marker is freed."""
 
     __slots__ = ("_reads",)
 

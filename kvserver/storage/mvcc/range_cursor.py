@@ -19,10 +19,10 @@ from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.responses import range_summary
 
 STEP_COST: Final = int(STEP_SECONDS * 1_000_000)
-"""Work of one step in units of about a microsecond."""
+"""The estimated microseconds of work after which a Range lets other requests run."""
 
 LARGE_BYTES: Final = 512 * 1024
-"""Size from which a response is sent in parts. So is a response whose slices are already joined."""
+"""A Range response of at least this size is sent in parts instead of being joined."""
 
 
 class RangeCursor:
@@ -40,8 +40,8 @@ class RangeCursor:
         self._slices = slices(store, query, self._answer)
 
     def step(self) -> bool:
-        """Do one step. Return True when the response is complete. The first step runs in the loop
-        iteration that created the cursor."""
+        """Read the next part of the Range. Return True when the response is complete. The first
+        call must be in the event loop iteration that created the cursor."""
         spent = 0
         answer = self._answer
         answer.upcoming = []
@@ -60,7 +60,6 @@ class RangeCursor:
 
     @property
     def kv_count(self) -> int:
-        """Key-value pairs in the response."""
         return self._answer.kv_count
 
     def result(self) -> Result:
@@ -83,7 +82,7 @@ class RangeCursor:
 
 
 def open_range(store: Store, request: rpc_pb2.RangeRequest) -> RangeCursor:
-    """A cursor at the request's revision, or at the current one."""
+    """Start a Range at the request's revision, or at the current revision if it names none."""
     return RangeCursor(store, RangeQuery(request, store.readable_revision(request.revision)))
 
 
@@ -101,7 +100,7 @@ def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
 
 
 def is_long_range(store: Store, request: rpc_pb2.RangeRequest) -> bool:
-    """Whether the Range takes several steps."""
+    """Whether the Range reads too many keys to be answered in one event loop iteration."""
     if request.count_only or 0 < request.limit <= PAGE_KEYS:
         return False
     return store.index.count(request.key, interval_end(request.key, request.range_end)) > PAGE_KEYS

@@ -71,11 +71,11 @@ class RangeQuery:
             request.sort_order == _NONE or (self.target == _KEY and not self.descends)
         )
         self.keys_needed: int | None = self.limit + 1 if self.limit and is_cut_first else None
-        """Number of keys after which the query can stop; None: all are needed."""
+        """The number of keys after which the query can stop, or None if it needs all keys."""
         self.wants_last = bool(
             self.limit and self.filters is None and self.target == _KEY and self.descends
         )
-        """Whether the query only needs the last limit + 1 keys."""
+        """Whether the query sorts by descending key, and so only needs the last limit + 1 keys."""
 
     def reads_newest(self, store_revision: int) -> bool:
         """Whether the query reads the newest revision of every key."""
@@ -85,7 +85,7 @@ class RangeQuery:
 
 
 class Filters:
-    """Limits for revisions (spec/kv.md R6). Zero means no limit."""
+    """A Range's bounds for create and mod revisions (spec/kv.md R6). Zero means no bound."""
 
     __slots__ = ("max_create", "max_mod", "min_create", "min_mod")
 

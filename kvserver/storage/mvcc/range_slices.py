@@ -27,16 +27,16 @@ from kvserver.wire.key_value import (
 from kvserver.wire.responses import range_kvs_parts
 
 PAGE_KEYS: Final = 2000
-"""Keys looked at in one slice."""
+"""The maximum number of keys that a Range reads from the key index at a time."""
 PAGE_KEYS_MIN: Final = 200
-"""Minimum page size at a past revision, where many of the current keys may not exist."""
+"""The minimum number of keys read from the index at a time; some may not match the query."""
 FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
-"""Records of about this size are fetched in one slice."""
+"""The approximate total size of the records that a Range reads from the backend at a time."""
 FETCH_COST_MIN: Final = 250
-"""Cost of copying FETCH_BYTES, whatever the number of records."""
+"""The minimum estimated time, in microseconds, of one read of records from the backend."""
 UNJOINED_PARTS_MAX: Final = 1200
-"""Number of parts above which joining them is faster than sending them one by one."""
+"""A response with more byte strings than this joins them, which makes sending faster."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _MOD: Final = rpc_pb2.RangeRequest.MOD
@@ -47,7 +47,7 @@ SORT_FIELDS: Final[dict[int, Callable[[bytes], int | bytes]]] = {
     rpc_pb2.RangeRequest.MOD: lambda record: decode_kv(record).mod_revision,
     rpc_pb2.RangeRequest.VALUE: lambda record: decode_kv(record).value,
 }
-"""The fields of a record that the sort targets stand for, except the key."""
+"""For each sort target except KEY, a function that extracts that field from a record."""
 _BY_REVISION_KEY: Final = frozenset({_KEY, _MOD})
 """The sort targets that only need the revision key, not the record."""
 
@@ -60,18 +60,18 @@ class Answer:
     def __init__(self) -> None:
         self.count = 0
         self.parts: list[bytes] = []
-        """Field 2 of the encoded response."""
+        """The encoded `kvs` field of the RangeResponse, as a list of byte strings."""
         self.kv_count = 0
         """Records in `parts`."""
         self.final_parts = 0
-        """Number of leading parts that will not be joined again."""
+        """The number of leading items of `parts` that are excluded from further joining."""
         self.more = False
         self.upcoming: list[RevisionKey] = []
         """Records that are read next, if their pages may have to come from the disk."""
 
 
 def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
-    """Run a Range from the index to the encoded response, yielding the cost of each slice."""
+    """Run a Range and fill `answer`. Yield the estimated microseconds of each piece of work."""
     revisions: list[RevisionKey] = []
     yield from _collect(store, query, revisions, answer)
     if query.count_only:
@@ -106,7 +106,7 @@ def count(store: Store, query: RangeQuery) -> int:
 def _collect(
     store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
-    """Determines the count, and the revisions of as many keys as are needed, in key order."""
+    """Set `answer.count`, and append the revision keys that the Range needs to `revisions`."""
     index = store.index
     key, end = query.key, query.end
     if query.count_only or not query.reads_newest(store.revision) or index.pending_count(key, end):
@@ -130,7 +130,7 @@ def _collect(
 def _walk(
     store: Store, query: RangeQuery, key: bytes, revisions: list[RevisionKey]
 ) -> Iterator[int]:
-    """Continue at `key` until the end of the interval, or until enough keys have been found."""
+    """Append to `revisions` the revision keys from `key` on, until the query has enough."""
     following: bytes | None = key
     keys_needed = query.keys_needed
     while following is not None and (keys_needed is None or len(revisions) < keys_needed):
@@ -145,15 +145,15 @@ def _walk(
 
 
 def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
-    """About `limit` keys from `key` on that exist at the query's revision."""
+    """Return the revision keys of about `limit` keys from `key` on, and the next key to read."""
     if query.reads_newest(store.revision):
         return store.index.page(key, query.end, limit)
     return store.index.page_at(key, query.end, limit, bound_after(query.revision))
 
 
 def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
-    """Count the keys of the interval (R4). They are only counted one by one at an old revision;
-    Kubernetes and the console request every page at the revision of their first one."""
+    """Set `answer.count` to the number of keys in the query's range (R4). Only a revision that is
+    too old for `Index.count_at` needs a scan of the keys."""
     index = store.index
     if query.reads_newest(store.revision):
         answer.count = index.count(query.key, query.end)
@@ -171,8 +171,8 @@ def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
 
 
 def _fetch(store: Store, revisions: list[RevisionKey], answer: Answer) -> Iterator[list[bytes]]:
-    """Yields the records in parts of limited size. An empty part means that the next records may
-    come from the disk."""
+    """Yield the records for `revisions` in lists of limited size. An empty list tells the caller to
+    preload the records in `answer.upcoming` from disk."""
     backend = store.backend
     at, size, total = 0, FETCH_RECORDS_MIN, len(revisions)
     while at < total:

@@ -28,7 +28,7 @@ from kvserver.wire.responses import range_kvs_parts, range_stream_response, rang
 
 FIRST_CHUNK_KEYS: Final = 10
 CHUNK_KEYS_MAX: Final = 4096
-"""Maximum keys per chunk. More would block the loop for longer than a slice."""
+"""The maximum number of keys in one response, so that it blocks the event loop briefly."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
@@ -39,10 +39,9 @@ def range_stream(
 ) -> Iterator[bytes | list[RevisionKey]]:
     """Yield the encoded responses of a RangeStream.
 
-    Between them it yields b"" for a slice of work without a message, or a list of the records that
-    it reads next and that may not be in memory. Only the last message has `more`, `count` and the
-    header (S3), which has the store's revision at the start of the stream.
-    """
+    Two other values may be yielded: b"" lets other requests run, and a list of revision keys names
+    records to preload from disk. Only the last response has `more`, `count` and the header (S3).
+    The header has the store's revision at the start of the stream."""
     check_range_stream(request)
     query = RangeQuery(request, store.readable_revision(request.revision))
     store.counters.ranges += 1
@@ -95,8 +94,8 @@ def _records(store: Store, query: RangeQuery, revisions: list[RevisionKey]) -> l
 
 
 def _sort(store: Store, query: RangeQuery, found: list[RevisionKey]) -> Iterator[None]:
-    """Fill `found` with the range in the order of its target; equal fields stay in key order. With
-    a limit, only the first limit + 1 keys are sorted, as for Range (R10)."""
+    """Fill `found` with the range's revision keys, sorted by the query's sort target and then by
+    key. With a limit, only the first limit + 1 keys are sorted, as for Range (R10)."""
     field = SORT_FIELDS[query.target]
     rows: list[tuple[int | bytes, RevisionKey]] = []
     key: bytes | None = query.key

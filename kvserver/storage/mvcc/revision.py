@@ -42,6 +42,6 @@ def sub_of(key: RevisionKey) -> int:
 
 
 def bound_after(main: int) -> bytes:
-    """Return the smallest bound above all revision keys up to `main`, or `FIRST` if `main` is
-    negative."""
+    """Return a key that sorts just after all revision keys of revision `main`, or `FIRST` if `main`
+    is negative."""
     return (main + 1).to_bytes(8) if main >= 0 else FIRST

@@ -78,7 +78,7 @@ class Store:
         self.counters = Counters()
         self.index = Index()
         self.leases: dict[bytes, int] = {}
-        """The lease of each live or pending key that has one."""
+        """The lease ID by key. Includes deleted keys that a `LongDelete` has yet to remove."""
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
         self.compactions = Compactions(backend, self.index)
@@ -86,8 +86,8 @@ class Store:
         self._long_delete: LongDelete | None = None
 
     def restore(self, built: IndexBuilder | None = None) -> CompactionJob | None:
-        """Rebuild the state from the backend; `built` is its index, if that exists already.
-        Returns the job that repeats an interrupted compaction."""
+        """Load the store's state from the backend. `built` is a key index that was built in
+        advance, if any. Return a job that repeats an interrupted compaction, or None."""
         self._events = []
         self._long_delete = None
         self.index.deletions.clear()
@@ -111,21 +111,22 @@ class Store:
         return self.index.count(b"", None)
 
     def take_events(self) -> Sequence[Event]:
-        """Remove and return the events since the last call, in order. Must be called after each
-        applied request; if there are none, call `take_long_delete` too."""
+        """Remove and return the watch events since the last call. Call this after each applied
+        request. If the result is empty, also call `take_long_delete`."""
         events = self._events
         if events:
             self._events = []
         return events
 
     def take_long_delete(self) -> LongDelete | None:
-        """Remove and return the last request's long deletion, if any. `DeletionHistory` has its
-        events, and `PreviousRecords` reads the `prev_kvs` that its response lacks."""
+        """Remove and return the last request's deletion of very many keys, if any. Such a deletion
+        produces no events or `prev_kvs`; `DeletionHistory` and `PreviousRecords` read them
+        later."""
         deletion, self._long_delete = self._long_delete, None
         return deletion
 
     def still_attached(self, keys: list[bytes]) -> list[bytes]:
-        """Return the live keys among a lease's `keys`. The lessor also lists pending ones."""
+        """Filter a lease's `keys`, dropping deleted keys that aren't detached from it yet."""
         for deletion in self.index.deletions:
             if not deletion.is_revoke:  # or its keys belong to no existing lease
                 keys = deletion.without_pending(keys)
@@ -198,8 +199,8 @@ class Store:
     # Shared by requests and the operations of transactions
 
     def check_put_against_state(self, request: rpc_pb2.PutRequest) -> None:
-        """Check that the put's lease exists, and its key if required (P2, P3). A missing lease is
-        reported first (P4)."""
+        """Raise an error if the put's lease doesn't exist. Then raise one if the put keeps the
+        value or lease of a key that doesn't exist (P2 to P4)."""
         lease = request.lease
         if lease and not self.lessor.exists(lease):
             raise LeaseNotFound
@@ -207,7 +208,7 @@ class Store:
             raise KeyNotFound
 
     def put_op(self, request: rpc_pb2.PutRequest, main: int, sub: int) -> bytes:
-        """Execute a put that has been checked, and return the body of its response."""
+        """Execute a validated put at revision (main, sub). Return the response without header."""
         key = request.key
         value = request.value
         lease = request.lease
@@ -276,7 +277,7 @@ class Store:
             self._write_delete(key, main, sub + position)
 
     def _remove_pending(self, key: bytes, tombstone: RevisionKey) -> None:
-        """Remove a key of a long deletion from the index and from its lease."""
+        """Remove a key that a `LongDelete` has deleted from the key index and from its lease."""
         self.index.add_tombstone(key, tombstone)
         if self.leases:
             self._bind_lease(key, 0)
@@ -305,8 +306,8 @@ class Store:
         return self.revision, get_response(self.record(revision))
 
     def readable_revision(self, revision: int) -> int:
-        """The revision to read; 0 stands for the current one. Raises an error for a compacted or a
-        future revision (spec/kv.md R2)."""
+        """Return `revision`, or the current revision if it is 0. Raises an error for a compacted or
+        a future revision (spec/kv.md R2)."""
         if revision <= 0:
             return self.revision
         if revision > self.revision:

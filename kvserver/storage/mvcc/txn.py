@@ -34,9 +34,9 @@ TXN: Final = "request_txn"
 END: Final = "end"
 
 Path = list[tuple[str, Any]]
-"""The operations of the chosen branches in order, each with its kind. A transaction's operations
-are enclosed by `(TXN, whether its compares hold)` and `(END, None)`. The list is flat, because
-recursion would overflow on the deepest transactions that etcd proposes."""
+"""The (kind, operation) pairs that a Txn executes, in order. Each nested or outer Txn is enclosed
+by `(TXN, succeeded)` and `(END, None)`. The list is flat, because deep nesting would exceed
+Python's recursion limit."""
 
 
 def run_txn(store: Store, request: rpc_pb2.TxnRequest | PlainTxn) -> Result:

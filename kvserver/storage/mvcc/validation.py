@@ -32,9 +32,8 @@ _VALUE: Final = rpc_pb2.RangeRequest.VALUE
 _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
 
 NESTED_OPS_FACTOR: Final = 16
-"""Limit for the operations of all levels together, as a multiple of the limit for one level. etcd
-only limits each path from the outermost level, so a request of 1.5 MB may have 200 000 operations,
-which would keep every member busy for seconds."""
+"""A Txn with all its nested Txns may have this many times the operation limit of a single Txn. etcd
+has no such total limit, so a request could keep every member busy for seconds."""
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
@@ -69,8 +68,8 @@ def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
 
 
 def check_txn(request: rpc_pb2.TxnRequest, ops_max: int) -> bool:
-    """Validate a transaction and return whether it is read-only, which means that it has only
-    Ranges (T6). Checks the size and operations of every level, then duplicate keys (T1 to T4)."""
+    """Validate a transaction, and return whether it contains only Ranges (T6). Raises an error for
+    too many operations, an invalid operation or a duplicate key (T1 to T4)."""
     check = _LevelCheck(ops_max * NESTED_OPS_FACTOR)
     check.level(request, ops_max)
     if check.changes > 1:
@@ -88,15 +87,15 @@ def txn_is_serializable(request: rpc_pb2.TxnRequest) -> bool:
 
 
 class _LevelCheck:
-    """Checks the size and the operations of each level of a transaction. `changes` counts the
-    writes in all branches; a single write can't be a duplicate."""
+    """Validates the operations, and their number, in a Txn and its nested Txns. `changes` counts
+    the writes, because the duplicate-key check is only needed for two or more."""
 
     def __init__(self, ops_max: int) -> None:
         self.changes = 0
         self.is_nested = False
         self._ops_left = ops_max
         self._deleted_from: list[bytes] = []
-        """The first keys of open-ended deletes that may run before the current op."""
+        """The start keys of the deletes without an upper bound that may precede this operation."""
 
     def level(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
         compares, success, failure = request.compare, request.success, request.failure
@@ -117,9 +116,9 @@ class _LevelCheck:
         self._deleted_from += on_success
 
     def _put(self, put: rpc_pb2.PutRequest) -> None:
-        """Check a put, and reject it if it keeps the value or lease of a key that its transaction
-        has deleted: that stops etcd members. T4 finds all such deletes except the open-ended
-        ones."""
+        """Validate a put. Raise `KeyNotFound` if it keeps the value or lease of a key that an
+        unbounded delete in the same Txn may have removed. The duplicate-key check (T4) misses this
+        case, and it would crash etcd members."""
         check_put(put)
         deleted = self._deleted_from
         if deleted and (put.ignore_value or put.ignore_lease) and put.key >= min(deleted):
@@ -202,8 +201,7 @@ def _changes(ops: Ops) -> tuple[set[bytes], _DeletedKeys]:
 
 
 def _deleted_by(request: rpc_pb2.DeleteRangeRequest) -> Interval:
-    """Return the interval of a delete. An open end (NUL) gives an empty one, which overlaps nothing
-    (T4)."""
+    """Return the key range of a delete for the duplicate-key check; empty if unbounded (T4)."""
     key = request.key
     return key, request.range_end or key + b"\0"
 

@@ -35,7 +35,7 @@ class SnapshotFile:
 
 
 def snapshot_db_name(index: int) -> str:
-    """File name of a received database for the snapshot at `index`, until it is installed."""
+    """Return the file name for a database received with the leader's snapshot at `index`."""
     return f"{index:016x}.snap.db"
 
 
@@ -66,10 +66,9 @@ class Snapshotter:
         self._log = log
 
     def save(self, snapshot: Snapshot) -> str:
-        """Write the file of one snapshot durably; returns its path.
+        """Write and sync a snapshot file, and return its path. An OSError is fatal.
 
-        Its record in the log must follow later (`Wal.encode_snapshot`). An OSError is fatal.
-        """
+        The caller must then record the snapshot in the WAL (`Wal.encode_snapshot`)."""
         name = str(SnapshotFile(snapshot.term, snapshot.index))
         path = os.path.join(self._directory, name)
         partial = os.path.join(self._directory, f"{PARTIAL_PREFIX}-{name}")
@@ -120,8 +119,7 @@ class Snapshotter:
         return self._delete(obsolete)
 
     def release_databases(self, index: int) -> list[str]:
-        """Delete databases that were received for snapshots older than `index`, and then not used
-        because a newer one arrived or the member was killed."""
+        """Delete the unused databases that were received with snapshots older than `index`."""
         obsolete = []
         for name in self._fs.listdir(self._directory):
             match = _SNAP_DB.fullmatch(name)

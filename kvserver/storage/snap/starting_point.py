@@ -30,12 +30,10 @@ def open_starting_point(
     segment_bytes: int = WAL_SEGMENT_BYTES,
     log: Logger = NULL_LOGGER,
 ) -> StartingPoint:
-    """Open the log at the newest snapshot file that has its record in the log, at or below the
-    last committed index (spec/storage.md §1); at (0, 0) if none has.
+    """Open the WAL at the newest snapshot that it records as committed, or at its beginning if
+    there is none (spec/storage.md §1). Raises `WalError`.
 
-    Raises `WalError`. A file without a record is skipped: the member was killed between writing the
-    two.
-    """
+    A snapshot file that the WAL doesn't record was left by a crash, and is skipped."""
 
     def opened(at: tuple[int, int]) -> tuple[Wal, WalContents]:
         wal = Wal.open(fs, wal_directory, at, segment_bytes=segment_bytes, log=log)

@@ -22,7 +22,7 @@ _NO_STATE: Final = HardState()
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The next segment: its name and the records it begins with."""
+    """The switch to a new WAL segment: the new file's name and its first records."""
 
     name: SegmentName
     head: bytes
@@ -94,7 +94,7 @@ class WalEncoder:
 
     @property
     def last_index(self) -> int:
-        """The last encoded index; the next entry follows it."""
+        """Return the index of the last raft entry that was encoded."""
         return self._last_index
 
     def _cut(self) -> Cut:
@@ -110,7 +110,7 @@ class WalEncoder:
 
 
 def segment_head(crc: int, metadata: bytes) -> tuple[bytes, int]:
-    """The first records of a segment: the CRC so far, and the metadata."""
+    """Encode a segment's first two records (CRC, metadata). Return them and the new CRC."""
     first, crc = encode_record(RecordType.CRC, b"", crc)
     second, crc = encode_record(RecordType.METADATA, metadata, crc)
     return first + second, crc

@@ -56,7 +56,7 @@ def decode_hard_state(data: bytes) -> HardState:
 
 
 def entry_value(message: raft_pb2.Entry, data: bytes) -> Entry:
-    """The entry in `message`, which was parsed from `data`. ValueError for an unknown type."""
+    """Convert `message`, parsed from `data`, to an Entry. An unknown type raises ValueError."""
     kind = message.Type
     if not kind and entry_type_of(data):
         raise ValueError(f"unknown entry type {entry_type_of(data)}")

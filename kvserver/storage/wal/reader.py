@@ -84,16 +84,16 @@ class SegmentReader:
             raise self._damage_error("wal: unexpected EOF", self.offset, size, True)
 
     def _check_crc_record(self, crc: int) -> None:
-        """Check that a CRC record continues the previous segment's CRC. The first one that is read
-        initializes the rolling CRC."""
+        """Check that a segment's CRC record matches the last CRC of the previous segment. In the
+        first segment that is read, the record sets the initial CRC instead."""
         if self.crc not in (0, crc):
             raise WalCorrupt("walpb: crc mismatch", self.path, self.offset)
         self.crc = crc
 
     def _length_error(self, start: int) -> WalError:
-        """Return the error for a record length that exceeds the file. Normally the file was cut
-        short. But if the record is intact and others follow it, the length is corrupt: no crash can
-        cause that."""
+        """Return the error for a record whose length field points past the end of the file. Usually
+        a crash cut the file short. If intact records follow, the length field is corrupt
+        instead."""
         reason = "wal: max entry size limit exceeded"
         end = intact_frame_end(self._image, start, self.crc)
         following = self._image[end : end + FRAME_LENGTH_BYTES] if end is not None else b""
@@ -107,11 +107,9 @@ class SegmentReader:
         return WalCorrupt(reason, self.path, self.offset)
 
     def _has_lost_sector(self, start: int, end: int) -> bool:
-        """Whether a sector of the record never reached the disk.
+        """Whether a crash kept one disk sector of the record at [start, end) from being written.
 
-        If the record is split at sector borders, one part is all zero. In the last sector, the
-        bytes after the record must be zero too.
-        """
+        Such a sector has only zeroes in the record's part, and after the record's end."""
         while start < end:
             border = (start // SECTOR_BYTES + 1) * SECTOR_BYTES
             if not self._image[start:border].strip(b"\0"):

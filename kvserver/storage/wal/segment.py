@@ -15,7 +15,7 @@ from kvserver.storage.wal.errors import WalFileNotFound, WalLocked
 
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 NEXT_NAMES = ("0.tmp", "1.tmp")
-"""Alternating names of the preallocated segment."""
+"""The two file names that are used in turn for the preallocated next segment."""
 
 
 class SegmentName(NamedTuple):
@@ -101,8 +101,8 @@ def releasable(segments: Iterable[SegmentName], index: int) -> int:
 
 
 def purge_segments(fs: FileSystem, directory: str, keep: int) -> list[str]:
-    """Delete the oldest segments beyond the `keep` newest, stopping at the first that is locked
-    (not yet released; spec/storage.md §3). `keep` 0 keeps all. Returns the paths deleted."""
+    """Delete old segments, keeping the `keep` newest (0 keeps all), and return their paths. Stops
+    at the first locked segment, which is still needed (spec/storage.md §3)."""
     if keep == 0:
         return []
     segments, _ = list_segments(fs, directory)

@@ -65,8 +65,9 @@ class Wal:
         segment_bytes: int = WAL_SEGMENT_BYTES,
         log: Logger = NULL_LOGGER,
     ) -> Wal:
-        """Create a log. Its first segment gets its name when it is complete (spec/storage.md §1).
-        The directory is never renamed, because it may be a mount point."""
+        """Create a WAL in `directory`. The first segment is written under a temporary name and then
+        renamed (spec/storage.md §1). The directory isn't renamed, because it may be a mount
+        point."""
         if has_segments(fs, directory):
             raise WalExists(f"wal: {directory!r} already holds a log")
         _make_empty_directory(fs, directory)
@@ -177,7 +178,7 @@ class Wal:
 
     @property
     def last_index(self) -> int:
-        """The last encoded index. Event loop only."""
+        """Return the index of the last encoded raft entry. Event loop only."""
         return self._ready_encoder().last_index
 
     def _ready_encoder(self) -> WalEncoder:
@@ -193,7 +194,7 @@ class Wal:
         self._writer.write(batch)
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Encode, write and sync in the calling thread. For tools and tests."""
+        """Encode, write and sync a hard state and entries in this thread. For tools and tests."""
         self.write(self.encode(hard_state, entries, True))
 
     def save_snapshot(self, index: int, term: int, conf_state: ConfState | None) -> None:
@@ -205,7 +206,7 @@ class Wal:
         return self._writer.release_to(index)
 
     def purge(self, keep: int) -> list[str]:
-        """Delete the oldest released segments beyond the `keep` newest; 0 keeps all."""
+        """Delete old unlocked segments, keeping the `keep` newest (0: all). Return their paths."""
         return purge_segments(self._fs, self._directory, keep)
 
     def close(self) -> None:

@@ -83,11 +83,10 @@ class SegmentWriter:
             self._unsynced = b""
 
     def _begin_segment(self, cut: Cut, used_bytes: int) -> None:
-        """Close the current segment at its used length and continue in the preallocated one.
+        """Truncate the current segment to `used_bytes`, and continue in the preallocated file.
 
-        The name appears only when the head is durable, so a crash leaves either the old segment
-        as the last, or the new one with a whole head.
-        """
+        The new segment gets its final name only after its first records are synced, so a crash
+        never leaves a segment without them."""
         fs = self._fs
         fs.truncate(self._handle, used_bytes)
         fs.sync(self._handle)
