@@ -12,11 +12,10 @@ from typing import Final
 REQUEST_BYTES_MAX: Final = 1_572_864
 """Maximum serialized size of a proposal; `--max-request-bytes`."""
 GRPC_OVERHEAD_BYTES: Final = 524_288
-"""Allowance for the gRPC message around a request. The receive limit is the sum of both sizes."""
+"""Added to `--max-request-bytes` to get the size limit of a received gRPC message."""
 TXN_OPS_MAX: Final = 128
 SHUTDOWN_GRACE_SECONDS_MIN: Final = 0.1
-"""Time for open requests when a member stops, even if the leadership transfer took the whole grace
-period."""
+"""Minimum time that open requests get to finish when a member stops."""
 REQUEST_TIMEOUT_BASE_SECONDS: Final = 5.0
 """The request timeout is this plus two election timeouts (spec/kv.md E1)."""
 UNAPPLIED_ENTRIES_MAX: Final = 5000
@@ -34,18 +33,18 @@ LEASE_COST_BYTES: Final = 64
 FLUSH_INTERVAL_SECONDS: Final = 0.1
 FLUSH_RECORDS_MAX: Final = 10_000
 FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A flush starts early when the changed records have this size."""
+"""Size of buffered changes at which a flush to LMDB starts without waiting for its interval."""
 UNFLUSHED_BYTES_MAX: Final = 256 * 1024 * 1024
 """Applied bytes not yet in LMDB at which new proposals wait. Bounds the memory with a slow disk, or
 during a defragmentation under heavy load."""
 FLUSH_SLICE_RECORDS: Final = 1000
 """Records the flush thread writes per pause of the event loop (about 0.3 ms)."""
 FLUSH_SLICE_REMOVALS: Final = 200
-"""Compacted records removed per pause. Each may copy a page that nothing else touches (5 us)."""
+"""Compacted records that the flush thread removes per pause of the event loop (5 us each)."""
 FLUSH_SLICE_TOMBSTONES: Final = 250
-"""Tombstones of a long deletion written per pause. They are encoded during the pause."""
+"""Tombstones of a large deletion that the flush thread writes per pause of the event loop."""
 FLUSH_SLICE_BYTES: Final = 1024 * 1024
-"""Bytes written per pause. A slice ends with the record that reaches this size."""
+"""Bytes that the flush thread writes per pause of the event loop, rounded up to a whole record."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
 """Maximum time for which the event loop pauses for the flush thread."""
 COMPACTION_FLUSH_BYTES: Final = 1024 * 1024
@@ -80,10 +79,10 @@ lease (spec/lease.md K7)."""
 
 # Auth (spec/auth.md)
 HASHES_PENDING_MAX: Final = 256
-"""Passwords that may wait for bcrypt; one takes a tenth of a second of a core."""
+"""Maximum number of passwords waiting for bcrypt. Further logins fail with a retryable error."""
 HASH_THREADS: Final = 2
 JWT_CHECKED_MAX: Final = 4096
-"""Number of token signatures that are remembered as valid. Beyond it, all are verified again."""
+"""Maximum number of JWTs whose valid signature is cached. A full cache is cleared."""
 
 # Raft (spec/raft.md §1)
 HEARTBEAT_SECONDS: Final = 0.1
@@ -96,14 +95,13 @@ SNAPSHOT_CATCH_UP_ENTRIES: Final = 5000
 
 # Between members (spec/peer.md §3)
 PEER_FRAME_BYTES_MAX: Final = 512 * 1024 * 1024
-"""Maximum size of one message on a stream, as in etcd."""
+"""Maximum size of one raft message on a stream between members, as in etcd."""
 PEER_STREAM_MESSAGES_MAX: Final = 4096
-"""Messages that wait for one stream; more are dropped and reported to raft."""
+"""Maximum raft messages queued for one peer stream. More are dropped and reported to raft."""
 PEER_STREAM_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Bytes that may wait for one stream. Without this limit, sixteen times as much could be queued for
-a member that doesn't read before its connection counts as broken."""
+"""Maximum bytes queued for one peer stream. Bounds the memory for a member that doesn't read."""
 COMMIT_DELAY_SECONDS: Final = 0.002
-"""Delay of a message that only contains the commit index, so that entries can be sent with it."""
+"""How long a leader delays a new commit index, in the hope of sending it with later entries."""
 COMMIT_EAGER_SECONDS: Final = 1.0
 """How long commits are sent without delay to a member after it has forwarded a write or a read."""
 PEER_PIPELINE_MESSAGES_MAX: Final = 64
@@ -116,9 +114,9 @@ PEER_DIAL_SECONDS_BASE: Final = 1.0
 added to it."""
 PEER_REDIAL_SECONDS: Final = 0.1
 PEER_STABLE_SECONDS: Final = 5.0
-"""A link must have been up this long to count in strict reconfiguration checks."""
+"""How long a member must have been connected to count as up in strict reconfiguration checks."""
 PEER_FOREIGN_PROPOSALS_MAX: Final = 4096
-"""Forwarded proposals held while no leader is known."""
+"""Maximum number of proposals from other members that are kept while no leader is known."""
 READ_RETRY_SECONDS: Final = 0.5
 JOIN_SECONDS_MAX: Final = 10.0
 PRESENCE_SECONDS_MAX: Final = 1.0
@@ -130,12 +128,11 @@ SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024
 PEER_SNAPSHOTS_MAX: Final = 16
 """Maximum number of concurrent database transfers to members that lag."""
 SNAPSHOT_RESPONSE_SECONDS: Final = 300.0
-"""Timeout for the response after the last byte of a database. The receiver builds a backend from it
-first."""
+"""How long the leader waits for a member's response after sending it a database. The member
+converts the database before it responds."""
 SNAPSHOT_STALL_SECONDS: Final = 30.0
-"""A database transfer without progress for this long is ended. A network that drops packets would
-otherwise block the sender for 15 minutes. The same applies to the receiver, which accepts one
-database at a time."""
+"""Sender and receiver abort a database transfer that makes no progress for this long. TCP alone
+would take 15 minutes to detect lost packets."""
 SNAPSHOT_LOG_HOLD_SECONDS: Final = 30.0
 """How long the log is kept after a database was sent, so that the receiver can catch up from it."""
 PEER_IDLE_SECONDS_MAX: Final = 4.0
@@ -145,14 +142,13 @@ PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0
 CLOCK_DRIFT_SECONDS_WARN: Final = 1.0
 PEER_HASH_SECONDS: Final = 60.0
-"""Timeout for another member's HashKV, which scans its whole database in slices."""
+"""Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 LOG_HELD_ENTRIES_MAX: Final = 200_000
 """Limits, in bytes and entries, of the log that is kept for a snapshot receiver. Beyond either, the
 log is compacted and the receiver has to start again, so the leader's memory stays bounded."""
 PEER_APPLIED_WAIT_SECONDS: Final = 1.0
-"""How long a lease request of another member waits until this member has applied what is
-committed."""
+"""How long a forwarded lease request waits for this member to apply its committed entries."""
 REMOVED_STOP_SECONDS: Final = 1.0
 """A removed member stops this long after it has applied its removal."""
 
@@ -161,7 +157,7 @@ WAL_SEGMENT_BYTES: Final = 64_000_000
 WAL_PAGE_BYTES: Final = 4096
 SECTOR_BYTES: Final = 512
 WAL_UNSYNCED_BYTES_MAX: Final = 65_536
-"""Bytes written without a sync that the next sync writes again; beyond it the file is synced."""
+"""Maximum bytes written to the WAL without a sync. Beyond this, the file is synced at once."""
 PURGE_INTERVAL_SECONDS: Final = 30.0
 
 # Backups (spec/maintenance.md §6)
@@ -178,16 +174,16 @@ and bounds the memory for a damaged file."""
 
 # Requests (wire/decoding.py)
 TXN_DEPTH_MAX: Final = 200
-"""Maximum nesting depth of a client's transaction, however high `--max-txn-ops` is (its default
-allows 129). Entries of other members have no such limit."""
+"""Maximum nesting depth of a client's transaction, whatever `--max-txn-ops` is. Raft entries
+proposed by other members aren't limited."""
 UNUSUAL_REQUEST_FIELDS_MAX: Final = 65_536
 """Maximum number of fields in a very deep or malformed request, which Python parses field by
 field."""
 
 # Auth
 AUTH_NAME_BYTES_MAX: Final = 32_768
-"""Length of the name of a user or a role: the longest key of bbolt. etcd panics at a longer one,
-and no backup could contain it."""
+"""Maximum length of a user or role name. It is bbolt's key limit, so a backup couldn't contain a
+longer name."""
 
 # Profiles (http/pprof.py)
 PROFILE_SAMPLES_PER_SECOND: Final = 100

@@ -61,7 +61,7 @@ class NewCluster:
     check: Callable[[int], None] | None = None
     """Raises an error if the member with the given ID has already been bootstrapped."""
     validate: Callable[[], None] = lambda: None
-    """Raises an error for contradictory flags. Not called for a member with data (§2)."""
+    """Raises an error for contradictory flags. Only called if the member has no data yet."""
     is_forced: bool = False
     """Whether --force-new-cluster is set: the member continues alone with its data."""
 
@@ -87,7 +87,7 @@ class Recovered:
     applied_index: int
     snapshot_index: int
     known_members: tuple[Member, ...] = ()
-    """Members of the cluster to join; they aren't in the log yet."""
+    """The members of the cluster that this member is joining, until its own raft log has them."""
 
 
 def recover(
@@ -159,8 +159,8 @@ def map_bytes(quota_bytes: int) -> int:
 
 
 def _choose_ids(new_cluster: NewCluster) -> tuple[int, int, tuple[Member, ...]]:
-    """Return the member ID and cluster ID for a member without data, and the members that it
-    joins."""
+    """Return the member ID, the cluster ID and (if joining) the existing members, for a new
+    member."""
     new_cluster.validate()
     if new_cluster.join is not None:
         joined = new_cluster.join()
@@ -251,9 +251,8 @@ def _reopen(
 def _finish_bootstrap(
     point: StartingPoint, number: int, new_cluster: NewCluster
 ) -> tuple[Member, ...]:
-    """Complete a bootstrap whose log has only its metadata, and return the members of the cluster
-    to join. A crash leaves such a log during the creation of a cluster, or before the leader has
-    sent anything to a new member."""
+    """Complete a first start that was interrupted while the WAL was still empty. `number` is the
+    member ID in the WAL. Return the members of the cluster to join, if any."""
     contents = point.contents
     if point.snapshot or contents.entries:
         return ()

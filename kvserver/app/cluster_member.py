@@ -35,7 +35,7 @@ class ClusterMember:
 
     def __init__(self, runtime: Runtime, member: MemberLoop, network: PeerNetwork) -> None:
         self.published: asyncio.Future[None] = runtime.loop.create_future()
-        """Done when the cluster knows this member's name and client URLs."""
+        """A future that completes when the cluster knows this member's name and client URLs."""
         self._loop = runtime.loop
         self._config = runtime.config
         self._log = runtime.log
@@ -140,9 +140,8 @@ class ClusterMember:
     # -- publishing
 
     async def _publish(self) -> None:
-        """Propose this member's name and client URLs until they are applied (spec/cluster.md
-        §2.1). The form of the entry depends on the cluster's current version, so the member
-        catches up first."""
+        """Propose this member's name and client URLs until they are applied (spec/cluster.md §2.1).
+        The member first catches up, because the entry's encoding depends on the cluster version."""
         member = self._member
         while True:
             await member.leader_known()
@@ -164,8 +163,8 @@ class ClusterMember:
         self.published.set_result(None)
 
     async def _learn_versions(self) -> None:
-        """Fetch the members' versions, unless the cluster version alone determines the form of all
-        entries. The members of a new cluster get some time to start."""
+        """Fetch the members' server versions, if they are needed to encode proposals compatibly.
+        The members of a new cluster get some time to start."""
         forms = self._forms
         if forms.cluster_version >= NEW_FORMS_SINCE and len(self._membership.members()) > 1:
             forms.servers = {}
@@ -204,8 +203,8 @@ class ClusterMember:
             refuse_v2_keys(self._membership)
 
     async def _warn_of_v2_keys(self) -> None:
-        """Log warnings about v2 keys. The member keeps running, because otherwise one v2 request
-        could cost the cluster its quorum."""
+        """Log warnings if the cluster has keys of etcd's v2 API. The member keeps running, because
+        otherwise one v2 request could cost the cluster its quorum."""
         while self._forms.cluster_version < NO_V2_API_SINCE and not self._config.drops_v2_keys:
             try:
                 refuse_v2_keys(self._membership)

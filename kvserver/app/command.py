@@ -32,7 +32,7 @@ IGNORED_SIGNALS = (
     signal.SIGPWR,
     signal.SIGXCPU,
 )
-"""Signals that Go programs ignore, so log rotation and other scripts may send them to etcd."""
+"""Signals that are ignored as in etcd, because scripts such as log rotation may send them."""
 
 
 def main() -> None:

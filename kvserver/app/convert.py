@@ -66,7 +66,7 @@ INDEX_MAX = 2**64
 
 
 class Limits(NamedTuple):
-    """The settings of the member that will run on the directory."""
+    """The configured limits of the member that will run on the converted data directory."""
 
     quota_bytes: int = QUOTA_BYTES_DEFAULT
     learners_max: int = 1
@@ -130,7 +130,7 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
 def _conversion(
     fs: FileSystem, layout: DataDir, log: Logger
 ) -> Iterator[tuple[StartingPoint, str]]:
-    """Lock the WAL, and yield it with the path for the converted database."""
+    """Lock the WAL during a conversion. Yield its contents and the path for the new database."""
     if not has_segments(fs, layout.wal):
         raise FatalError(
             f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {RECOVERY_ADVICE}"
@@ -246,7 +246,8 @@ def _import(
 
 
 def _replay(tables: Tables, point: StartingPoint, index: int, limits: Limits) -> Membership:
-    """Write the membership as of entry `index` into tables that have no members."""
+    """Rebuild the membership as of raft entry `index`, and write it into the empty member
+    tables."""
     if point.snapshot is not None and point.snapshot.data:
         store_legacy_membership(tables, decode_legacy_image(point.snapshot.data))
     membership = Membership(tables, limits.learners_max)
@@ -275,8 +276,8 @@ def _apply(entry: Entry, membership: Membership) -> None:
 
 
 def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -> None:
-    """Refuse a database that is too large for the quota, because it would stop the writes of the
-    whole cluster. LMDB needs more space than bbolt for values of one to a few pages."""
+    """Raise an error if the converted database is too large for the quota, because it would stop
+    the whole cluster's writes. LMDB may need more space than bbolt."""
     applied = backend.applied_position.consistent_index
     unapplied = sum(len(entry.data) for entry in point.contents.entries if entry.index > applied)
     size = backend.size_bytes + unapplied
@@ -295,8 +296,8 @@ def _term_at(point: StartingPoint, index: int) -> int:
 
 
 def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
-    """Return the raft configuration for the converted database. After `member update`, etcd 3.5.16
-    lists a learner as a voter; for raft it stays a learner and can't be promoted any more."""
+    """Return the raft configuration for the converted database. A learner that etcd 3.5.16 wrongly
+    lists as a voter after `member update` stays a learner."""
     ids = {member.id for member in membership.members()}
     learners = {member.id for member in membership.members() if member.is_learner}
     if point.snapshot is not None and point.snapshot.data:
@@ -319,8 +320,8 @@ def _save_snapshot(
     position: AppliedPosition,
     membership: Membership,
 ) -> None:
-    """Take a raft snapshot at the applied index. etcd decodes all entries after its snapshot, even
-    applied ones, and may fail at those of earlier cluster versions (spec/raft-wire.md §5)."""
+    """Take a raft snapshot at the applied index, so that etcd doesn't read older entries. It may
+    fail to decode those of earlier cluster versions (spec/raft-wire.md §5)."""
     index = position.consistent_index
     if index <= (point.snapshot.index if point.snapshot else 0):
         return

@@ -41,7 +41,7 @@ from kvserver.transport.traffic import Traffic
 
 
 class RaftLimits(NamedTuple):
-    """Limits that only tests change."""
+    """Limits of raft that have no flag. Only tests change them."""
 
     append_bytes_max: int = APPEND_BYTES_MAX
     inflight_appends_max: int = INFLIGHT_APPENDS_MAX
@@ -49,7 +49,7 @@ class RaftLimits(NamedTuple):
 
 
 class Dependencies(NamedTuple):
-    """The parts that the simulator replaces."""
+    """The parts of a member that the test simulator replaces, such as network and disk."""
 
     loop: asyncio.AbstractEventLoop
     clock: Clock

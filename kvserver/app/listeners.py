@@ -104,8 +104,7 @@ class Listeners:
     # -- TLS
 
     def _server_tls(self, settings: TlsSettings, *, is_peer: bool) -> ServerTls | None:
-        """Return the TLS settings for a listener, or None if there is no certificate.
-        `config/validate.py` ensures that there are no https URLs in that case."""
+        """Return the TLS settings for a listener, or None if there is no certificate."""
         if settings.is_empty:
             return None
         self._log.info(

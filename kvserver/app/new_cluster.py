@@ -48,7 +48,8 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
 
 
 def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve: Resolve) -> None:
-    """Compare the URLs as text first, then by the addresses that they resolve to."""
+    """Raise an error unless the `listed` and `advertised` URLs are equal, as text or as
+    addresses."""
     listed_urls, own_urls = sorted(listed), sorted(advertised)
     if listed_urls == own_urls:
         return
@@ -73,7 +74,7 @@ def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve:
 def _difference(
     own_urls: list[str], listed_urls: list[str], resolved_own: list[str], resolved: list[str]
 ) -> str:
-    """Describes the first difference between two sorted lists, or that their lengths differ."""
+    """Describe how the advertised peer URLs differ from those in `--initial-cluster`."""
     if len(own_urls) != len(listed_urls):
         return f"len([{_quoted(own_urls)}]) != len([{_quoted(listed_urls)}])"
     for a, b in zip(resolved_own, resolved, strict=True):

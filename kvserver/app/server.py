@@ -216,8 +216,8 @@ class MemberServer:
             await self._failpoints.listen_tcp(host or "127.0.0.1", int(port), serve_grpc=False)
 
     async def wait(self, *others: asyncio.Future[None]) -> None:
-        """Wait until this member is removed or one of `others` is done. Raises the member's fatal
-        error, if it has one."""
+        """Wait until this member is removed or fails, or one of the futures passed in completes.
+        Raises the member's fatal error, if it has one."""
         futures = (self._fatal, self._removed, *others)
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if self._fatal.done():

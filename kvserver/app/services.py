@@ -81,7 +81,7 @@ SENDING_THREADS_MAX = 4
 def client_traffic(
     config: Config, loop: asyncio.AbstractEventLoop, clock: Clock, log: Logger
 ) -> Traffic:
-    """Create the shared state of the client port, which also reports slow calls."""
+    """Create the object that tracks the calls on the client port and reports slow ones."""
     slow_seconds = config.warning_unary_request_duration
     recent: deque[SlowCall] = deque(maxlen=SLOW_CALLS_KEPT)
     threshold_seconds = min(slow_seconds or TRACE_SECONDS, TRACE_SECONDS)

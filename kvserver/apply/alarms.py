@@ -16,7 +16,7 @@ def alarm_name(kind: int) -> str:
 
 
 class Alarms:
-    """The alarm state machine. Owner: the loop, through apply."""
+    """The state machine of active alarms. Only applied raft entries change it."""
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
@@ -32,12 +32,12 @@ class Alarms:
         self._refresh()
 
     def pairs(self, kind: int = NONE) -> list[tuple[int, int]]:
-        """Return the active (member, type) pairs, optionally of one type only (A2)."""
+        """Return the active (member, type) pairs, optionally of one type only."""
         return [pair for pair in self._pairs if kind in (NONE, pair[1])]
 
     def activate(self, member: int, kind: int) -> list[tuple[int, int]]:
-        """Activate an alarm for a member. Repeating it gives the same response, and the type NONE
-        is ignored (A3)."""
+        """Activate an alarm and return the (member, type) pairs for the response. This is
+        idempotent, and the type NONE is ignored (spec/maintenance.md A3)."""
         if kind == NONE:
             return []
         pair = (member, kind)
@@ -48,7 +48,7 @@ class Alarms:
         return [pair]
 
     def deactivate(self, member: int, kind: int) -> list[tuple[int, int]]:
-        """Deactivate the alarm with exactly this member and type; there are no wildcards (A4)."""
+        """Deactivate the alarm with exactly this member and type; there are no wildcards."""
         pair = (member, kind)
         if pair not in self._pairs:
             return []

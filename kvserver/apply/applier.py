@@ -30,8 +30,8 @@ from kvserver.storage.mvcc.txn import run_txn
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 NEAR_QUOTA_BYTES: Final = 512 * 1024 * 1024
-"""If less space than this is left, the cost of every request is computed. No more than this can be
-applied between two calls of `refresh_quota`, which are a few milliseconds apart."""
+"""With less free quota than this, every request's size is checked against the quota. It is more
+than can be written between two calls of `refresh_quota`."""
 
 REJECTED_WHEN_CORRUPT: Final = frozenset(
     {
@@ -43,7 +43,7 @@ REJECTED_WHEN_CORRUPT: Final = frozenset(
         Kind.LEASE_REVOKE,
     }
 )
-"""Rejected while there is a CORRUPT alarm (spec/kv.md L8)."""
+"""The operations that are rejected while a CORRUPT alarm is active (spec/kv.md L8)."""
 
 
 class Applier:
@@ -98,8 +98,8 @@ class Applier:
         identity: Identity = NOBODY,
         index: int = 0,
     ) -> Result:
-        """Apply one command, proposed by `identity`, of the entry at `index`. The monotonic time
-        `now` is used for lease deadlines only."""
+        """Apply the command in the raft entry at `index`, on behalf of the user `identity`. The
+        monotonic time `now` is used for lease deadlines only."""
         if self.alarms.has_corrupt or self._auth_store.is_enabled:
             self.check_allowed(kind, request, identity)
         handler = self._handlers.get(kind)
@@ -123,23 +123,21 @@ class Applier:
     # -- quota
 
     def refresh_quota(self) -> None:
-        """Update how much space is left; called after each slice of applying. While there is
-        plenty, the cost of small requests isn't computed."""
+        """Recompute the free space under the backend quota. Called after each batch of entries."""
         quota = self.quota_bytes
         used = self._backend.size_bytes + self._backend.pending_bytes
         self.is_near_quota = 0 <= quota <= used + NEAR_QUOTA_BYTES
 
     def has_room_for(self, cost: int) -> bool:
-        """Whether a request of this cost fits the quota; cost 0 always does (spec/kv.md L4)."""
+        """Whether `cost` more bytes fit the backend quota; 0 bytes always do (spec/kv.md L4)."""
         if cost == 0 or self.quota_bytes < 0:
             return True
         return self._backend.size_bytes + self._backend.pending_bytes + cost < self.quota_bytes
 
     def _apply_within_quota(self, cost: int, apply: Callable[[], Result]) -> Result:
-        """Apply a write of this cost. A write that exceeds the quota is applied all the same,
-        because other members may have had space for it; the proposer gets the error, and the alarm
-        follows (L5). The space is checked first, because afterwards the pending bytes include the
-        write."""
+        """Apply a write of `cost` bytes, and check it against the backend quota. A write that
+        exceeds the quota is still applied, because other members may have had space for it. Its
+        client gets an error, and the NOSPACE alarm follows (spec/kv.md L5)."""
         has_room = self.has_room_for(cost)
         result = apply()
         if not has_room:

@@ -88,7 +88,7 @@ class AuthApplier:
         return self._handlers[kind](request)
 
     def answer(self, kind: Kind, request: Any, identity: Identity) -> bytes:
-        """Check and run an operation that only reads, without a log entry."""
+        """Authorize and run a read-only auth request without raft, and return the response body."""
         if self.store.is_enabled:
             self.authorize(kind, request, identity)
         return self._handlers[kind](request)
@@ -144,8 +144,8 @@ class AuthApplier:
         return b""
 
     def _hash(self, password: str, hashed: str) -> bytes | None:
-        """Return the password hash in the entry, or None if it is invalid. Entries of etcd 3.4
-        contain the password instead, which may be empty and is hashed here (§1)."""
+        """Return the password hash for a user request, or None if `hashed` is invalid. etcd 3.4
+        sends only `password`, which is then hashed (spec/auth.md §1)."""
         if not hashed and (password or self.store.rules_version() < (3, 5)):
             try:
                 return self.store.hash_password(password)

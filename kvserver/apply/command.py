@@ -1,9 +1,8 @@
-"""Encodes and decodes commands, the payload of normal log entries (spec/raft-wire.md §3).
+"""Encodes and decodes commands, the payload of normal raft entries (spec/raft-wire.md §3).
 
-A request is encoded again for the log, so that every member decodes it alike; only plain ones,
-whose bytes are canonical, are copied. The member that proposed an entry applies the request it has
-already parsed. Entries of others, and our own after a restart, are parsed from their bytes.
-"""
+A client's request is re-encoded for the log, so that every member decodes it alike. Only simple
+requests that are already canonical are copied (wire/plain_requests.py). The proposing member
+applies the request that it has already parsed; other members decode the entry."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ from kvserver.wire.plain_requests import PlainPut, PlainTxn, plain_put, plain_tx
 
 
 class Kind(IntEnum):
-    """Operations of the log, by their field number in `InternalRaftRequest`."""
+    """The operations in raft entries, by their field number in `InternalRaftRequest`."""
 
     LEGACY = 2
     RANGE = 3

@@ -12,7 +12,7 @@ def put_cost(request: rpc_pb2.PutRequest | PlainPut) -> int:
 
 
 def txn_cost(request: rpc_pb2.TxnRequest | PlainTxn) -> int:
-    """The cost of the more expensive branch, nested transactions included."""
+    """Return the bytes that a transaction counts against the quota: those of its larger branch."""
     if isinstance(request, PlainTxn):
         return 0 if request.put is None else put_cost(request.put)
     txns = [request]

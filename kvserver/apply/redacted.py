@@ -13,10 +13,9 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 TEXT_CHARACTERS_MAX = 2000
-"""Length of one request's text; a transaction may have a hundred keys of a kilobyte."""
+"""Maximum length of a request's text in a log message. The rest is cut off."""
 SECRET_TYPES = ("Auth", "InternalAuth", "Authenticate")
-"""Requests whose type begins with one of these contain names of users, and some contain passwords.
-They are not logged."""
+"""Prefixes of the request types whose content isn't logged: it has user names or passwords."""
 
 
 def redacted(request: object) -> str:

@@ -23,11 +23,10 @@ class Checker:
         self._lease_keys = lease_keys
 
     def permit(self, identity: Identity, request: Any) -> None:
-        """Raise an error unless every required range is granted.
+        """Raise an error unless the user has permission for all keys that the request accesses.
 
-        A request that requires nothing, such as an empty transaction or the revocation of a lease
-        without keys, needs no credentials. A user with the role root may revoke at any revision.
-        """
+        A request that accesses no keys, such as an empty transaction, needs no credentials. A user
+        with the role root may revoke a lease even with a token of an old auth revision."""
         store = self.store
         if not store.is_enabled:
             return
@@ -54,8 +53,7 @@ class Checker:
                 raise errors.PermissionDenied
 
     def _keys_to_check(self, identity: Identity, lease_id: int) -> Sequence[bytes]:
-        """Return at most two keys of a lease that stand for all: a user who may read or write these
-        may read or write every key of the lease."""
+        """Return at most two keys of a lease whose permission check decides for all of its keys."""
         keys = self._lease_keys(lease_id)
         if len(keys) <= 2:
             return keys
@@ -77,7 +75,7 @@ class Checker:
             raise errors.PermissionDenied
 
     def permit_user(self, identity: Identity) -> None:
-        """Raise unless the identity is a user."""
+        """Raise an error unless the request was made by an authenticated user."""
         if self.store.is_enabled:
             self.store.user_permissions(identity)
 

@@ -6,7 +6,8 @@ from typing import Final, NamedTuple
 
 
 class Identity(NamedTuple):
-    """A user name and the auth revision its credentials were resolved at (spec/auth.md §2)."""
+    """A user name and the auth store's revision when the user was authenticated (spec/auth.md
+    §2)."""
 
     username: str
     revision: int

@@ -1,7 +1,7 @@
 """A set of keys as disjoint intervals, in the range notation of requests (spec/auth.md §1).
 
 Intervals that touch or overlap are merged: a requested range is allowed if the union covers it,
-whichever permissions it came from (§4).
+whichever permissions it came from (spec/auth.md §4).
 """
 
 from __future__ import annotations
@@ -14,14 +14,13 @@ OPEN_END = b"\x00"
 
 
 class Intervals:
-    """An immutable set of keys. `_ends[i]` belongs to `_firsts[i]`; an interval with an open end is
-    stored separately."""
+    """An immutable set of keys, stored as sorted, disjoint key ranges."""
 
     __slots__ = ("_ends", "_firsts", "_open_from")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
-        """Build the set from (key, range_end) pairs. A pair without a key or with an end before its
-        key, which old releases stored, adds nothing."""
+        """Build the set from (key, range_end) pairs. Pairs with an empty key or with an end before
+        the key are ignored; old etcd releases stored them."""
         self._firsts: list[bytes] = []
         self._ends: list[bytes] = []
         self._open_from: bytes | None = None
@@ -51,7 +50,7 @@ class Intervals:
             self._ends.append(end)
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Whether the set contains every key of [key, range_end), which isn't inverted."""
+        """Whether the set contains all of [key, range_end). The end must not be before the key."""
         if self._open_from is not None and key >= self._open_from:
             return True
         if range_end == OPEN_END:
@@ -74,7 +73,7 @@ class Intervals:
 
 
 def is_valid_grant(key: bytes, range_end: bytes) -> bool:
-    """Whether a permission may be granted on this range (spec/auth.md §4, newest form)."""
+    """Whether the newest etcd allows granting a permission on this key range (spec/auth.md §4)."""
     if not key:
         return False
     return not range_end or range_end == OPEN_END or key < range_end

@@ -29,11 +29,11 @@ class _Node:
 
 
 class GrantTree:
-    """An immutable red-black tree of grants with the same shape as etcd's."""
+    """An immutable red-black tree of permitted key ranges, with the same shape as etcd's."""
 
     def __init__(self, grants: Iterable[tuple[bytes, bytes]], *, orders_by_end: bool) -> None:
-        """Build the tree from (key, range_end) pairs in the order of the roles. Since 3.7, etcd
-        orders grants with the same key by their end (`orders_by_end`); before, by insertion."""
+        """Build the tree from (key, range_end) pairs, in the order of the user's roles. Ranges with
+        the same key are ordered by end if `orders_by_end` (etcd 3.7), otherwise by insertion."""
         self._orders_by_end = orders_by_end
         self._root: _Node | None = None
         for key, range_end in grants:

@@ -28,8 +28,8 @@ METHODS = frozenset(
 _SIGNATURE_ONLY: Any = {
     f"verify_{claim}": False for claim in ("exp", "iat", "nbf", "aud", "iss", "sub", "jti")
 }
-"""Options that make PyJWT verify only the signature. The claims are checked here, because PyJWT
-would use the system clock."""
+"""Options that make PyJWT verify only the signature. This module checks the claims itself, because
+PyJWT would use the system clock."""
 
 
 class VerifyOnly(errors.RequestError):

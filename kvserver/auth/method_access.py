@@ -1,7 +1,6 @@
-"""One access rule per method (spec/auth.md §3, newest form).
+"""Defines who may call each RPC method, as in the newest etcd (spec/auth.md §3).
 
-A method without a rule can't be registered.
-"""
+An RPC method without an access rule can't be registered."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ _AUTH, _LOCK, _ELECTION = "/etcdserverpb.Auth/", "/v3lockpb.Lock/", "/v3election
 
 
 class MethodAccess(Enum):
-    """The requirement for the caller while authentication is enabled."""
+    """What an RPC method requires of its caller while authentication is enabled."""
 
     OPEN = "credentials are ignored"
     USER = "any user, checked before the handler"

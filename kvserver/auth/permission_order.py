@@ -12,8 +12,8 @@ from typing import Final
 from kvserver.proto.auth_pb2 import Permission
 
 UNSTABLE_LENGTHS: Final = range(13, 50)
-"""List lengths for which Go's sort isn't stable. It uses insertion sort for shorter lists, and for
-longer ones in which only the last item is misplaced."""
+"""The lengths of a permission list for which Go's sort may reorder equal keys after a grant. For
+other lengths Go uses insertion sort, which is stable."""
 UINT64_MAX: Final = 2**64 - 1
 
 
@@ -68,7 +68,7 @@ def _partition(
 
 
 def _shuffle_middle(items: list[Permission], low: int, high: int) -> None:
-    """Swap three items with positions from a xorshift generator that is seeded with the length."""
+    """Swap three middle items to pseudo-random positions, exactly as Go's quicksort does."""
     length = state = high - low
     middle = low + length // 4 * 2
     for at in (middle - 1, middle, middle + 1):

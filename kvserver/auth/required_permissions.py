@@ -1,8 +1,7 @@
-"""The permissions that a request requires, as one function for all requests that access keys.
+"""Lists the key permissions that a request requires (spec/auth.md §3, §9).
 
-Every access to a key uses it, so a nested put, a `prev_kv` or a lease with keys of other users
-can't be forgotten (spec/auth.md §3, §9).
-"""
+All requests that access keys use this one function, so that no check misses a nested put, a
+`prev_kv` or the keys of a lease."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ class NameTooLong(errors.RequestError):
 
 
 class Tables(Protocol):
-    """The small tables of the backend."""
+    """The interface to the backend tables that store users, roles and the auth settings."""
 
     def put(self, table: str, key: bytes, value: bytes) -> None: ...
 
@@ -60,23 +60,22 @@ class AuthStore:
         rules_version: Callable[[], tuple[int, int]] = lambda: OWN_MINOR,
     ) -> None:
         self.rules_version = rules_version
-        """The etcd release to follow where releases differ."""
+        """Returns the etcd version whose behaviour to follow where etcd releases differ."""
         self.is_enabled = False
         self.revision = FIRST_REVISION
         self.tokens = tokens
         self.hash_password = hash_password
-        """Hashes a password. Only used for entries of old releases, which contain passwords."""
+        """Hashes a password. Only used for raft entries of etcd 3.4, which contain no hash."""
         self._tables = tables
         self._users: dict[str, auth_pb2.User] = {}
         self._roles: dict[str, auth_pb2.Role] = {}
         self._permissions: dict[str, UserPermissions] = {}
 
     def restore(self) -> None:
-        """Replace the content with that of the tables.
+        """Reload users, roles and auth settings from the backend.
 
-        The member has missed entries that may have invalidated tokens, such as a changed password.
-        So it forgets all tokens, as after a restart (§7.1).
-        """
+        All simple tokens are dropped, because a snapshot may skip raft entries that invalidated
+        them, such as a password change (spec/auth.md §7.1)."""
         before = self.revision
         flags = dict(self._tables.items(FLAGS))
         self.is_enabled = flags.get(ENABLED) == b"\x01"
@@ -159,8 +158,9 @@ class AuthStore:
         self._increment_revision()
 
     def authenticate(self, name: str, prefix: str, index: int) -> str:
-        """Issue a token for a user whose password the proposing member has checked. A simple token
-        ends with `index - 1`, or in etcd 3.4 with `index` (§7.1)."""
+        """Issue an auth token for a user whose password is already verified. A simple token
+        consists of the random `prefix` and a number derived from the raft `index` (spec/auth.md
+        §7.1)."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)
@@ -171,7 +171,7 @@ class AuthStore:
     # -- users
 
     def add_user(self, name: str, password_hash: bytes | None, no_password: bool) -> None:
-        """Add a user. `password_hash` is None if the hash in the entry is invalid."""
+        """Add a user. `password_hash` is None if the request contained an invalid hash."""
         if not name:
             raise errors.UserEmpty
         if name in self._users:
@@ -250,8 +250,8 @@ class AuthStore:
         self._increment_revision()
 
     def grant_permission(self, name: str, permission: auth_pb2.Permission | None) -> None:
-        """Grant a permission on a range. As in etcd, it replaces only the first permission with its
-        key, if that has the same end (spec/auth.md §4)."""
+        """Grant a permission to the role `name`. As in etcd, the role's first permission with the
+        same key is replaced if its range end is also the same (spec/auth.md §4)."""
         permission = checked_permission(permission)
         role = self._existing_role(name)
         granted = list(role.keyPermission)

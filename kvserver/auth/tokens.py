@@ -12,13 +12,13 @@ UINT64_DIGITS_MAX = 20
 
 
 class TokenAhead(errors.InvalidAuthToken):
-    """The entry that creates this token isn't applied here yet. Callers that can wait should do so;
-    others reject the token."""
+    """This member hasn't yet applied the raft entry that creates the auth token. The caller should
+    wait if it can, and otherwise reject the token."""
 
 
 class RevisionAhead(TokenAhead):
-    """A signed token from a later revision of users and roles than the one applied here: this
-    member lags, or the data was restored from an older backup. etcd refuses only reads with it."""
+    """A JWT has a newer auth revision than this member, which lags or was restored from a backup.
+    etcd rejects only reads with such a token."""
 
     code = errors.AuthOldRevision.code
     message = errors.AuthOldRevision.message
@@ -26,12 +26,12 @@ class RevisionAhead(TokenAhead):
 
 class Tokens(Protocol):
     def assign(self, username: str, prefix: str, index: int) -> str:
-        """Return the token that an applied Authenticate entry creates, or "" if `sign` creates the
-        tokens."""
+        """Create a simple token while an Authenticate entry is applied. Signing providers return
+        ""."""
 
     def sign(self, username: str, revision: int) -> str | None:
-        """Return a signed token, or None if `assign` creates the tokens. Called on the member that
-        serves the login, outside the event loop."""
+        """Return a signed auth token, or None if this provider doesn't sign. Called on the member
+        that serves the login, outside the event loop."""
 
     def resolve(self, token: str, revision: int, applied_index: int) -> Identity:
         """Return the identity for a token, or raise `InvalidAuthToken`. `revision` is the current
@@ -61,12 +61,10 @@ class NoTokens:
 
 
 class SimpleTokens:
-    """The provider of etcd's simple tokens, which exist only in memory. A token consists of random
-    letters, a dot and a log index: that of the entry that created it, or the one before.
+    """The provider of etcd's simple auth tokens: random letters, a dot and a raft index.
 
-    Each use on this member renews the token's lifetime (§7.1) and moves it to the end of the table.
-    So expired tokens are always at the beginning, and no timer is needed.
-    """
+    Tokens exist only in memory. Each use on this member renews a token (spec/auth.md §7.1). They
+    are kept in order of last use, so expired ones are found without a timer."""
 
     def __init__(self, ttl_seconds: float, monotonic: Callable[[], float]) -> None:
         self._ttl_seconds = ttl_seconds

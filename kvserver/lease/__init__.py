@@ -1,5 +1,4 @@
 """Leases, which delete their keys when they expire (spec/lease.md).
 
-`lessor` is the state machine and the primary's duties, `lease` one lease, `deadlines` the queue of
-expiries, `checkpoints` the remaining times that go to the log. No clock and no I/O here.
-"""
+`lessor` is the state machine, `lease` one lease, and `deadlines` the expiry queue. `checkpoints`
+schedules writing remaining TTLs to the raft log. This package uses no clock and no I/O."""

@@ -12,7 +12,7 @@ INTERVAL_SECONDS = 300.0
 
 
 class Checkpoints:
-    """Times of the next checkpoint, one per long lease. Owner: the loop, through the Lessor."""
+    """Schedules when the remaining TTL of each long lease is next written to the raft log."""
 
     __slots__ = ("_heap", "_leases", "_times")
 

@@ -1,10 +1,8 @@
-"""The queue of deadlines, with lazy deletion.
+"""A heap of lease deadlines, with lazy deletion.
 
-Each queued lease is in the heap with its `queued_at`. A renewal only changes the lease's own
-deadline: when the old time is reached, the lease turns out to be valid and is queued again. So a
-renewal costs no heap operation, however often it happens. Entries whose time is not the lease's
-`queued_at` any more, or whose lease is gone, are outdated and removed when they are reached.
-"""
+Renewing a lease changes only the lease's own deadline, not the heap. When its old heap entry comes
+up, the lease is queued again with the new deadline. A heap entry is discarded if its lease is gone
+or if its time differs from the lease's `queued_at`."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ from typing import Final
 from kvserver.lease.lease import Lease
 
 OUTDATED_ENTRIES_MIN: Final = 1024
-"""The heap is rebuilt when it holds this many entries and is twice as long as there are leases."""
+"""Minimum heap size for a rebuild, which happens once half of the heap's entries are outdated."""
 
 
 class Deadlines:
@@ -52,8 +50,7 @@ class Deadlines:
         heapify(self._heap)
 
     def due(self, now: float, count_max: int, retry_seconds: float) -> list[int]:
-        """Return the expired leases, earliest first. Each is returned again after `retry_seconds`
-        (E1, E2)."""
+        """Return the IDs of expired leases, earliest first. Each recurs after `retry_seconds`."""
         heap = self._heap
         found: list[int] = []
         while heap and heap[0][0] <= now and len(found) < count_max:
@@ -71,12 +68,9 @@ class Deadlines:
 
 
 def spread(times: list[tuple[float, int]], per_second: int) -> list[tuple[float, int]]:
-    """Postpone times so that about `per_second` of them fall into each second (spec/lease.md P2).
+    """Postpone lease expiries so that about `per_second` fall into each second (spec/lease.md P2).
 
-    `times` ascend. In each window the first `per_second` times stay, and the n-th time is at least
-    n / per_second after the beginning of the window. A window lasts a second, or until its last
-    time if that is later. No time becomes earlier.
-    """
+    `times` must be sorted. No expiry becomes earlier."""
     spread_times = []
     begin = until = times[0][0] if times else 0.0
     count = 0

@@ -4,7 +4,7 @@ from kvserver.errors import Code, RequestError
 
 
 class NotPrimary(RequestError):
-    """A lease's deadline was requested from a member that isn't the primary (spec/wire-api.md
+    """A lease's deadline was requested from a member that isn't the leader (spec/wire-api.md
     §5.3)."""
 
     code = Code.UNKNOWN

@@ -9,12 +9,11 @@ from sortedcontainers import SortedList
 
 
 class Lease:
-    """A lease and its keys. Owner: the loop, through the `Lessor`.
+    """A lease and its keys. Owner: the event loop, through the `Lessor`.
 
-    `deadline` is a monotonic time, infinite on a member that is not primary. `queued_at` is the
-    time of its entry in the queue of deadlines; the deadline may be later by then.
-    `remaining_seconds` is the last checkpoint, 0 if there is none.
-    """
+    `deadline` is a monotonic time, and infinite except on the leader. `queued_at` is the deadline
+    under which the lease is in the expiry heap, which may be older. `remaining_seconds` is the TTL
+    left at the last checkpoint, or 0 without a checkpoint."""
 
     __slots__ = ("_keys", "deadline", "queued_at", "remaining_seconds", "ttl_seconds")
 
@@ -51,6 +50,6 @@ class Lease:
         return [self._keys] if isinstance(self._keys, bytes) else self._keys
 
     def seconds_after_promotion(self) -> int:
-        """The lease's remaining time under a new primary: the checkpoint if there is one, otherwise
-        the full TTL (P1)."""
+        """The TTL that a new leader gives this lease: the checkpointed one, or else the full
+        TTL."""
         return self.remaining_seconds or self.ttl_seconds

@@ -3,7 +3,7 @@
 Grants, revocations and checkpoints come from the log and are the same on all members. Deadlines
 aren't replicated: only the primary (the leader) has them. Nothing expires here: the primary
 proposes to revoke the leases that are `due`, and until that is applied they and their keys remain.
-A lease past its deadline can't be renewed (K4).
+A lease past its deadline can't be renewed (spec/lease.md K4).
 
 Owner: the event loop. Without a clock: `now` is a monotonic time in seconds.
 """
@@ -24,16 +24,15 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.proto import lease_pb2
 
 RETRY_SECONDS: Final = REQUEST_TIMEOUT_BASE_SECONDS + 2 * ELECTION_SECONDS
-"""Time after which the revocation of an expired lease is proposed again (E2). By then the first
-proposal has timed out."""
+"""Time after which revoking an expired lease is proposed again (spec/lease.md E2)."""
 SPREAD_LEASES_MIN: Final = 1000
 SPREAD_PER_SECOND: Final = 750
-"""Expiries per second after a promotion (P2): three quarters of the 1000 revocations that E1
-allows."""
+"""Lease expiries per second that a new leader schedules: three quarters of the maximum revocation
+rate (spec/lease.md P2)."""
 
 
 def ttl_seconds_min(election_ticks: int, heartbeat_seconds: float) -> int:
-    """Return the shortest TTL that outlasts an election (G4)."""
+    """Return the shortest TTL that outlasts an election (spec/lease.md G4)."""
     beats = 3 * election_ticks // 2
     return ceil(round(beats * heartbeat_seconds, 6))  # 30 beats of 0.1 s are 3 s, not a bit more
 
@@ -69,7 +68,7 @@ class Lessor:
     # -- through the log
 
     def grant(self, lease_id: int, ttl_seconds: int, now: float) -> int:
-        """Create a lease and return the granted TTL (G3, G4)."""
+        """Create a lease and return the granted TTL (spec/lease.md G3, G4)."""
         if ttl_seconds > LEASE_TTL_SECONDS_MAX:
             raise LeaseTTLTooLarge
         if lease_id in self._leases:
@@ -86,8 +85,8 @@ class Lessor:
         return lease.ttl_seconds
 
     def revoke(self, lease_id: int) -> list[bytes]:
-        """Remove a lease and return its keys in ascending order, for the store to delete (V1,
-        V2)."""
+        """Remove a lease and return its keys in ascending order, for the store to delete
+        (spec/lease.md V1, V2)."""
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise LeaseNotFound
@@ -97,7 +96,7 @@ class Lessor:
         return cast(list[bytes], lease.keys()[:])
 
     def checkpoint(self, lease_id: int, remaining_seconds: int, now: float) -> bool:
-        """Store the remaining time of a lease. False if there is no such lease (C2)."""
+        """Store the remaining time of a lease. False if there is no such lease."""
         lease = self._leases.get(lease_id)
         if lease is None:
             return False
@@ -107,14 +106,14 @@ class Lessor:
         return True
 
     def record(self, lease_id: int) -> bytes:
-        """Serialize a lease for the table `lease`."""
+        """Serialize a lease for the backend's `lease` table."""
         lease = self._leases[lease_id]
         return lease_pb2.Lease(
             ID=lease_id, TTL=lease.ttl_seconds, RemainingTTL=lease.remaining_seconds
         ).SerializeToString(deterministic=True)
 
     def restore(self, items: Iterable[tuple[bytes, bytes]]) -> None:
-        """Replace the content with the stored leases (P4); their keys follow with `attach`."""
+        """Replace all leases with those stored in `items`. The caller then attaches their keys."""
         self.demote()
         self._leases.clear()
         for _, value in items:
@@ -129,7 +128,7 @@ class Lessor:
         return lease_id in self._leases
 
     def attach(self, lease_id: int, key: bytes) -> None:
-        """Bind a key to a lease; the store has detached it from its former one (A2)."""
+        """Attach a key to a lease. The caller has already detached it from any previous lease."""
         lease = self._leases.get(lease_id)
         if lease is None:
             raise LeaseNotFound
@@ -142,21 +141,18 @@ class Lessor:
             lease.detach(key)
 
     def keys(self, lease_id: int) -> Sequence[bytes]:
-        """Return the keys of a lease in ascending order, or no keys if it is unknown. Keys of a
-        long deletion may still be included, so requests use `StateMachines.lease_keys`."""
+        """Return the sorted keys of a lease, or none if it is unknown. Keys of a large, unfinished
+        deletion may still be included; `StateMachines.lease_keys` omits them."""
         lease = self._leases.get(lease_id)
         return [] if lease is None else lease.keys()
 
     # -- the primary's side
 
     def renew(self, lease_id: int, now: float) -> int | None:
-        """Reset a lease to its full TTL and return the TTL, or 0 if there is no such lease (K2,
-        K3).
+        """Reset a lease to its full TTL and return the TTL, or 0 if there is no such lease.
 
-        Returns None if it can't be renewed now: it has expired, and the caller waits with
-        `when_ended` (K4), or its checkpoint must first be cleared through the log (K10). Hot path:
-        no heap operation unless the deadline moves earlier, as it may after a promotion.
-        """
+        Returns None if the lease has expired, or if its checkpoint must first be cleared through
+        raft (spec/lease.md K4, K10). Hot path: usually needs no heap operation."""
         if not self.is_primary:
             raise NotPrimary
         lease = self._leases.get(lease_id)
@@ -176,7 +172,7 @@ class Lessor:
         return lease is not None and lease.deadline <= now
 
     def when_ended(self, lease_id: int, callback: Callable[[], None]) -> None:
-        """Call `callback` once, when the lease is revoked or this lessor stops being primary. If
+        """Call `callback` once, when the lease is revoked or this member stops being the leader. If
         that has happened already, call it at once."""
         if self.is_primary and lease_id in self._leases:
             self._waiting.setdefault(lease_id, []).append(callback)
@@ -184,7 +180,7 @@ class Lessor:
             callback()
 
     def when_primary(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once this lessor is primary, or at once if it already is."""
+        """Call `callback` as soon as this member, as the leader, manages the lease deadlines."""
         if self.is_primary:
             callback()
         else:
@@ -192,7 +188,7 @@ class Lessor:
 
     def time_to_live(self, lease_id: int, now: float) -> tuple[int, int]:
         """Return the remaining whole seconds and the granted TTL, or (-1, 0) for an unknown lease
-        (T1, T2)."""
+        (spec/lease.md T1, T2)."""
         if not self.is_primary:
             raise NotPrimary
         lease = self._leases.get(lease_id)
@@ -201,26 +197,27 @@ class Lessor:
         return int(lease.deadline - now), lease.ttl_seconds
 
     def leases(self) -> list[int]:
-        """Return all lease IDs. On the primary, those that expire soonest come first (L1)."""
+        """Return all lease IDs. On the leader, they are ordered by expiry (spec/lease.md L1)."""
         if not self.is_primary:
             return list(self._leases)
         return sorted(self._leases, key=lambda lease_id: self._leases[lease_id].deadline)
 
     def due(self, now: float, count_max: int) -> list[int]:
-        """Return the expired leases whose revocation should be proposed, earliest first (E1,
-        E2)."""
+        """Return the expired leases whose revocation should be proposed, earliest first
+        (spec/lease.md E1, E2)."""
         if not self.is_primary:
             return []
         return self._deadlines.due(now, count_max, self._retry_seconds)
 
     def due_checkpoints(self, now: float, count_max: int) -> list[tuple[int, int]]:
-        """Leases to be checkpointed, with their remaining seconds (C1)."""
+        """Return (ID, remaining seconds) of the leases whose TTL should be written to the raft
+        log."""
         if not self.is_primary or self._checkpoints is None:
             return []
         return self._checkpoints.due(now, count_max)
 
     def promote(self, now: float, extend_seconds: float) -> None:
-        """Become primary: the time of every lease starts again, plus `extend_seconds` (P1, P2)."""
+        """Start expiring leases, as the new leader. Every TTL restarts, plus `extend_seconds`."""
         self.is_primary = True
         begin = now + extend_seconds
         times = sorted(
@@ -239,7 +236,7 @@ class Lessor:
             callback()
 
     def demote(self) -> None:
-        """Stop being primary: nothing expires here until the next promotion (P3)."""
+        """Stop expiring leases, because this member is no longer the leader (spec/lease.md P3)."""
         if not self.is_primary:
             return
         self.is_primary = False

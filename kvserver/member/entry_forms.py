@@ -1,8 +1,7 @@
-"""Decides whether and in which form an operation may be proposed (spec/raft-wire.md W2, W6).
+"""Adapts proposed operations to the oldest etcd release in the cluster (spec/raft-wire.md W2, W6).
 
-A member that can't apply a committed entry never starts again, and one that ignores a field gets
-other data. So every proposal except a write of keys or leases passes through `EntryForms`.
-"""
+An old member crashes permanently on an unknown operation, and its data diverges if it ignores a
+field. So every proposal except a write of keys or leases passes through `EntryForms`."""
 
 from __future__ import annotations
 
@@ -22,18 +21,18 @@ Version = tuple[int, int]
 UNDECIDED = (3, 0)
 """The cluster version that is assumed until the leader has reached all members once."""
 NEW_FORMS_SINCE = (3, 5)
-"""The first version that has log operations for member attributes and the cluster version, and that
-proposes passwords as hashes."""
+"""The first etcd version that proposes password hashes instead of passwords, and that sets member
+attributes and the cluster version without v2 requests."""
 SEVERAL_LEARNERS_SINCE = (3, 6)
 UNKNOWN_ALARMS_SINCE = (3, 6)
-"""The first version that survives the activation of an alarm of unknown type."""
+"""The first etcd version that doesn't crash when an alarm of unknown type is activated."""
 SINCE = {
     Kind.LEASE_CHECKPOINT: (3, 4),
     Kind.AUTH_STATUS: (3, 5),
     Kind.DOWNGRADE_INFO_SET: (3, 5),
     Kind.DOWNGRADE_VERSION_TEST: (3, 6),
 }
-"""The first version of each operation that has no older form."""
+"""For each operation that old etcd releases can't apply: the first version that can."""
 
 
 class EntryForms:
@@ -41,8 +40,8 @@ class EntryForms:
 
     def __init__(self, membership: Membership) -> None:
         self.servers: Mapping[int, str | None] | None = None
-        """The versions that members reported last, by ID. None until this member has caught up:
-        the cluster version in an old part of the log may be wrong in either direction."""
+        """The server version that each member last reported, by member ID. None until this member
+        has caught up with the log, because its cluster version may be outdated until then."""
         self._membership = membership
 
     @property
@@ -50,8 +49,8 @@ class EntryForms:
         return minor_version(self._membership.version or "") or UNDECIDED
 
     def fit(self, kind: Kind, request: Any) -> tuple[Kind, Any]:
-        """Return the operation in a form that all members apply identically. Raises `NotCapable` if
-        there is no such form, or while the version is unknown."""
+        """Convert an operation so that the etcd releases of all members apply it identically.
+        Raises `NotCapable` if that is impossible, or if the members' versions aren't known yet."""
         if kind in SINCE and self._guaranteed() < SINCE[kind]:
             raise errors.NotCapable
         if (
@@ -88,13 +87,11 @@ class EntryForms:
             raise errors.TooManyLearners
 
     def _running(self) -> Version:
-        """Return the oldest release among the members. The caller must have just updated `servers`.
-        The result may be newer than the cluster version, which matters because 3.7 fails on the
-        legacy form.
+        """Return the oldest etcd version that a member currently runs, which may be newer than the
+        cluster version. The caller must have just updated `servers`.
 
-        A member that doesn't respond is assumed to run the cluster version. If that is undecided,
-        the member is ignored, because a new cluster must serve even if one member never starts.
-        """
+        An unreachable member is assumed to run the cluster version. If there is no cluster version
+        yet, that member is ignored, so that a new cluster works even if one member never starts."""
         if self.servers is None:
             raise errors.NotCapable
         version = self.cluster_version

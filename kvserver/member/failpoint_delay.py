@@ -9,7 +9,7 @@ from kvserver.platform import failpoints
 
 
 class FailpointDelay:
-    """Delays each step of some work by the sleep of an armed failpoint.
+    """Implements a failpoint's sleep by postponing the caller's next step, without blocking.
 
     To be used only while the failpoint is armed (`failpoints.is_armed`). Owner: the event loop.
     """
@@ -21,12 +21,13 @@ class FailpointDelay:
         self._loop = runtime.loop
         self._wakeup = runtime.wakeup
         self.is_active = False
-        """Whether a step is being delayed."""
+        """Whether the failpoint's sleep is in progress."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_over = False
 
     def holds_next_step(self) -> bool:
-        """Whether the next step has to wait. The loop is woken when the delay ends."""
+        """Whether the caller must wait for the failpoint's sleep. Its end wakes the member's
+        loop."""
         if self._is_over:
             self._is_over = False
             return False
@@ -36,8 +37,8 @@ class FailpointDelay:
         return self.is_active
 
     def block(self) -> None:
-        """Trigger the failpoint synchronously, for a step that can't be postponed: a sleep blocks
-        the event loop. Ends a delay that has already begun for this step."""
+        """Trigger the failpoint synchronously, for work that can't be postponed. A sleep then
+        blocks the event loop. Cancels a non-blocking delay that is in progress."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -56,7 +56,7 @@ from kvserver.watch.hub import WatchHub
 from kvserver.wire.response_header import ResponseHeaderEncoder
 
 Plan = Callable[[Ready], Iterable[Step]]
-"""The type of `plan_ready`. The simulator's replacement may crash the member between two steps."""
+"""A function that orders the work in a raft `Ready`: `plan_ready`, or a test's replacement."""
 
 
 class MemberLoop:
@@ -136,8 +136,8 @@ class MemberLoop:
         self._slow_disk = SlowDiskTransfer(runtime, node)
         self._timeouts = TimeoutErrors(network, state.membership, runtime.election_seconds)
         self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
-        """Delays the handling of a Ready. Meanwhile this member neither ticks nor steps messages,
-        like etcd's raft loop, but still reads and applies."""
+        """The failpoint delay before a raft `Ready` is handled. As in etcd, raft gets no ticks or
+        messages during the delay, but reads and applying continue."""
         self._installer = SnapshotInstaller(
             runtime, state, storage, self.sliced_reads, self.compactions
         )
@@ -154,8 +154,7 @@ class MemberLoop:
         self._is_conf_change_committed = False
         """Whether this follower must apply a conf change before it responds to the leader."""
         self._unsynced_hard_state: HardState | None = None
-        """A hard state that may be lost in a crash, so it is written later with the next
-        entries."""
+        """A raft hard state that is safe to lose. It is written with the next entries."""
         self._started_term = 0
         """The last term in which this member was leader and had applied its first entry."""
         self._leadership_changed = asyncio.Event()
@@ -166,7 +165,7 @@ class MemberLoop:
     # -- one iteration
 
     def wake(self) -> None:
-        """Run an iteration soon."""
+        """Schedule an iteration of the member's loop."""
         self._wakeup.request()
 
     def _woken(self, _: asyncio.Future[None]) -> None:
@@ -251,8 +250,8 @@ class MemberLoop:
             self._applying.wake()
 
     def _send_after_persist(self, step: SendAfterPersist) -> None:
-        """Queue messages until the disk write is done. A committed conf change is applied first,
-        before this member confirms the entries after it (spec/raft.md §2)."""
+        """Queue raft messages until the WAL write that they confirm is done. A follower first
+        applies any committed conf change (spec/raft.md §2)."""
         if self._is_conf_change_committed:
             self._is_conf_change_committed = False
             while self.apply_loop.queue:
@@ -277,8 +276,8 @@ class MemberLoop:
     # -- applying
 
     def _apply(self) -> bool:
-        """Apply committed entries for one slice, run the reads that waited for them, and send all
-        responses. Return whether more entries can be applied."""
+        """Apply committed entries for one time slice, run the reads that waited for them, and send
+        all responses. Return whether more entries can be applied."""
         if self.is_stopped:
             return False
         queue = self.apply_loop.queue
@@ -290,7 +289,7 @@ class MemberLoop:
         return bool(queue) and not self.apply_loop.delay.is_active
 
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
-        """Apply one slice of entries. Return whether it ended early and the next should follow at
+        """Apply entries for one time slice. Return whether to continue with another slice at
         once."""
         boundary = self.apply_loop.run(may_wait=may_wait)
         if self.hub.has_work:
@@ -353,12 +352,11 @@ class MemberLoop:
         self._notify_leadership()
 
     def _term_started(self) -> None:
-        """Handle the first applied entry of a term. If this member is the leader, start the lease
-        deadlines (spec/lease.md P1).
+        """Handle the first applied entry of a raft term: a leader starts the lease deadlines
+        (spec/lease.md P1).
 
-        Only once in a term: a rejected conf change is an empty entry too, and new deadlines would
-        extend leases that are being revoked.
-        """
+        This happens only once per term, although a rejected conf change looks like such an entry.
+        Starting the deadlines again would extend leases that are being revoked."""
         term = self.apply_loop.applied_term
         if self.is_leader and self._started_term < term == self.node.term:
             self._started_term = term
@@ -394,13 +392,12 @@ class MemberLoop:
             ) from None
 
     def is_active_leader(self, now: float) -> bool:
-        """Whether this member leads and hasn't been paused for more than a few ticks since its
-        leadership was last certain. If so, no other member can have been elected (spec/lease.md
-        K7)."""
+        """Whether this member is the leader and can rule out that another has been elected. It
+        can't after a pause of several ticks, until a quorum confirms it (spec/lease.md K7)."""
         return not self._has_stalled and now - self.proposals.now <= self._stall_seconds
 
     def is_blocked(self, now: float) -> bool:
-        """Whether raft hasn't run for so long that the other members may have another leader."""
+        """Whether this member's raft has stalled for so long that others may have a new leader."""
         return (
             self._ready_delay.is_active
             and now - self.proposals.now > self._stall_seconds
@@ -408,8 +405,8 @@ class MemberLoop:
         )
 
     async def responsive(self) -> None:
-        """Wait until a linearizable read may run and the WAL appends in progress have finished.
-        etcd answers no such read while its disk stalls. Raises `RequestError`."""
+        """Wait until this member can serve a linearizable read and its current WAL writes have
+        finished. As in etcd, a stalled disk makes this wait. Raises `RequestError`."""
         await self.reads.readable()
         written = asyncio.Event()
         self._storage.after_appends(written.set)
@@ -446,18 +443,17 @@ class MemberLoop:
             self.wake()
 
     def _tick_raft(self) -> None:
-        """Count a tick, unless it could start an election while this member's own disk is writing.
+        """Advance raft's clock by one tick, unless this is a non-leader with a WAL write in
+        progress.
 
-        A campaign needs that disk for the new term and the vote. One that starts before the
-        previous vote is written makes the vote worthless, and a disk slower than the ticks would
-        never elect a leader. A leader sends heartbeats even while its disk is writing.
-        """
+        A new election would invalidate a vote that is still being written. With a disk slower than
+        the election timeout, no leader would ever be elected."""
         if self.node.is_leader or not self._storage.appends_under_way:
             self.node.tick()
 
     def fast_forward(self, ticks: int) -> None:
-        """Skip most of the first election timeout, because an existing leader would have sent a
-        heartbeat by now (spec/cluster.md §4)."""
+        """Advance raft's clock by `ticks` at startup if no leader is known, to start the first
+        election sooner (spec/cluster.md §4)."""
         if not self.leader and not self.is_stopped:
             for _ in range(ticks):
                 self._tick_raft()

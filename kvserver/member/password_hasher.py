@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class PasswordHasher:
-    """Runs slow functions without side effects in its own threads."""
+    """A thread pool for hashing and verifying passwords outside the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

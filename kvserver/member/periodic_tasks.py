@@ -1,7 +1,6 @@
 """Periodic tasks of a member: raft ticks, lease expiry, auto-compaction, purging files.
 
-A task only proposes or schedules; the work itself is done elsewhere, in slices.
-"""
+A task only proposes a raft entry or schedules work, so it never blocks the event loop for long."""
 
 from __future__ import annotations
 
@@ -29,8 +28,7 @@ from kvserver.proto import internal_pb2, rpc_pb2
 
 PROBE_SECONDS = 0.01
 IDLE_PROBES = 8
-"""Factor by which the lag of an idle event loop is probed less often, because each wake-up costs
-CPU time."""
+"""An idle event loop's lag is measured this many times less often, to save CPU time."""
 IDLE_SECONDS = 0.0005
 """The lag below which the event loop counts as idle."""
 WINDOW_SECONDS = 60.0

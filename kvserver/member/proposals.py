@@ -1,13 +1,10 @@
-"""Proposals of one member, from its clients to raft or to the leader (spec/kv.md E2, E5, E6).
+"""Passes this member's proposals to raft or to the leader (spec/kv.md E2, E5, E6).
 
-All proposals since the last iteration of the loop are one batch. It waits while there is no leader,
-while an append is under way, and during a leadership transfer. No proposal is given to raft twice,
-because it could be applied twice (spec/cluster.md §4).
+New proposals are batched. A batch waits while there is no leader, during a WAL write, and during a
+leadership transfer. No proposal is retried, because it could be applied twice (spec/cluster.md §4).
 
-A leader's proposals get their log indexes in the order they are given to raft, so they are found by
-their entry's index and confirmed by its term. Proposals forwarded to another leader are found by
-the data of their entry, which contains the request's id.
-"""
+To answer its client, a committed entry is matched to its proposal. The leader matches by log index
+and term. A follower matches by the entry's data, which contains the request ID."""
 
 from __future__ import annotations
 
@@ -26,8 +23,7 @@ from kvserver.raft.types import ConfChange, ConfChangeType
 from kvserver.wire.internal_request import RequestHeaderEncoder
 
 LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)
-"""The last operation that all etcd releases know with all its fields. They know all earlier ones
-too."""
+"""Operations whose `Kind` is at most this number are the same in all etcd releases."""
 
 
 class Waiter(Protocol):
@@ -39,7 +35,7 @@ class Waiter(Protocol):
 
 
 class CallbackWaiter:
-    """A waiter for the server's own proposals. Calls one callback with the error, or with None."""
+    """Passes the outcome of a server-internal proposal to a callback: the error, or None."""
 
     __slots__ = ("_callback",)
 
@@ -101,7 +97,7 @@ class ProposalQueue:
         self.refusal: type[errors.RequestError] | None = None
         """The error with which new proposals are currently rejected, if any."""
         self.now = runtime.clock.monotonic()
-        """The time of the last tick."""
+        """The time of the last raft tick, used as the start time of new proposals."""
         self.new: list[Proposal] = []
         """Proposals that haven't been passed to raft yet."""
         self.appended: dict[int, Proposal] = {}
@@ -155,7 +151,7 @@ class ProposalQueue:
         self._wakeup.request()
 
     def check_size(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Raise `RequestTooLarge` if `propose` would."""
+        """Raise `RequestTooLarge` if the request is too large to be proposed."""
         request_id = self._request_ids.next()
         header = self._header_encoder.encode(request_id, identity.username, identity.revision)
         if len(encode_command(kind, request, header)) > self._request_bytes_max:
@@ -164,12 +160,10 @@ class ProposalQueue:
     def propose_as_leader(
         self, kind: Kind, request: Any, waiter: Waiter | None, identity: Identity
     ) -> None:
-        """Propose a command that only the leader of this term may propose. Raises `NotLeader`.
+        """Propose a command if this member is the leader, and otherwise raise `NotLeader`.
 
-        It is never forwarded: a deposed leader could otherwise make its successor revoke leases
-        that were renewed there (spec/lease.md E1). So it fails during a leadership transfer instead
-        of waiting.
-        """
+        The command is never forwarded, and fails during a leadership transfer. Otherwise a former
+        leader could revoke leases that the new leader has renewed (spec/lease.md E1)."""
         if not self._node.is_leader:
             raise errors.NotLeader
         self.propose(kind, request, waiter, identity)
@@ -199,13 +193,11 @@ class ProposalQueue:
     # -- to raft
 
     def give_to_raft(self, may_append: bool) -> None:
-        """Append the new proposals to the log, if this member leads and `may_append`, or forward
-        them to the leader.
+        """Pass the new proposals on: a leader appends them if `may_append`, a follower forwards
+        them.
 
-        Raft decides who leads, not the last Ready: a message stepped just now may have ended this
-        member's leadership. A proposal at an index that another leader fills would get the outcome
-        of another request.
-        """
+        The role is read from raft itself, because the last `Ready` may be outdated. A former leader
+        would record wrong log indexes, and its clients would get the results of other requests."""
         if self._node.is_leader:
             if may_append:
                 proposals, self.new = self.new, []
@@ -263,17 +255,16 @@ class ProposalQueue:
         return self.forwarded.pop(data, None) if self.forwarded else None
 
     def take_conf_waiter(self, request_id: int) -> Waiter | None:
-        """Remove and return the waiter of the conf change that is being applied."""
+        """Remove and return the `Waiter` for the conf change with this request ID, if there is
+        one."""
         found = self._conf_waiters.pop(request_id, None)
         return None if found is None else found[0]
 
     def leader_committed(self, term: int, now: float) -> None:
         """Record that the leader of `term` has committed its first entry.
 
-        Earlier proposals in this member's log are lost or in another leader's log: their outcome is
-        unknown. Forwarded ones may still arrive, because a leader that transfers its leadership
-        passes on new proposals.
-        """
+        Proposals that this member appended in earlier terms now have an unknown outcome. Forwarded
+        proposals keep waiting, because the old leader may have passed them to the new one."""
         self._note_failed(_fail_older(self.appended, term))
         self._new_leader = term, now
 
@@ -283,8 +274,8 @@ class ProposalQueue:
         succeeded_before: float,
         timeout_of: Callable[[float], errors.RequestError],
     ) -> None:
-        """Fail proposals that started before `before`. Also fail those forwarded to a former
-        leader, if its successor committed its first entry before `succeeded_before`.
+        """Fail proposals that started before the time `before`. Proposals forwarded to a former
+        leader fail sooner: once the new leader's first commit is older than `succeeded_before`.
 
         `timeout_of(started_at)` is the error for a proposal of unknown outcome (spec/kv.md E5).
         """
@@ -326,8 +317,8 @@ class ProposalQueue:
 def _expire(
     waiting: dict[Any, Proposal], before: float, error: Callable[[float], errors.RequestError]
 ) -> list[Proposal]:
-    """Fail proposals that started before `before`, and return them. Insertion order is nearly the
-    order of time."""
+    """Fail and return the proposals that started before the time `before`. `waiting` must be
+    roughly in order of time."""
     keys = []
     for key, proposal in waiting.items():
         if proposal.started_at >= before:

@@ -1,14 +1,11 @@
 """Linearizable reads of one member (spec/kv.md E2).
 
-The only voter may read at once: it has applied everything it ever acknowledged. Otherwise all reads
-that arrive together share one ReadIndex round. A round has its own context. It moves from
-*requested* (waiting for the quorum to confirm) to *confirmed at an index*, and its readers run once
-that index is applied here.
+A cluster's only voter reads at once. Otherwise, reads that arrive together share a "round": one
+raft ReadIndex request, identified by a unique context. A quorum confirms the round with a log
+index, and the reads run once this member has applied that index.
 
-A repeated request keeps the context: a response to any of them confirms the round, since all were
-sent after its readers had arrived. With a new context per request, no round would ever be confirmed
-on a network that is slower than the retry interval.
-"""
+A retry reuses the context, so a response to any attempt confirms the round. With a new context per
+attempt, no read would finish on a network that is slower than the retry interval."""
 
 from __future__ import annotations
 
@@ -46,15 +43,15 @@ class ReadRound:
 
 
 class ReadIndexQueue:
-    """Batches linearizable reads into ReadIndex rounds. Owner: the event loop."""
+    """Lets concurrent linearizable reads share one ReadIndex request. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode, request_ids: RequestIds) -> None:
         self.is_immediate = False
-        """Whether a linearizable read may run at once, as of the last iteration of the loop."""
+        """Whether linearizable reads need no ReadIndex request. Updated in each loop iteration."""
         self.waiting: list[Reader] = []
-        """Readers that are not in a round yet."""
+        """Callbacks of the reads for which no ReadIndex request has been sent yet."""
         self.rounds: dict[bytes, ReadRound] = {}
-        """The rounds in progress, by context."""
+        """The ReadIndex requests in progress, by their unique context bytes."""
         self._waiting_since = 0.0
         self._loop = runtime.loop
         self._clock = runtime.clock
@@ -77,16 +74,15 @@ class ReadIndexQueue:
         return None
 
     async def readable(self) -> None:
-        """Wait until a linearizable read may run here. Raises `RequestError`."""
+        """Wait until this member may serve a linearizable read. Raises `RequestError`."""
         if not self.is_immediate:
             future = self._loop.create_future()
             self._add(_future_reader(future))
             await future
 
     async def caught_up(self) -> None:
-        """Wait until every entry whose effects a client may have seen is applied here. `readable`
-        is not enough: the only voter may be read while committed entries wait to be applied. Raises
-        `RequestError`."""
+        """Wait until this member has applied every entry whose effects a client may have seen.
+        Unlike `readable`, this also waits on a cluster's only voter. Raises `RequestError`."""
         index = self._node.observable_commit_index
         if index > self._node.applied_index:
             future = self._loop.create_future()
@@ -104,7 +100,7 @@ class ReadIndexQueue:
     # -- rounds
 
     def start_round(self, now: float) -> None:
-        """Start a round for the waiting readers. If one is in progress, they wait for the next."""
+        """Send one ReadIndex request for all waiting reads, unless another is still unanswered."""
         if any(found.index is None for found in self.rounds.values()):
             return
         context = self._context()
@@ -113,7 +109,7 @@ class ReadIndexQueue:
         self._node.read_index(context)
 
     def retry_rounds(self, now: float) -> None:
-        """Repeat requests whose response is late or lost."""
+        """Send the ReadIndex requests again whose response is late or lost."""
         for found in self.rounds.values():
             if found.index is None and found.requested_at < now - READ_RETRY_SECONDS:
                 found.requested_at = now
@@ -125,15 +121,14 @@ class ReadIndexQueue:
                 self._node.read_index(found.context)
 
     def confirm(self, context: bytes, index: int) -> None:
-        """Record the read index that raft has confirmed for `context`. Only the first response
-        counts, because later ones would delay the readers until a higher index is applied. An
-        unknown context belongs to a round that has ended."""
+        """Record raft's response `index` to the ReadIndex request `context`. Repeated responses and
+        responses to finished requests are ignored."""
         found = self.rounds.get(context)
         if found is not None and found.index is None:
             found.index = index
 
     def run(self, applied: int) -> None:
-        """Run the readers of all rounds whose index is applied."""
+        """Run the waiting reads whose confirmed read index is at most the `applied` index."""
         ready = [r for r in self.rounds.values() if r.index is not None and r.index <= applied]
         for found in ready:
             del self.rounds[found.context]
@@ -145,15 +140,14 @@ class ReadIndexQueue:
     # -- failures
 
     def fail_unconfirmed(self, error: errors.RequestError) -> None:
-        """Fail the rounds that the previous leader hasn't confirmed (spec/kv.md E3)."""
+        """Fail the reads whose ReadIndex request the previous leader left open (spec/kv.md E3)."""
         contexts = [context for context, found in self.rounds.items() if found.index is None]
         self._counters.read_indexes_failed += len(contexts)
         for context in contexts:
             self.rounds.pop(context).finish(error)
 
     def expire(self, now: float) -> None:
-        """Fail readers that have waited for the request timeout (spec/kv.md E3). Those that are not
-        in a round yet count as one round."""
+        """Fail the reads that have waited longer than the request timeout (spec/kv.md E3)."""
         before = now - self._timeout_seconds
         ended = 0
         if self.waiting and self._waiting_since < before:
@@ -173,7 +167,7 @@ class ReadIndexQueue:
             )
 
     def stop(self) -> None:
-        """Fail all readers (spec/kv.md E6)."""
+        """Fail all waiting reads, because the member is stopping (spec/kv.md E6)."""
         waiting, self.waiting = self.waiting, []
         for reader in waiting:
             reader(errors.Stopped())
@@ -183,7 +177,7 @@ class ReadIndexQueue:
 
 
 def answer_late(call: Any, answer: Callable[[], bytes | None]) -> None:
-    """Answer a call that had to wait, unless its client has cancelled it."""
+    """Reply to a delayed read with `answer()`, unless its client has cancelled the call."""
     try:
         reply = None if call.cancelled else answer()
     except errors.RequestError as error:

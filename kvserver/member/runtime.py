@@ -40,12 +40,12 @@ class Wakeup:
         self._requested: asyncio.Future[None] = loop.create_future()
 
     def request(self) -> None:
-        """Run an iteration soon."""
+        """Schedule an iteration of the member's loop."""
         if not self._requested.done():
             self._requested.set_result(None)
 
     def when_requested(self, iterate: Callable[[asyncio.Future[None]], None]) -> None:
-        """Call `iterate` once, after the next request."""
+        """Call `iterate` once, after the next call of `request`."""
         self._requested = self._loop.create_future()
         self._requested.add_done_callback(iterate)
 

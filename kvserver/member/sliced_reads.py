@@ -22,7 +22,7 @@ LONG_READS_MAX: Final = 8
 
 
 class Cursor(Protocol):
-    """The position of a read in the store."""
+    """A read of the store that is executed in several steps."""
 
     def step(self) -> bool:
         """Read more. Return whether the read is complete."""
@@ -32,7 +32,7 @@ class Cursor(Protocol):
 
 
 class Caller(Waiter, Protocol):
-    """A waiter whose client may have cancelled."""
+    """A client's RPC that waits for the result of a read, and may be cancelled."""
 
     @property
     def cancelled(self) -> bool: ...
@@ -54,7 +54,7 @@ class _Read:
     is_write: bool
     store_generation: int
     is_read_ahead: bool = False
-    """Whether the records of the next step have been read ahead."""
+    """Whether the records for this read's next step have been loaded into memory."""
 
 
 class SlicedReads:
@@ -84,20 +84,18 @@ class SlicedReads:
         is_long: bool = True,
         is_write: bool = False,
     ) -> None:
-        """Step `cursor` to its end, then answer `call` with the result of `reply()`. A `reply` that
-        answers by itself returns None. If the read is abandoned, `close` releases its resources.
+        """Execute the read `cursor` step by step, then answer `call` with `reply()`, unless that
+        returns None. If the read is abandoned, `close` is called.
 
-        Only long reads count for `is_full`. `is_write` means that the call has already changed
-        data, so its client must not get an error that invites a retry.
-        """
+        `is_long` makes the read count towards the limit on concurrent long reads. `is_write` means
+        that the call has changed data, so its client must not get an error that invites a retry."""
         self._long_reads += is_long
         self._resume(_Read(cursor, call, reply, close, is_long, is_write, self.store_generation))
 
     @property
     def is_full(self) -> bool:
-        """Whether a new long read must wait for `when_free`. Their number is limited because the
-        garbage collector traverses all records that they hold. A new read never overtakes a waiting
-        one."""
+        """Whether a new long read must wait (see `when_free`), because too many are running or
+        others are waiting. The records of running reads slow the garbage collector."""
         has_queue = bool(self._waiting) and not self._is_admitting
         return has_queue or self._long_reads >= LONG_READS_MAX
 
@@ -132,14 +130,15 @@ class SlicedReads:
         return False
 
     def _waits_for_disk(self, read: _Read) -> bool:
-        """Start to read the next records ahead, if necessary. The read is resumed afterwards."""
+        """Start loading the read's next records from disk if needed. Return whether it must
+        wait."""
         if read.is_read_ahead or read.call.cancelled or not self.read_ahead.is_active:
             return False
         read.is_read_ahead = True
         return self.read_ahead.begin(read.cursor.upcoming(), partial(self._resume, read))
 
     def _advance(self, read: _Read) -> bool:
-        """Do one step. Return whether the read has ended."""
+        """Execute one step of `read`. Return whether the read has ended."""
         read.is_read_ahead = False
         if read.call.cancelled:
             read.close()

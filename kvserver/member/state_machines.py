@@ -35,9 +35,8 @@ class StateMachines(NamedTuple):
         return interrupted
 
     def lease_keys(self, lease_id: int) -> Sequence[bytes]:
-        """Return the keys of a lease in ascending order, or no keys if it is unknown. The result is
-        only valid until the next entry is applied, because a copy for every put's permission check
-        would be too slow."""
+        """Return the sorted keys of a lease, or no keys if the lease is unknown. The result may not
+        be a copy, so it is only valid until the next raft entry is applied."""
         keys = self.lessor.keys(lease_id)
         if keys and self.store.index.pending_count(keys[0], keys[-1] + b"\0"):
             return self.store.still_attached(list(keys))

@@ -92,7 +92,7 @@ def encode_attributes(member: Member) -> str:
 
 
 def encode_conf_state(conf_state: Any) -> bytes:
-    """Encode a ConfState as the JSON that is stored under `confState`, with the applied index."""
+    """Encode a raft ConfState as the JSON that the backend stores under the key `confState`."""
     return _dump(
         {
             "voters": list(conf_state.voters),
@@ -113,6 +113,6 @@ def decode_conf_state(record: bytes) -> dict[str, Any]:
 
 
 def decode_downgrade(record: bytes) -> str:
-    """The target version of a downgrade, or "". Raises ValueError."""
+    """Return the target version in a stored downgrade record, or "". Raises ValueError."""
     fields = JsonObject.parse(record or b"{}")
     return fields.text("target-version") if fields.flag("enabled") else ""

@@ -34,11 +34,10 @@ def format_id(number: int) -> str:
 
 
 class RequestIds:
-    """Unique ids for requests, read contexts and leases (spec/raft-wire.md §3).
+    """Generates unique IDs for requests, ReadIndex contexts and leases (spec/raft-wire.md §3).
 
-    The low 16 bits of the member's id, 40 bits of start time in milliseconds, 8 bits of counter
-    that carry into the time. Owner: the loop.
-    """
+    An ID consists of 16 bits of the member ID, 40 bits of start time in milliseconds, and an 8-bit
+    counter that overflows into the time. Owner: the event loop."""
 
     __slots__ = ("_next", "_prefix")
 

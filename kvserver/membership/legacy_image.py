@@ -20,7 +20,7 @@ from kvserver.platform.json_object import JsonObject
 
 
 class LegacyMembership(NamedTuple):
-    """The membership in an image."""
+    """The membership as stored in the JSON of etcd's v2 store, inside a raft snapshot."""
 
     members: tuple[Member, ...] = ()
     removed: tuple[int, ...] = ()
@@ -29,7 +29,7 @@ class LegacyMembership(NamedTuple):
 
 
 def encode_legacy_image(membership: Membership) -> bytes:
-    """Encode the membership as a minimal image that every release from 3.4 on accepts."""
+    """Encode the membership as minimal v2 store JSON that etcd 3.4 and later accept."""
     members = {
         format_id(member.id): _directory(
             f"/0/members/{format_id(member.id)}",
@@ -60,7 +60,8 @@ def _directory(path: str, files: dict[str, str]) -> dict[str, Any]:
 
 
 def decode_legacy_image(image: bytes) -> LegacyMembership:
-    """Decode an image of any release. Raises KeydeckError for invalid data."""
+    """Decode the membership from a snapshot's v2 store JSON. Raises KeydeckError if it is
+    invalid."""
     try:
         root = _children(JsonObject.parse(image), "Root")
         if "0" not in root:
@@ -78,7 +79,7 @@ def decode_legacy_image(image: bytes) -> LegacyMembership:
 
 
 def store_legacy_membership(tables: Tables, found: LegacyMembership) -> None:
-    """Write the membership of an image into tables that have no members yet."""
+    """Write a membership from etcd's v2 store into backend tables that have no members yet."""
     for member in found.members:
         tables.put("members", format_id(member.id).encode(), encode_member(member))
     for member_id in found.removed:

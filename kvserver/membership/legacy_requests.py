@@ -20,8 +20,8 @@ KEYS_DIRECTORY = "/1"
 
 
 def apply_legacy(request: legacy_pb2.Request, membership: Membership) -> None:
-    """Apply attributes and the cluster version. Of the v2 API's keys only the names are recorded.
-    Conditions and TTLs are ignored, so there may be more names than keys."""
+    """Apply a v2 request that sets member attributes or the cluster version. For a write to a v2
+    API key, only record the key's name, even if the write's condition would fail."""
     raw: str | bytes = request.Path  # bytes if it isn't UTF-8
     path = raw if isinstance(raw, str) else raw.decode(errors="replace")
     is_put = request.Method == "PUT"
@@ -60,7 +60,7 @@ def put_version(version: str) -> legacy_pb2.Request:
 
 
 def _put(path: str, value: str) -> legacy_pb2.Request:
-    """Build a v2 PUT request. As in etcd, all fields except two are set, even if they are zero."""
+    """Build a v2 PUT request. Like etcd, it encodes most fields even if they are zero."""
     request = legacy_pb2.Request(ID=0, Method="PUT", Path=path, Val=value)
     for field in request.DESCRIPTOR.fields:
         if field.name not in ("PrevExist", "Refresh") and not request.HasField(field.name):

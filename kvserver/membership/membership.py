@@ -42,8 +42,8 @@ class Membership:
     def __init__(
         self, tables: Tables, learners_max: int = 1, joined_members: Iterable[Member] = ()
     ) -> None:
-        """`joined_members` are the members of the cluster that this member is joining. They are
-        used until it has received the cluster's log."""
+        """`joined_members` lists the existing cluster that this member is joining. The list is used
+        until this member has received the cluster's raft log."""
         self._joined_members = tuple(joined_members)
         self._tables = tables
         self._learners_max = learners_max
@@ -74,8 +74,8 @@ class Membership:
         return [self._members[member_id] for member_id in sorted(self._members)]
 
     def known_members(self, local_id: int) -> list[Member]:
-        """Return the members that the member `local_id` knows. Until it has applied its own
-        addition to the cluster, they include `joined_members`."""
+        """Return the cluster's members. While this member (`local_id`) is still joining, include
+        the members that the existing cluster reported to it."""
         members = self.members()
         if local_id in self._members or local_id in self._removed:
             return members
@@ -95,15 +95,15 @@ class Membership:
         return [member for member in self.members() if not member.is_learner]
 
     def rules_version(self) -> tuple[int, int]:
-        """The etcd release to follow where releases apply an entry differently: the cluster's
-        version, or our own until that is decided."""
+        """Return the etcd version whose behaviour to follow where releases apply entries
+        differently. It is the cluster version, or this server's version until there is one."""
         decided = minor_version(self.version or "") or (0, 0)
         return decided if decided >= (3, 4) else OWN_MINOR
 
     # -- checking a change, before it is proposed and again when it is applied
 
     def check_change(self, kind: int, member: Member, *, is_promote: bool = False) -> None:
-        """Raise the error that this change would cause now (spec/raft-wire.md §4)."""
+        """Raise an error if this membership change is currently invalid (spec/raft-wire.md §4)."""
         if member.id in self._removed:
             raise errors.MemberNotFound
         known = self._members.get(member.id)

@@ -14,7 +14,7 @@ from kvserver import errors
 from kvserver.membership.member import Member
 
 LEARNER_IS_IN_SYNC_RATIO = 0.9
-"""Share of the leader's log that a learner must have before it may be promoted (§3.4)."""
+"""Share of the leader's log that a learner must have before it may be promoted."""
 
 
 def quorum(voters: int) -> int:

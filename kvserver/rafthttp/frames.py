@@ -23,7 +23,7 @@ from kvserver.wire.raftpb import encode_entries
 
 LENGTH: Final = Struct(">Q")
 ENTRY_BYTES_MIN: Final = 8
-"""The minimum size of an entry on the wire: its length."""
+"""The minimum size of a raft entry in a stream: the size of its length prefix."""
 
 HEARTBEAT: Final = 0
 ENTRIES: Final = 1
@@ -56,7 +56,8 @@ class EntryCache:
         return self._encoded
 
     def frame(self, entries: Sequence[bytes], commit: int) -> bytes:
-        """Return an ENTRIES frame for the last result of `encode`."""
+        """Return a `msgapp` stream frame with `entries`, which must be the last result of
+        `encode`."""
         if entries is not self._framed or commit != self._commit:
             self._framed, self._commit = entries, commit
             pack = LENGTH.pack

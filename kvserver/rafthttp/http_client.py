@@ -46,8 +46,8 @@ class HttpConnection(asyncio.Protocol):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_head: HeadHandler | None = None) -> None:
         self.response: asyncio.Future[PeerResponse] = loop.create_future()
-        """The response, resolved when its body has ended. Fails with `PeerUnreachable`, or with the
-        error that the body's receiver raised."""
+        """A future for the response, completed when its body has ended. Fails with
+        `PeerUnreachable`, or with the error of the callback that receives the body."""
         self.received_bytes = 0
         self.transport: asyncio.Transport | None = None
         self._is_complete = False
@@ -69,7 +69,7 @@ class HttpConnection(asyncio.Protocol):
         return self._is_complete and self._is_keep_alive and not self._is_lost
 
     def reset(self) -> None:
-        """Prepare for the next request."""
+        """Reset the connection's response state, so that it can be used for another request."""
         self.response = self._loop.create_future()
         self._is_complete = self._is_keep_alive = False
         self._parser = httptools.HttpResponseParser(self)

@@ -11,7 +11,7 @@ from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 CLUSTER_VERSION_MIN = "3.0.0"
 """The oldest cluster version that this release is compatible with; the same in every release."""
 NO_VERSION = "2.0.0"
-"""The version that is assumed if the header is missing."""
+"""The version that is assumed for a peer whose request has no version header."""
 
 
 class PeerRequestRejected(Exception):
@@ -31,7 +31,7 @@ class Identity(NamedTuple):
     peer_urls: tuple[str, ...] = ()
 
     def request_headers(self, to: int | None = None) -> dict[str, str]:
-        """Return the headers of a request to another member. Stream requests need `to`."""
+        """Return the headers of a request to a peer. `to` is its member ID, needed for streams."""
         headers = {
             "X-Server-From": format_id(self.member_id),
             "X-Server-Version": SERVER_VERSION,

@@ -50,8 +50,8 @@ def fetch_members(
 
 
 def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> PeerResponse | None:
-    """Return a successful response, or None. The request has a separate thread and event loop,
-    because the member's loop is blocked while the member recovers."""
+    """GET `path` from a member, blocking. Return None unless the status is 200. Uses a separate
+    thread and event loop, because the member's own loop is blocked during startup."""
 
     async def get() -> PeerResponse | None:
         client = HttpClient(asyncio.get_running_loop(), tls, dial_seconds_max=timeout_seconds)
@@ -68,8 +68,8 @@ def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> 
 
 
 def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: ClientTls | None) -> None:
-    """Raise `FatalError` if the cluster reports that this member has started before. It must not
-    return with an empty data directory, without its votes and its log (spec/cluster.md §2.1)."""
+    """Raise `FatalError` if the cluster reports that this member has started before. A member that
+    has lost its votes and its log must not rejoin (spec/cluster.md §2.1)."""
     for url in others:
         found = fetch_members(url, PRESENCE_SECONDS_MAX, tls)
         if found is None:
@@ -144,8 +144,7 @@ def match_members(
     resolve: Resolve = resolve_host,
 ) -> JoinedCluster:
     """Find the member `name` among the `members` of an existing cluster. Raises `FatalError` unless
-    each of them is listed in `cluster`, with the same URLs or with URLs that resolve to the same
-    addresses."""
+    the configured `cluster` lists the same peer URLs, compared as text or as addresses."""
     listed = ",".join(f"{format_id(m.id)}={'+'.join(m.peer_urls)}" for m in members)
     prefix = f"error validating peerURLs {{{listed}}}"
     if len(cluster) != len(members):

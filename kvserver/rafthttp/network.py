@@ -56,7 +56,7 @@ class PeerNetwork:
         self.identity = identity
         self.client = client
         self.stats: dict[int, PeerStats] = {}
-        """Statistics by member ID. Remotes are not included."""
+        """Traffic statistics by member ID, without senders that aren't in the membership yet."""
         self._health_checker = HealthChecker(loop, clock, self.client, self.peers, log)
         self._loop = loop
         self._clock = clock
@@ -185,7 +185,7 @@ class PeerNetwork:
         )
 
     def receive(self, message: Message, size_bytes: int = 0) -> None:
-        """Receive a message that was sent with POST."""
+        """Pass to raft a message that another member sent by POST instead of on a stream."""
         if message.from_ in self._peers:
             self.stats_of(message.from_).received_bytes += size_bytes
         self._raft.receive((message,))
@@ -193,13 +193,13 @@ class PeerNetwork:
     # -- connection state
 
     def active_since(self, peer_id: int) -> float | None:
-        """Return the monotonic time at which the peer became active, or None if it is inactive."""
+        """Return the monotonic time since which the peer has been connected, or None if it
+        isn't."""
         peer = self._peers.get(peer_id)
         return None if peer is None else peer.active_since
 
     def is_stable(self, peer_id: int) -> bool:
-        """Whether the connection has been up long enough for strict checks (spec/cluster.md
-        §3.6)."""
+        """Whether the peer has been connected long enough to count in reconfiguration checks."""
         since = self.active_since(peer_id)
         return since is not None and self._clock.monotonic() - since >= PEER_STABLE_SECONDS
 
@@ -207,15 +207,15 @@ class PeerNetwork:
         return sum(1 for peer in self._peers.values() if peer.active_since is not None)
 
     async def connected(self, count: int) -> None:
-        """Wait until at least `count` peers are active."""
+        """Wait until at least `count` peers are connected."""
         while self.active_count() < count:
             self._context.activated.clear()
             await self._context.activated.wait()
 
 
 def io_deadlines(read_seconds: float, write_seconds: float) -> tuple[float, int]:
-    """Return the limits of a stream: the read timeout in seconds, and the number of consecutive
-    heartbeats that may be blocked. The write timeout starts with the first blocked heartbeat."""
+    """Convert a peer stream's timeouts to (read timeout in seconds, number of consecutive
+    heartbeats that may fail to be written before the stream is closed)."""
     reading, writing = (
         max(seconds, PEER_IO_SECONDS_MIN) for seconds in (read_seconds, write_seconds)
     )

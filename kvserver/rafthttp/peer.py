@@ -24,7 +24,7 @@ MESSAGE, APPENDS = "message", "msgapp"
 KINDS = (MESSAGE, APPENDS)
 WARNING_SECONDS = 1.0
 REPEATED_WARNING_SECONDS = 30.0
-"""Minimum time between two warnings about an unreachable peer, and between two equal ones."""
+"""Minimum interval between repeated warnings that a peer is unreachable."""
 
 
 class RaftHandler(Protocol):
@@ -51,7 +51,7 @@ class PeerContext(NamedTuple):
     log: Logger
     cache: EntryCache
     activated: asyncio.Event
-    """Set whenever a peer becomes active."""
+    """An event that is set whenever a peer becomes reachable."""
     read_seconds_max: float
     stuck_heartbeats_max: int
     """A stream is closed after this many heartbeats in a row could not be written."""
@@ -71,7 +71,7 @@ class Peer:
         self._log = context.log
         self._is_stopped = False
         self._last_warning = ("", 0.0)
-        """The reason and the time of the last warning."""
+        """The reason and the time of the last logged warning that this peer is unreachable."""
         self._streams: dict[str, PeerStreamWriter] = {}
         self._pipeline = Pipeline(
             loop=context.loop,
@@ -102,8 +102,8 @@ class Peer:
         ]
 
     def send(self, message: Message) -> None:
-        """Send a message on its stream, or by POST if there is none. If the queue is full, the
-        message is dropped and reported."""
+        """Send a raft message to this peer on a stream, or by POST if no stream is open. If the
+        send queue is full, drop the message and report that to raft."""
         streams = self._streams
         stream = streams.get(APPENDS) if message.type is MessageType.APPEND else None
         stream = stream or streams.get(MESSAGE)
@@ -119,7 +119,8 @@ class Peer:
             self._report_dropped()
 
     def attach_stream(self, kind: str) -> PeerStreamWriter:
-        """Start a stream that the member has requested, and close the previous one of its kind."""
+        """Start an outgoing stream that the peer has requested. Close any older one of that
+        kind."""
         previous = self._streams.pop(kind, None)
         if previous is not None:
             previous.close()

@@ -20,9 +20,8 @@ REMOVED_TEXT = "cannot process message from removed member"
 
 
 class Pipeline:
-    """A small queue and a few workers that empty it. Each worker sends the next message when the
-    previous one is answered, on a connection that stays open: a connection for each message would
-    cost another round trip, with TLS two or three."""
+    """Sends queued raft messages to one peer as POST requests. A few workers each send one message
+    at a time, and reuse their connections to save handshakes."""
 
     def __init__(
         self,
@@ -48,7 +47,7 @@ class Pipeline:
         self._workers: set[asyncio.Task[None]] = set()
 
     def send(self, message: Message) -> bool:
-        """Queue a message; False if it does not fit."""
+        """Queue a raft message for sending by POST. Return False if the queue is full."""
         if len(self._queue) >= PEER_PIPELINE_MESSAGES_MAX:
             return False
         self._queue.append(message)

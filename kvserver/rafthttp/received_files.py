@@ -1,10 +1,8 @@
-"""The two files of a database that is being received (spec/peer.md §4.2): the image as it arrives,
-and the backend made from it, which is renamed when it is complete.
+"""The temporary files for a database received from the leader (spec/peer.md §4.2).
 
-Incomplete files are removed; after a crash the next start removes them by their prefix `tmp`
-(storage/datadir.py). All work here runs in the thread of `SnapshotReceiver`, except
-`SpooledImage()`.
-"""
+One holds the bbolt image as it arrives, the other the LMDB backend built from it. After a crash,
+the next start removes them by their prefix `tmp` (storage/datadir.py). Everything except
+`SpooledImage()` runs in the thread of `SnapshotReceiver`."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ OpenBackend = Callable[[str, int], FileBackend]
 
 
 class SpooledImage:
-    """The received part of an image, in a temporary file."""
+    """A temporary file with the part of the leader's database that has been received so far."""
 
     def __init__(self, fs: FileSystem, directory: str, number: int) -> None:
         """Create the file. `number` makes its name unique in this process."""
@@ -41,8 +39,7 @@ class SpooledImage:
 
 
 class ReceivedBackend:
-    """The backend file that is built from a received image. It has a temporary name until
-    `rename`."""
+    """The LMDB file built from the leader's database. It has a temporary name until `rename`."""
 
     def __init__(
         self, fs: FileSystem, directory: str, index: int, open_backend: OpenBackend
@@ -60,7 +57,8 @@ class ReceivedBackend:
         return self._backend
 
     def rename(self) -> None:
-        """Rename the complete and closed file. Raft may only learn of the snapshot after that."""
+        """Give the complete, closed file its final name. Call this before raft gets the
+        snapshot."""
         self._close()
         self._remove(self._temporary + LOCK)
         # Replace atomically: a file for the same index may be waiting to be installed.

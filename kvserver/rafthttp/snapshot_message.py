@@ -20,8 +20,8 @@ def encode_envelope(message: Message) -> bytes:
 
 
 async def read_envelope(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
-    """Read the envelope. Return its message and the bytes of the image that were read with it.
-    Raises `PeerRequestRejected`."""
+    """Read the raft message at the start of a snapshot request's body. Return it and any database
+    bytes that were read beyond it. Raises `PeerRequestRejected`."""
     buffered = b""
     envelope_bytes = LENGTH.size
     async for chunk in chunks:

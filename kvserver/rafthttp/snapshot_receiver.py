@@ -44,8 +44,7 @@ from kvserver.transport import HttpRequest, HttpResponse
 T = TypeVar("T")
 INDEX_KEPT_SECONDS = 120.0
 LEAVES_PER_SLICE = 16
-"""Pages that are copied to the backend's buffer without a pause for the event loop: less than a
-millisecond."""
+"""Leaf pages of a received database that are copied before yielding to the event loop (< 1 ms)."""
 
 
 class Flusher(Protocol):
@@ -79,7 +78,7 @@ class SnapshotReceiver:
         self._directory = directory
         self._index = index
         self._map_bytes = map_bytes
-        """Returns the map size for a backend with the given initial size."""
+        """Returns the size of LMDB's memory map for a database of the given size."""
         self._log = log
         self._open_backend = open_backend
         self._limits = limits

@@ -36,8 +36,7 @@ class AppliedState(Protocol):
     """The state of the member as of the last applied entry (`member.storage.MemberStorage`)."""
 
     def applied_state(self) -> tuple[Snapshot, ClosableView]:
-        """Returns position, configuration and membership of the applied state, and a snapshot of
-        its data."""
+        """Return a raft snapshot at the applied index, and a matching read view of the database."""
 
     def hold_log(self) -> None: ...
 

@@ -86,7 +86,7 @@ class PeerStreamReader:
             await asyncio.sleep(PEER_REDIAL_SECONDS)
 
     async def _read_stream(self) -> None:
-        """Connect and read the stream until it ends. Raises nothing if it ends normally."""
+        """Open a stream from the peer, and read its raft messages until it ends."""
         url = self._urls.current()
         with closing(await self._client.open(url, self._on_headers)) as connection:
             path = f"/raft/stream/{self._kind}/{format_id(self._identity.member_id)}"

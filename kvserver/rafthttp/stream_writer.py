@@ -39,13 +39,13 @@ class PeerStreamWriter:
         self._write_piece: Callable[[bytes], bool] | None = None
         self._is_closed = False
         self.stuck_heartbeats = 0
-        """The number of consecutive link heartbeats at which the queue had made no progress."""
+        """Number of consecutive heartbeat intervals in which no queued data could be sent."""
 
     def send(self, message: Message) -> bool:
-        """Queue a message; returns False if the queue is full.
+        """Queue a raft message for this stream. Return False if the queue is full.
 
-        The message isn't encoded then, so the other side sees no gap in the stream's state.
-        """
+        A rejected message isn't encoded, so the encoder's state stays in step with the
+        receiver's."""
         is_full = (
             self.queued_messages >= PEER_STREAM_MESSAGES_MAX
             or self.queued_bytes >= PEER_STREAM_BYTES_MAX
@@ -64,9 +64,8 @@ class PeerStreamWriter:
         return True
 
     def write_with(self, write_piece: Callable[[bytes], bool]) -> None:
-        """Set the function that writes directly to the connection, once the response has started.
-        While the queue is empty, messages then bypass the task that sends the queue. For sequential
-        puts, that saves a fifth of the cost of a message."""
+        """Set the function that writes directly to the connection. While the queue is empty,
+        messages are written with it instead of being queued, which is a fifth cheaper."""
         self._write_piece = write_piece
 
     def send_heartbeat(self) -> None:

@@ -17,11 +17,11 @@ from kvserver.limits import (
 
 
 class TransferLimits(NamedTuple):
-    """Limits that are not configurable; tests make them small."""
+    """Limits for transferring a database to another member. Only tests change them."""
 
     transfers_max: int = PEER_SNAPSHOTS_MAX
     stall_seconds: float = SNAPSHOT_STALL_SECONDS
-    """Maximum time without progress."""
+    """Time without progress after which a database transfer is aborted."""
     response_seconds: float = SNAPSHOT_RESPONSE_SECONDS
     log_hold_seconds: float = SNAPSHOT_LOG_HOLD_SECONDS
 

@@ -1,5 +1,5 @@
 """The leader monitors the versions of the members. The cluster version is their minimum and never
-falls (spec/cluster.md §6.1), unless a downgrade takes it down by one minor version (§6.4)."""
+falls (spec/cluster.md §6.1), unless a downgrade takes it down by one minor version."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class VersionMonitor:
         self._task: asyncio.Task[None] | None = None
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start monitoring. It ends when this member is no longer the leader."""
+        """Start polling the members' versions, until this member is no longer the leader."""
         if self._task is None or self._task.done():
             self._task = loop.create_task(self._run())
 

@@ -1,8 +1,7 @@
-"""Sends the events of long deletions to synced watchers, without blocking the event loop.
+"""Sends the events of deletions of very many keys to synced watchers, in steps.
 
-The events are encoded in steps (`LongRevision`). Meanwhile each affected stream has a queue in
-front of its output, in which later responses wait behind those of the deletion.
-"""
+While `LongRevision` encodes the events, each affected stream queues its later responses, so that
+they don't overtake the deletion's events."""
 
 from __future__ import annotations
 
@@ -19,12 +18,11 @@ from kvserver.watch.watcher import Sink, StreamState, Watcher
 
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 QUEUED_DELETIONS_MAX = 128  # not Final: the simulator changes it
-"""Limits of a stream's queue. Above either, its watchers become unsynced as with any full
-stream."""
+"""Limits on the responses queued behind large deletions. Beyond them, the stream counts as full."""
 
 
 class DeletionResponse(NamedTuple):
-    """The response to one watcher, whose events may still be incomplete."""
+    """One watcher's response for a large deletion, whose events may not all be encoded yet."""
 
     watcher: Watcher
     header: bytes
@@ -32,7 +30,7 @@ class DeletionResponse(NamedTuple):
 
 
 class ResponseQueue:
-    """A `Sink` that queues responses for a stream's output."""
+    """Queues a watch stream's responses while the events of a large deletion are being encoded."""
 
     def __init__(self, output: Sink, fragment_bytes: int) -> None:
         self._output = output
@@ -66,8 +64,8 @@ class ResponseQueue:
         self._revisions.add(response.events.next_revision)
 
     def drop_events(self, watcher: Watcher) -> None:
-        """Drop the queued events and progress responses of a failed watcher, which would otherwise
-        get them after a gap."""
+        """Drop a failed watcher's queued events and progress responses, which would follow a
+        gap."""
         owns_id = watcher.stream.watchers.get(watcher.id) is watcher
         queued, self.responses = self.responses, deque()
         self._bytes = 0
@@ -84,8 +82,8 @@ class ResponseQueue:
                 self._bytes += len(item)
 
     def send_next(self) -> int | None:
-        """Send the oldest queued response. Return its number of deletion events (0 for other
-        responses), or None if it is incomplete or the output is full."""
+        """Send the oldest queued response, and return how many events of a large deletion it has.
+        Return None if the response isn't fully encoded or the stream's output is full."""
         oldest = self.responses[0]
         if not self._output.writable:
             return None
@@ -104,7 +102,7 @@ class ResponseQueue:
 
 
 class DeletionSender:
-    """The long deletions that are being encoded, and the queues of their streams. Owner: the hub.
+    """Encodes and sends the watch events of deletions of very many keys. Owner: `WatchHub`.
 
     `fail(watchers, error)` cancels watchers whose events can't be read.
     """
@@ -120,7 +118,8 @@ class DeletionSender:
         self._fail = fail
 
     def add(self, deletion: History, watchers: list[Watcher], header: bytes) -> None:
-        """Queue a response for each watcher. `encode` adds the events."""
+        """Queue an empty response for each watcher of `deletion`. `encode` later adds the
+        events."""
         encoder = LongRevision(deletion, deletion.revision, watchers, self._fragment_bytes)
         self.encoding.append(encoder)
         for watcher in watchers:
@@ -133,7 +132,7 @@ class DeletionSender:
             self.queues[stream].add_deletion(response)
 
     def encode(self) -> int:
-        """Encode some events of one deletion. Return the units of work done."""
+        """Encode some events of one large deletion. Return the estimated cost in microseconds."""
         deletion, count = self.encoding.popleft(), 0
         try:
             count = deletion.read()
@@ -160,6 +159,7 @@ class DeletionSender:
         return events
 
     def remove_queue(self, stream: StreamState) -> None:
-        """Send the stream's responses directly again. Those in its queue are dropped."""
+        """Drop the stream's response queue with its contents, so that responses are sent
+        directly."""
         self.queues.pop(stream, None)
         stream.sink = stream.output

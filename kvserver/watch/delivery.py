@@ -10,7 +10,7 @@ from kvserver.watch.watcher import BEFORE_SEND, Sink, Watcher
 from kvserver.wire.watch_response import fragments
 
 GROUP_BYTES_MAX: Final = 8 * 1024
-"""Maximum total size of the responses that are sent to one stream together, so they fit a frame."""
+"""Maximum total size of the responses that are sent to a stream together, in one HTTP/2 frame."""
 _ID_BYTES_MAX: Final = 11
 BODIES_MAX: Final = 16
 """Number of encoded responses that are cached by watch ID: enough for many streams with one watcher
@@ -24,11 +24,10 @@ def deliver(
     limit_bytes: int,
     bodies: dict[int, bytes],
 ) -> list[Watcher]:
-    """Send the same entries to all watchers, and return those whose sink is full.
+    """Send the encoded events `entries` to all watchers. Return the watchers whose stream is full.
 
-    Hot path: once per watcher and revision. Watchers with the same ID on different streams share
-    one bytes object; `bodies` caches these responses for the given entries and header.
-    """
+    Hot path. `bodies` caches the encoded response by watch ID, so that watchers with the same ID on
+    different streams share it."""
     blocked: list[Watcher] = []
     if failpoints.is_armed(BEFORE_SEND):
         blocked = [watcher for watcher in watchers if watcher.stream.must_delay()]
@@ -76,8 +75,7 @@ def _send(sink: Sink, bodies: list[bytes]) -> None:
 def send_large(
     sink: Sink, watcher: Watcher, entries: Sequence[bytes], header: bytes, limit_bytes: int
 ) -> None:
-    """Send a response that may exceed the fragment limit, in fragments if the watcher allows it
-    (D6, D7)."""
+    """Send the encoded events `entries`, split at `limit_bytes` if the watcher allows fragments."""
     watcher.had_events = True
     prefix = header + watcher.id_field
     if watcher.wants_fragments and len(prefix) + sum(map(len, entries)) >= limit_bytes:
@@ -88,7 +86,8 @@ def send_large(
 
 
 class CachedResponse:
-    """A response shared by all watchers with the same interval, options and next revision."""
+    """A watch response shared by all watchers with the same key range, options and next
+    revision."""
 
     __slots__ = ("bodies", "entries", "event_count", "header", "is_complete", "next_revision")
 
@@ -96,7 +95,7 @@ class CachedResponse:
         self.entries = entries
         self.event_count = len(entries)
         self.is_complete = True
-        """False while a `LongRevision` adds entries, each of which may be several events."""
+        """False while a `LongRevision` is still adding encoded events to this response."""
         self.next_revision = next_revision
         self.header = b""
         self.bodies: dict[int, bytes] = {}

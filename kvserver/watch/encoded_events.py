@@ -11,7 +11,7 @@ from kvserver.wire.watch_response import event_entry
 
 
 class History(Protocol):
-    """The part of the store that the hub uses."""
+    """The interface through which watchers read past events and values from the MVCC store."""
 
     @property
     def revision(self) -> int: ...
@@ -27,11 +27,9 @@ class History(Protocol):
 
 
 class EncodedEvents:
-    """Events with their encoded `WatchResponse.events` entries, which are created on first use.
+    """Watch events with a cache of their protobuf encodings.
 
-    Both forms are kept, with and without prev_kv, because watchers of both kinds are common and
-    a previous value costs a read of the store.
-    """
+    Each event is cached separately with and without prev_kv, which costs a read of the store."""
 
     __slots__ = ("_history", "_plain", "_with_prev", "events")
 
@@ -42,8 +40,8 @@ class EncodedEvents:
         self._with_prev: dict[int, bytes] = {}
 
     def select(self, positions: Iterable[int], options: int) -> list[bytes]:
-        """Return the entries of the events at `positions` that pass the filters in `options`
-        (W7)."""
+        """Return the encoded events at `positions`, except those that a watcher's `options`
+        filter."""
         make = self._entry_with_prev if options & PREV_KV else self._entry
         if not options & (NO_PUT | NO_DELETE):
             return [make(position) for position in positions]
@@ -79,7 +77,7 @@ def is_filtered(event: Event, options: int) -> bool:
 
 def prev_kv_of(event: Event, history: History) -> bytes | None:
     """Return the key's record one revision before the event, or None if the event created the key
-    or that revision is compacted (N1-N3)."""
+    or that revision is compacted (spec/watch.md N1-N3)."""
     if event.is_create or event.main - 1 < history.compact_revision:
         return None
     return history.kv_at(event.key, event.main - 1)

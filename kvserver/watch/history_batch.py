@@ -1,4 +1,4 @@
-"""A part of the history in memory, read once for all watchers that need it."""
+"""A batch of past events, read from the store once for all watchers that are catching up."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.watcher import NUL, Watcher
 
 BATCH_EVENTS_MAX: Final = 10_000
-"""Maximum number of events in a batch, whose keys are sorted in one step."""
+"""Maximum number of events in a `HistoryBatch`. It bounds the time for sorting their keys."""
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
 """Maximum size of the records in a batch."""
 REVISION_EVENTS_MAX = 500  # not Final: the simulator changes it
-"""Maximum number of events of one revision in a batch, which encodes a revision in one step. A
-batch ends before a longer revision."""
+"""Maximum number of events that one revision may have in a `HistoryBatch`. A larger revision ends
+the batch, and `LongRevision` encodes it in steps."""
 READ_EVENTS_MAX: Final = 250
 """Maximum number of events in one read from the store, which takes a millisecond or less."""
 READ_EVENTS_FIRST = 8  # not Final: the simulator changes it
-"""Number of events in the first read, which shows how long the records are."""
+"""Number of events in a batch's first read from the store, which samples the record size."""
 READ_BYTES: Final = 192 * 1024
 """Size of one read from the store; a single event may be larger."""
 
@@ -30,16 +30,15 @@ READ_BYTES: Final = 192 * 1024
 class HistoryBatch:
     """The events of the revisions from `first` to `last`. Call `read` until `is_complete`.
 
-    If not all revisions fit, `last` is lowered. It ends up below `first` if that revision needs a
-    `LongRevision`.
-    """
+    `last` is lowered if the batch gets too large. If even revision `first` is too large, `last`
+    ends up below `first`, and the caller must use a `LongRevision`."""
 
     def __init__(self, history: History, first: int, last: int) -> None:
         self.first = first
         self.last = last
         self.compact_revision = history.compact_revision
-        """The compact revision when the batch began. After another compaction, the rest can't be
-        read."""
+        """The store's compact revision when the batch was created. Reading can't continue after it
+        changes."""
         self.is_complete = False
         self._history = history
         self._bytes = 0
@@ -52,7 +51,7 @@ class HistoryBatch:
         self._found: dict[tuple[bytes, bytes], list[int]] = {}
 
     def read(self) -> int:
-        """Read some more events. Returns their number."""
+        """Read more events from the store into this batch, and return their number."""
         main, sub = self.first, 0
         if self._events:
             main, sub = self._events[-1].main, self._events[-1].sub + 1
@@ -88,10 +87,10 @@ class HistoryBatch:
         return self.is_complete and self.first <= watcher.next_revision <= self.last
 
     def response(self, watcher: Watcher) -> CachedResponse:
-        """The watcher's next response.
+        """Return the watcher's next response from this batch.
 
-        A response holds at most 1000 revisions of the interval and never part of one (V5).
-        """
+        It has the events of at most 1000 revisions, and never splits a revision (spec/watch.md
+        V5)."""
         found = self._positions_of(watcher.key, watcher.end)
         revisions = self._revisions
         begin = bisect_left(found, bisect_left(revisions, watcher.next_revision))
@@ -112,7 +111,7 @@ class HistoryBatch:
         )
 
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:
-        """Positions of the events of an interval, in their order."""
+        """Return the ascending positions of this batch's events whose key is in [key, end)."""
         if not end:
             return self._positions.get(key, [])
         found = self._found.get((key, end))

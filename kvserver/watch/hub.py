@@ -29,7 +29,7 @@ from kvserver.watch.watcher import NO_DELETE, PREV_KV, Phase, StreamState, Watch
 
 FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
 EXTRA_STEPS_MAX: Final = 10
-"""How many steps' worth of extra work one step may do under heavy writes."""
+"""Under heavy writes, one step of sending past events may do this many steps' work in addition."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
@@ -55,7 +55,7 @@ class WatchHub:
         """The last revision that the hub has received; synced watchers have everything up to it."""
         self.events_sent = 0
         self.streams: dict[StreamState, None] = {}
-        """A dict as an ordered set, so that replays send in the same order."""
+        """All open watch streams. A dict as an ordered set, so that simulations are repeatable."""
         self._history = history
         self.header = header
         self._fragment_bytes = fragment_bytes
@@ -67,7 +67,7 @@ class WatchHub:
         self._events_since_step = 0
         self._deletions = DeletionSender(fragment_bytes, self._fail)
         self._failed: list[tuple[list[Watcher], Exception]] = []
-        """Synced watchers to cancel when the current revision has been sent to the others."""
+        """Synced watchers that failed. They are cancelled after the current revision is sent."""
 
     # -- called by the member
 
@@ -90,9 +90,8 @@ class WatchHub:
                 self._fail(watchers, error)
 
     def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
-        """Like `notify`, but for a long deletion of the sorted `keys`. `step` reads the events from
-        `deletion`, even if they are compacted meanwhile. The watchers stay synced, and their
-        streams queue later responses."""
+        """Announce a revision that deletes very many `keys` (sorted) to the synced watchers. `step`
+        later sends its events from `deletion`. Until then, their streams queue later responses."""
         revision = deletion.revision
         self.notify(revision, ())
         watchers = []
@@ -107,8 +106,8 @@ class WatchHub:
             self._deletions.add(deletion, watchers, self.header(revision))
 
     def step(self) -> bool:
-        """Send one slice of past events, and return whether more can be sent at once. The slice is
-        longer after many writes, or watchers would never catch up."""
+        """Send a limited amount of past events to watchers that are behind. Return whether more can
+        be sent at once. The limit grows with the write rate, so that watchers catch up."""
         extra = min(2 * READ_WORK * self._events_since_step, EXTRA_STEPS_MAX * STEP_WORK_MAX)
         work_max, self._events_since_step = STEP_WORK_MAX + extra, 0
         work = 0
@@ -131,16 +130,15 @@ class WatchHub:
 
     @property
     def has_work(self) -> bool:
-        """Whether `step` has work to do."""
         return bool(self._unsynced.ready or self._deletions.encoding or self._deletions.ready)
 
     @property
     def deletion_count(self) -> int:
-        """Number of long deletions that `step` still has to encode."""
+        """Number of deletions of very many keys whose events aren't fully encoded yet."""
         return len(self._deletions.encoding)
 
     def history_replaced(self) -> None:
-        """Mark all watchers as unsynced, because a newer snapshot has replaced the store (M4).
+        """Mark all watchers as unsynced, because a newer snapshot has replaced the store.
 
         Each continues from its next revision in the new store.
         """
@@ -172,7 +170,7 @@ class WatchHub:
 
     @property
     def pending_revisions(self) -> int:
-        """Total lag of the watchers whose streams are blocked."""
+        """Total number of unsent revisions of the watchers whose stream's output is full."""
         return sum(
             self.revision + 1 - watcher.next_revision
             for stream in self.streams
@@ -182,8 +180,8 @@ class WatchHub:
     # -- called by streams
 
     def start(self, watcher: Watcher, start_revision: int) -> None:
-        """Put a new watcher into its first phase, depending on `start_revision`. 0 means the next
-        revision (W5)."""
+        """Start sending events to a new watcher from `start_revision`; 0 means the next
+        revision."""
         if start_revision == 0:
             self._mark_synced(watcher)
         elif start_revision > self.revision:
@@ -211,7 +209,7 @@ class WatchHub:
         self.streams.pop(stream, None)
 
     def resume(self, stream: StreamState) -> None:
-        """Continue the blocked watchers of a stream that accepts responses again."""
+        """Continue sending to the watchers of a stream whose output is no longer full."""
         if stream in self._deletions.queues:
             self._deletions.ready.append(stream)
         for watcher in stream.unblock():
@@ -228,8 +226,8 @@ class WatchHub:
         self._enter(watcher, Phase.CANCELED)  # the heap of future watchers skips cancelled ones
 
     def _enter(self, watcher: Watcher, phase: Phase) -> None:
-        """Changes the phase of a watcher. Only this function does that, because it also counts the
-        watchers that are not synced."""
+        """Set a watcher's phase, and update the counts of watchers that aren't synced. No other
+        code may set the phase."""
         stream, previous = watcher.stream, watcher.phase
         stream.behind += (phase in _BEHIND) - (previous in _BEHIND)
         stream.active += (previous is Phase.CANCELED) - (phase is Phase.CANCELED)
@@ -246,8 +244,8 @@ class WatchHub:
         self._unsynced.ready[watcher] = None
 
     def _block(self, watcher: Watcher, revision: int) -> None:
-        """Make a synced watcher unsynced because its output is full (D1). It later reads the events
-        from `revision` on from the store."""
+        """Make a synced watcher unsynced because its output is full (spec/watch.md D1). It later
+        reads the events from `revision` on from the store."""
         self._synced.remove(watcher)
         self._enter(watcher, Phase.UNSYNCED)
         watcher.next_revision = revision
@@ -270,8 +268,8 @@ class WatchHub:
             self._unsynced.ready[watcher] = None
 
     def _cancel_compacted(self, watcher: Watcher) -> None:
-        """Cancel a watcher whose next revision is compacted (D3). Its ID stays taken until the
-        client cancels it (W10)."""
+        """Cancel a watcher whose next revision is compacted (spec/watch.md D3). Its ID stays taken
+        until the client cancels it (spec/watch.md W10)."""
         self._enter(watcher, Phase.CANCELED)
         response = rpc_pb2.WatchResponse(
             watch_id=watcher.id, canceled=True, compact_revision=self._history.compact_revision
@@ -279,7 +277,7 @@ class WatchHub:
         watcher.stream.sink.send(self.header(0) + response.SerializeToString())
 
     def _fail(self, watchers: Iterable[Watcher], error: Exception) -> None:
-        """Cancel watchers whose events can't be read. Their ids stay taken, as in W10."""
+        """Cancel watchers whose events can't be read. Their watch IDs stay reserved."""
         self._report(error)
         for watcher in watchers:
             if watcher.phase is not Phase.CANCELED:
@@ -292,10 +290,9 @@ class WatchHub:
     # -- details of notify and step
 
     def _send_event(self, event: Event) -> list[Watcher]:
-        """Send a revision that has one event, as most do. Return the watchers whose sink is full.
+        """Send a revision's only event to its watchers. Return the watchers whose stream is full.
 
-        Hot path: `_send_events` would do, but takes three times as long for one event.
-        """
+        Hot path: three times as fast as the general `_send_events`."""
         blocked: list[Watcher] = []
         groups = self._synced.find(event.key)
         if not groups:
@@ -324,7 +321,7 @@ class WatchHub:
         return blocked
 
     def _send_events(self, events: Sequence[Event]) -> list[Watcher]:
-        """Send a revision that has several events, in one response per watcher (V4)."""
+        """Send a revision that has several events, in one response per watcher."""
         blocked: list[Watcher] = []
         matches = self._synced.match(events)
         if not matches:
@@ -347,8 +344,7 @@ class WatchHub:
         return blocked
 
     def _send_queued(self) -> int:
-        """Send one response that is queued behind a long deletion. Return the units of work
-        done."""
+        """Send one response that waited for a large deletion. Return the estimated microseconds."""
         stream = self._deletions.ready.popleft()
         events = self._deletions.send_next(stream)
         if events is None:
@@ -359,7 +355,7 @@ class WatchHub:
         return SERVE_WORK + events
 
     def _read_history(self) -> int:
-        """Read history for the watcher that has waited longest. Return the units of work done."""
+        """Read past events for the longest-waiting watcher. Return the estimated microseconds."""
         try:
             return self._unsynced.read(self.revision)
         except Exception as error:
@@ -368,7 +364,7 @@ class WatchHub:
             return STEP_WORK_MAX
 
     def _finish_oldest(self) -> bool:
-        """Remove the watcher that has waited longest if it doesn't need to read the history."""
+        """Dequeue the longest-waiting unsynced watcher if it has caught up or is compacted."""
         ready = self._unsynced.ready
         if not ready:
             return False

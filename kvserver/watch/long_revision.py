@@ -13,8 +13,7 @@ STEP_EVENTS = 100  # not Final: the simulator changes it
 
 
 class LongRevision:
-    """Encodes the responses of one long revision for the given watchers. Used like a
-    `HistoryBatch`."""
+    """Reads and encodes one revision with very many events in steps, for the given watchers."""
 
     def __init__(
         self, history: History, revision: int, watchers: Iterable[Watcher], fragment_bytes: int
@@ -26,10 +25,11 @@ class LongRevision:
         self._revision = revision
         self._next_sub = 0
         self._joined_bytes_max = fragment_bytes // 16
-        """Maximum size of joined entries. It is small, because a fragment can't end within them."""
+        """Size limit for concatenating encoded events, which can't be split into fragments
+        later."""
         self._watchers = SyncedWatchers()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
-        """The responses, by the watchers' interval and options."""
+        """The responses being built, by the watchers' key range and options."""
         for watcher in self.watchers:
             self._watchers.add(watcher)
             response = CachedResponse([], revision + 1)
@@ -37,8 +37,8 @@ class LongRevision:
             self._responses[watcher.key, watcher.end, watcher.options] = response
 
     def read(self) -> int:
-        """Read and encode some more events. Return the number of events read plus entries
-        created."""
+        """Read and encode more events of the revision. Return the number read plus those
+        encoded."""
         revision = self._revision
         events = self._history.events_from(revision, self._next_sub, revision, STEP_EVENTS)
         encoded = EncodedEvents(events, self._history)
@@ -60,8 +60,8 @@ class LongRevision:
         return count
 
     def _join(self, entries: list[bytes], known: dict[bytes, bytes]) -> list[bytes]:
-        """Join short entries into one, because sending and freeing very many would block the event
-        loop. Overlapping intervals share the result through `known`."""
+        """Concatenate small encoded events, because very many small objects are slow to send and
+        free. `known` caches the results, so that watchers of overlapping ranges share them."""
         if not 0 < sum(map(len, entries)) <= self._joined_bytes_max:
             return entries
         joined = b"".join(entries)

@@ -24,7 +24,7 @@ Authorize = Callable[[bytes, bytes], str | None]
 (spec/watch.md §6)."""
 
 BROADCAST_ID: Final = -1
-"""The id of a rejected watch and of the response to a progress request."""
+"""The watch ID in responses that belong to no watcher: rejections and stream-wide progress."""
 RANGE_EMPTY: Final = "mvcc: watcher range is empty"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
@@ -38,9 +38,8 @@ class WatchStream:
     """Handles one watch stream, which is registered with the hub until `close`. Owner: the event
     loop.
 
-    Responses to requests are sent even if the stream is blocked. So its requests must not be read
-    meanwhile, or a client that only writes could fill the queue.
-    """
+    Requests are answered even if the stream's output is full. The caller must therefore stop
+    reading requests while it is full, or a client that never reads could exhaust the memory."""
 
     def __init__(
         self,
@@ -67,13 +66,12 @@ class WatchStream:
             self._progress()
 
     def resume(self) -> None:
-        """Let blocked watchers continue in the hub's next step, now that the output has room
-        again."""
+        """Continue sending to this stream's watchers, because its output is no longer full."""
         self._hub.resume(self.state)
 
     def progress_tick(self) -> None:
         """Send progress to watchers that requested it and had no events since the last tick
-        (G2)."""
+        (spec/watch.md G2)."""
         header = b""
         for watcher in self.state.watchers.values():
             if not watcher.wants_progress:
@@ -85,7 +83,7 @@ class WatchStream:
             self.state.sink.send(header + watcher.id_field)
 
     def close(self) -> None:
-        """Close the stream and end all its watchers (W14)."""
+        """Close the stream and end all its watchers (spec/watch.md W14)."""
         self._hub.close(self.state)
 
     def _create(self, request: rpc_pb2.WatchCreateRequest) -> None:
@@ -110,7 +108,8 @@ class WatchStream:
         self._hub.start(watcher, request.start_revision)
 
     def _rejection(self, request: rpc_pb2.WatchCreateRequest, key: bytes, end: bytes) -> str | None:
-        """Return the reason for rejecting a create request, or None. Checks in the order of W2."""
+        """Return the reason for rejecting a request to create a watch, or None (spec/watch.md
+        W2)."""
         if request.start_revision < 0:
             return Compacted.message
         reason = None if self._authorize is None else self._authorize(key, end)
@@ -124,14 +123,15 @@ class WatchStream:
 
     def _take_id(self) -> int:
         """Return the next free watch ID. IDs chosen by the client don't advance the counter
-        (W3)."""
+        (spec/watch.md W3)."""
         while self._next_id in self.state.watchers:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
     def _progress(self) -> None:
-        """Send one response for the whole stream, if all its watchers are synced (W11)."""
+        """Answer a progress request, if all watchers of the stream are synced (spec/watch.md
+        W11)."""
         if self.state.active and not self.state.behind and self.state.sink.writable:
             self._respond(rpc_pb2.WatchResponse(watch_id=BROADCAST_ID))
 

@@ -16,12 +16,12 @@ from kvserver.watch.interval_tree import IntervalTree
 from kvserver.watch.watcher import NUL, Watcher
 
 PREFIX_LENGTHS_MAX: Final = 32
-"""Maximum number of distinct prefix lengths, each of which costs one lookup per event. Prefixes of
-further lengths go to the tree."""
+"""Maximum number of distinct lengths of watched prefixes that are indexed in a dict. Each length
+costs one lookup per event. Further prefixes are stored in the interval tree."""
 
 
 class WatcherGroup:
-    """The synced watchers of one interval, by options; dicts are used as ordered sets."""
+    """The synced watchers of one key range, grouped by their options."""
 
     __slots__ = ("by_options", "end", "key")
 
@@ -84,7 +84,8 @@ class SyncedWatchers:
         return found
 
     def match(self, events: Sequence[Event]) -> dict[WatcherGroup, list[int]]:
-        """Return the groups that watch any of the events, each with the positions of its events."""
+        """Map each group of watchers to the positions in `events` of the events in its key
+        range."""
         matched: dict[WatcherGroup, list[int]] = {}
         for position, event in enumerate(events):
             for group in self.find(event.key):
@@ -92,7 +93,8 @@ class SyncedWatchers:
         return matched
 
     def find(self, key: bytes) -> list[WatcherGroup]:
-        """Groups whose interval holds the key. Hot path: once per event."""
+        """Return the groups of watchers whose key range contains `key`. Hot path: once per
+        event."""
         group = self._keys.get(key)
         found = [] if group is None else [group]
         for length in self._lengths:

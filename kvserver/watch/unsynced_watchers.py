@@ -1,10 +1,8 @@
-"""Sends past events to unsynced watchers: those with a past start revision, and those whose stream
-was blocked.
+"""Sends past events to unsynced watchers: those that start in the past or whose stream was full.
 
-One batch of history serves all watchers whose next revision is in it. The next batch begins at the
-position of the watcher that has waited longest, so none starves. A step is limited by the amount of
-work, because this package has no clock.
-"""
+One batch of past events serves all watchers whose next revision is in it. The next batch begins at
+the next revision of the watcher that has waited longest, so none starves. Work is limited by its
+estimated cost, because this package has no clock."""
 
 from __future__ import annotations
 
@@ -20,16 +18,15 @@ from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.watcher import Watcher
 
 STEP_WORK_MAX: Final = 1500
-"""Units of work per step. A unit is about a microsecond, so a step fits into the scheduler's
-slice."""
+"""Work limit for one step of sending past events, in estimated microseconds."""
 READ_WORK: Final = 4
-"""Units for reading one event and adding it to the batch."""
+"""Estimated microseconds for reading one past event from the store."""
 SERVE_WORK: Final = 3
-"""Units for serving one watcher, plus one for each event that it gets."""
+"""Estimated microseconds for sending one response to a watcher. Each event adds one more."""
 
 
 class UnsyncedWatchers:
-    """The unsynced watchers that are not blocked, and the batch they share. Owner: the loop."""
+    """Sends past events to the unsynced watchers whose streams aren't full. Owner: the loop."""
 
     def __init__(
         self, history: History, fragment_bytes: int, advance: Callable[[Watcher, int], None]
@@ -46,17 +43,15 @@ class UnsyncedWatchers:
         self._responses: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
 
     def drop_batch(self) -> None:
-        """Drop the cached history, because the store was replaced (M4) or no watcher is
-        unsynced."""
+        """Drop the cached past events, because the store was replaced or no watcher needs them."""
         self._batch = None
         self._pending.clear()
         self._responses.clear()
 
     def read(self, revision: int) -> int:
-        """Read the next part of the history, up to `revision`. Return the units of work done.
+        """Read more past events, up to `revision`. Return the estimated cost in microseconds.
 
-        Requires a ready watcher whose next revision is neither compacted nor beyond `revision`.
-        """
+        A watcher must be waiting whose next revision is neither compacted nor beyond `revision`."""
         head = next(iter(self.ready))
         current = self._batch
         if current is None or current.compact_revision != self._history.compact_revision:
@@ -77,7 +72,7 @@ class UnsyncedWatchers:
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
 
     def next_served(self) -> Watcher | None:
-        """The next watcher that can be served from the current batch, if the batch is complete."""
+        """Return a watcher whose next events are in the cached batch, once that is fully read."""
         current = self._batch
         while self._pending:
             watcher = self._pending.popleft()
@@ -87,8 +82,8 @@ class UnsyncedWatchers:
         return None
 
     def serve(self, watcher: Watcher, header: Callable[[], bytes]) -> tuple[int, bool, int]:
-        """Send a watcher its next response. Return the units of work done, whether the sink
-        accepted the response, and its number of events."""
+        """Send a watcher its next response of past events. Return the estimated cost in
+        microseconds, whether the stream accepted the response, and the number of events."""
         current = self._batch
         assert current is not None and current.can_serve(watcher)
         response = self._response(watcher, current)

@@ -12,14 +12,14 @@ from kvserver.wire.watch_response import watch_id_field
 PREV_KV: Final = 1
 NO_PUT: Final = 2
 NO_DELETE: Final = 4
-"""Bits of `Watcher.options`: the events that it wants, and their form."""
+"""Bit flags of `Watcher.options`, which hold the filters and options of the create request."""
 
 NUL: Final = b"\x00"
 BEFORE_SEND: Final = "beforeSendWatchResponse"
 
 
 class Sink(Protocol):
-    """The output of a stream. `send` adds to a queue; it never blocks, and never calls the hub."""
+    """The output of a watch stream. Sending only queues; it never blocks or calls `WatchHub`."""
 
     @property
     def writable(self) -> bool: ...
@@ -34,7 +34,7 @@ class Sink(Protocol):
 
 
 class Phase(IntEnum):
-    """The phase of a watcher. Only the hub changes it."""
+    """The state of a watcher, such as synced or unsynced. Only `WatchHub` changes it."""
 
     SYNCED = 0  # has everything up to the hub's revision; gets each revision when it is applied
     UNSYNCED = 1  # reads the store from `next_revision`, or waits for its sink to take more
@@ -86,11 +86,10 @@ class StreamState:
     def __init__(self, output: Sink, resume_later: Callable[[float], None] | None) -> None:
         self.output = output
         self.sink = output
-        """The destination of responses: `output`, or a queue in front of it during a long
-        deletion."""
+        """Where responses are sent: `output`, or a queue while a large deletion is encoded."""
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}
-        """Unsynced watchers that wait for the sink; a dict as an ordered set."""
+        """Watchers that wait because the stream's output is full; a dict as an ordered set."""
         self.behind = 0
         """Number of watchers that are unsynced or wait for a future revision."""
         self.active = 0
@@ -99,8 +98,7 @@ class StreamState:
         self._is_delayed = self._is_past_delay = False
 
     def must_delay(self) -> bool:
-        """Whether the armed failpoint delays the next response. The watchers are blocked
-        meanwhile."""
+        """Whether a failpoint delays the next response. The stream counts as full meanwhile."""
         if self._is_past_delay:
             self._is_past_delay = False
             return False
@@ -112,7 +110,7 @@ class StreamState:
         return self._is_delayed
 
     def unblock(self) -> list[Watcher]:
-        """End a delay. Returns the watchers that were blocked."""
+        """End any failpoint delay, and return the watchers that waited for the stream's output."""
         self._is_past_delay, self._is_delayed = self._is_delayed, False
         blocked, self.blocked = self.blocked, {}
         return list(blocked)

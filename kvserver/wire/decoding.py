@@ -1,9 +1,8 @@
 """Decodes protobuf messages as etcd does (spec/raft-wire.md §3.1).
 
-Python's protobuf and the two parsers of etcd's releases accept different bytes. So a request is
-held to the strictest of them and loses its unknown fields, and a log entry may be anything that
-one of them has accepted. Python's protobuf does nearly all the work; `_merge` reads the rest.
-"""
+Python's protobuf parser and those of old and new etcd releases accept different inputs. A client's
+request must be valid for all of them, and its unknown fields are dropped. A raft entry need only be
+valid for one. `_merge` parses the rare inputs that Python's protobuf can't."""
 
 from __future__ import annotations
 
@@ -26,13 +25,14 @@ FIELD_NUMBER_MAX: Final = 2**29 - 1
 GROUP_DEPTH_MAX: Final = 10_000
 
 _OVERFLOW: Final = re.compile(rb"[\x80-\xff]{9}[\x02-\xff]")
-"""A varint of more than 64 bits, or bytes that look like one. Only etcd 3.7 rejects it."""
+"""Matches bytes that may be a varint of more than 64 bits, which only etcd 3.7 rejects."""
 _SHORT_BYTES: Final = 256
-"""Size up to which searching a request for an overflow is faster than encoding it again."""
+"""Requests up to this size are searched for overlong varints; larger ones are re-encoded."""
 
 _PARSED_LEVELS: Final = 100
 _DISCARDED_LEVELS: Final = 62
-"""How deep `FromString` and `DiscardUnknownFields` go. The latter stops without an error."""
+"""Nesting limit of protobuf's `FromString` and `DiscardUnknownFields`. The latter silently skips
+deeper levels."""
 _SUCCESS_TAG: Final = b"\x12"
 _NESTED_TXN_TAG: Final = b"\x22"
 
@@ -57,8 +57,7 @@ def decode_request(kind: type[M], body: bytes) -> M:
 
 
 def _require_shallow(txn: bytes) -> None:
-    """Raise `DecodeError` if a transaction is too deep for `DiscardUnknownFields`. The check adds
-    enough levels that the parser's higher depth limit is reached at the same point."""
+    """Raise `DecodeError` if a transaction is nested too deeply for `DiscardUnknownFields`."""
     if txn.count(_NESTED_TXN_TAG) + txn.count(b"\xa2") < _DISCARDED_LEVELS // 2 - 1:
         return  # A2 begins the same tag in more than one byte
     for _ in range((_PARSED_LEVELS - _DISCARDED_LEVELS) // 2):
@@ -67,12 +66,10 @@ def _require_shallow(txn: bytes) -> None:
 
 
 def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
-    """Decode a log entry or a response of any depth. Raises `DecodeError` if no etcd release
-    accepts it.
+    """Decode a raft entry or a response. Raises `DecodeError` if no etcd release accepts it.
 
-    A message can't hold strings that aren't UTF-8. The dictionary has them by the full names of
-    their fields, with the invalid bytes as surrogates.
-    """
+    Also returns the string fields that aren't valid UTF-8, which a protobuf object can't hold. They
+    are keyed by full field name, with the invalid bytes as surrogates."""
     try:
         return kind.FromString(data), {}
     except DecodeError:

@@ -22,7 +22,7 @@ WIDTHS: Final = {FIXED64: 8, FIXED32: 4}
 Value = int | bytes
 """A field's value: bytes if it is length-delimited, otherwise an unsigned number."""
 WireField = tuple[int, int, Value]
-"""Field number, wire type, value."""
+"""A protobuf field as (field number, wire type, value)."""
 
 
 def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:

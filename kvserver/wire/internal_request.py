@@ -21,7 +21,7 @@ _ID_TAG: Final = 0x08
 
 
 class RequestHeaderEncoder:
-    """Encodes request headers. The upper 50 bits of an ID change only every 16,384 requests."""
+    """Encodes the `RequestHeader` of raft entries, caching the slowly changing part of the ID."""
 
     __slots__ = ("_high", "_tail")
 
@@ -55,8 +55,8 @@ def encode_internal_request(field: int, operation: bytes, header: bytes) -> byte
 
 
 def plain_operation(data: bytes) -> tuple[int, bytes]:
-    """Return the field number and bytes of an entry's operation, if it is followed by a header with
-    only an ID. For any other encoding, the number is 0."""
+    """Return the field number and bytes of the operation in a raft entry. This fast path requires a
+    header with only a request ID; for other entries, the returned number is 0."""
     size = len(data)
     if size < 3 or data[0] & 0x87 != BYTES:
         return 0, b""
@@ -78,8 +78,8 @@ def plain_operation(data: bytes) -> tuple[int, bytes]:
 
 
 def decode_internal_request(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:
-    """Decode an `InternalRaftRequest` with `decode_trusted`. Also raises `DecodeError` for a legacy
-    request (releases up to 3.5), whose second field is text (spec/raft-wire.md W7)."""
+    """Decode an `InternalRaftRequest` with `decode_trusted`. Raises `DecodeError` for invalid data,
+    and for a v2 request of etcd 3.5 or older (spec/raft-wire.md W7)."""
     if data and data[0] == _ID_TAG:
         return internal_pb2.InternalRaftRequest.FromString(data), {}
     return decode_trusted(internal_pb2.InternalRaftRequest, data)

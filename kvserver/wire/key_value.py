@@ -1,12 +1,11 @@
 """Encodes and reads records: `mvccpb.KeyValue` messages as the backend stores them.
 
-Records are canonical: fields in number order, defaults left out (spec/kv.md X1), so that HashKV
-equals etcd's. Joining bytes here takes 0.2 us for a record where a message object takes 1.2 us, and
-a Range response is a join of stored records: nothing is decoded and encoded again on the way out.
+Fields are in number order and defaults are omitted (spec/kv.md X1), so that HashKV equals etcd's.
+Encoding by hand is six times as fast as with protobuf objects. A Range response is built by
+concatenating stored records, without decoding them.
 
-The decoders leave a record to protobuf unless it has the usual fields: a restore with bumped
-revisions writes an empty one (spec/bbolt.md R5).
-"""
+Unusual records, such as the empty one written by a restore (spec/bbolt.md R5), are decoded with the
+protobuf library."""
 
 from __future__ import annotations
 
@@ -43,12 +42,12 @@ def encode_kv(
 
 
 def encode_tombstone(key: bytes) -> bytes:
-    """The record of a deletion, which only contains the key (M7)."""
+    """Encode the `KeyValue` record that marks a key as deleted. It contains only the key."""
     return b"\x0a" + varint(len(key)) + key
 
 
 def tombstone_event_kv(tombstone: bytes, main: int) -> bytes:
-    """The KeyValue of a deletion event: the key and its revision (spec/watch.md V2)."""
+    """Encode the `KeyValue` of a delete event: the key, and revision `main` (spec/watch.md V2)."""
     return tombstone + b"\x18" + varint(main)
 
 
@@ -57,7 +56,7 @@ def decode_kv(record: bytes) -> kv_pb2.KeyValue:
 
 
 def key_of(record: bytes) -> bytes:
-    """The key of a record: its first field."""
+    """Return the key of an encoded `KeyValue`."""
     if not record or record[0] != 0x0A:
         return decode_kv(record).key
     size = record[1]
@@ -68,8 +67,7 @@ def key_of(record: bytes) -> bytes:
 
 
 def numbers_of(record: bytes) -> tuple[int, int, int]:
-    """The create revision, the version and the lease of a put's record. Only records with a lease
-    or an unknown field are left to protobuf, which copies the value."""
+    """Return the create revision, the version and the lease ID of an encoded `KeyValue`."""
     create_revision = version = at = 0
     while at < len(record) and (tag := record[at]) in (0x0A, 0x10, 0x18, 0x20, 0x2A):
         number, at = read_varint(record, at + 1)
@@ -86,7 +84,7 @@ def numbers_of(record: bytes) -> tuple[int, int, int]:
 
 
 def create_revision_of(record: bytes) -> int:
-    """The create revision of a put's record: the field behind the key."""
+    """Return the create revision of an encoded `KeyValue` that isn't a tombstone."""
     at = _after_key(record)
     if at >= len(record) or record[at] != 0x10:
         return decode_kv(record).create_revision
@@ -101,7 +99,7 @@ def _after_key(record: bytes) -> int:
 
 
 def without_value(record: bytes, keeps_lease: bool) -> bytes:
-    """Return a record without its value, for a response with `keys_only` (R11)."""
+    """Return an encoded `KeyValue` without its value, for `keys_only` (spec/kv.md R11)."""
     found = _BETWEEN_KEY_AND_VALUE.match(record, _after_key(record))
     if found is None:
         kv = decode_kv(record)

@@ -1,12 +1,11 @@
-"""Plain requests: puts and gets without options, Kubernetes' transactions of them, keep-alives.
+"""Fast decoders for the most common requests, which are called "plain".
 
-Nearly all requests are plain. They are read from their bytes, because a protobuf object costs a
-tenth of a put's processor time, a quarter of a get's or a transaction's, and more on a follower.
-Every other encoding is left to protobuf, so the functions here may say "not plain" at any time.
+These are puts and gets without options, Kubernetes' single-key transactions, and keep-alives.
+Avoiding protobuf objects saves up to a quarter of their CPU time. A decoder may reject any input as
+not plain; the caller then uses the protobuf library.
 
-The bytes of a plain put or transaction are copied into the log, so they must be canonical: exactly
-what protobuf writes for that request.
-"""
+A plain put or transaction is copied into the raft log, so its bytes must be exactly what protobuf
+would write."""
 
 from __future__ import annotations
 
@@ -24,11 +23,11 @@ ID_TAG: Final = 0x08
 """The tag of `ID` in a LeaseKeepAliveRequest."""
 
 COMPARE_TAG: Final = 0x0A
-"""The tag of `compare` in a TxnRequest. The next two are the tags of its branches."""
+"""The protobuf tag of `compare` in a TxnRequest."""
 SUCCESS_TAG: Final = 0x12
 FAILURE_TAG: Final = 0x1A
 MOD_EQUALS: Final = b"\x10\x02\x1a"
-"""The start of a Compare of the mod revision, up to the length of the key. `EQUAL` is left out."""
+"""The bytes that start an encoded `Compare` for "mod revision equals", before the key's length."""
 MOD_REVISION_TAG: Final = 0x30
 RANGE_OP_TAG: Final = 0x0A
 """The tag of `request_range` in a RequestOp."""
@@ -95,7 +94,7 @@ class PlainTxn:
 
 
 def plain_put(body: bytes) -> PlainPut | None:
-    """Decode a `PutRequest`, or return None if it isn't plain."""
+    """Decode a `PutRequest` with at most a key, a value and a lease. Return None for others."""
     size = len(body)
     if size < 3 or body[0] != KEY_TAG:
         return None
@@ -118,8 +117,8 @@ def plain_put(body: bytes) -> PlainPut | None:
 
 
 def plain_get(body: bytes) -> tuple[bytes, bool]:
-    """Return the key of an encoded `RangeRequest` and whether the read is serializable. The key is
-    empty if the request isn't plain."""
+    """Return the key of an encoded single-key `RangeRequest`, and whether it is serializable. The
+    key is empty if the request has other options or an unusual encoding."""
     size = len(body)
     if size >= 3 and body[0] == KEY_TAG:
         start, end = extent(body, 1)
@@ -131,7 +130,7 @@ def plain_get(body: bytes) -> tuple[bytes, bool]:
 
 
 def plain_keep_alive(body: bytes) -> int:
-    """Return the lease ID of an encoded `LeaseKeepAliveRequest`, or 0 if the request isn't plain or
+    """Return the lease ID of an encoded `LeaseKeepAliveRequest`, or 0 if the encoding is unusual or
     the ID isn't positive."""
     if len(body) < 2 or body[0] != ID_TAG:
         return 0
@@ -139,7 +138,7 @@ def plain_keep_alive(body: bytes) -> int:
 
 
 def plain_txn(body: bytes) -> PlainTxn | None:
-    """Decode a `TxnRequest`, or return None if it isn't plain."""
+    """Decode a `TxnRequest` that changes one key if its mod revision matches, or return None."""
     try:
         return _plain_txn(body)
     except IndexError:  # cut off
@@ -194,8 +193,8 @@ def _only_key(body: bytes) -> bytes:
 
 
 def _last_number(body: bytes, position: int, end: int) -> int:
-    """Decode the varint that fills `body[position:end]`. Return -1 if it ends elsewhere, may be
-    negative or is padded."""
+    """Decode the varint in `body[position:end]`. Return -1 unless it fills that range exactly, is
+    minimally encoded and can't be negative."""
     if end - position > 9 or (end - position > 1 and not body[end - 1]):
         return -1
     number = shift = 0
@@ -209,8 +208,8 @@ def _last_number(body: bytes, position: int, end: int) -> int:
 
 
 def extent(data: bytes, position: int) -> tuple[int, int]:
-    """Return the start and end of the content whose length is encoded at `position`, or (0, 0) if
-    the length is padded or at least 16 kB. At least one byte must follow `position`."""
+    """Return the start and end of the field content whose length is encoded at `position`. Return
+    (0, 0) for a non-minimal varint or a length of 16 kB or more. A byte must follow `position`."""
     length = data[position]
     if length < 0x80:
         return position + 1, position + 1 + length

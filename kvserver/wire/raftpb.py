@@ -16,8 +16,7 @@ EntryFields = tuple[int, int, int, bytes]
 
 
 def encode_entries(entries: Iterable[EntryFields]) -> list[bytes]:
-    """Encode each entry as a `raftpb.Entry`. A type and term that neighbours share are encoded
-    once."""
+    """Encode each raft entry as a `raftpb.Entry`."""
     out = []
     head = b""
     last_term = last_kind = -1
@@ -50,7 +49,7 @@ def _term_and_vote(term: int, vote: int) -> bytes:
 
 @lru_cache(256)
 def message_head(kind: int, to: int, from_: int, term: int) -> bytes:
-    """Encode fields 1 to 4 of a `raftpb.Message`. They have few different values within a term."""
+    """Encode the type, receiver, sender and term of a `raftpb.Message`, for callers to cache."""
     route = number_field(b"\x10", to) + number_field(b"\x18", from_)
     return number_field(b"\x08", kind) + route + number_field(b"\x20", term)
 
@@ -58,7 +57,7 @@ def message_head(kind: int, to: int, from_: int, term: int) -> bytes:
 def encode_message(
     head: bytes, log_term: int, index: int, entries: Sequence[bytes], commit: int
 ) -> bytes:
-    """Encode a `raftpb.Message` up to field 8. Later fields may be appended."""
+    """Encode a `raftpb.Message` up to `commit`, given the result of `message_head` as `head`."""
     parts = [head, number_field(b"\x28", log_term), number_field(b"\x30", index)]
     for entry in entries:
         parts += (b"\x3a", varint(len(entry)), entry)

@@ -20,8 +20,7 @@ class ResponseHeaderEncoder:
         self._tail = b""
         self._revision = -1
         self._encoded = b""
-        """The header of the last requested revision, because there may be thousands of reads
-        between two writes."""
+        """The most recently encoded header, which is reused until the revision changes."""
 
     def set_term(self, term: int) -> None:
         if term != self._term:

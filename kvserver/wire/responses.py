@@ -1,7 +1,6 @@
-"""Encodes responses that contain stored records, and others that are hot.
+"""Encodes frequent responses, and those that contain stored `KeyValue` records, by hand.
 
-Unless it takes a header, a function returns the fields that follow the header.
-"""
+A function without a `header` parameter returns only the fields after the response header."""
 
 from __future__ import annotations
 
@@ -11,10 +10,10 @@ from typing import Final
 from kvserver.wire.varint import SHORT_VARINTS, length_delimited, number_field, varint
 
 _KVS_TAG: Final = [b"\x12" + length for length in SHORT_VARINTS]
-"""Field 2 and a length: `RangeResponse.kvs`."""
+"""The protobuf tag of `RangeResponse.kvs`."""
 
 RANGE_OP: Final = b"\x0a"
-"""Tag of `ResponseOp.response_range`; the next two are of the other operations."""
+"""The protobuf tag of `ResponseOp.response_range`."""
 PUT_OP: Final = b"\x12"
 DELETE_OP: Final = b"\x1a"
 TXN_SUCCEEDED: Final = b"\x10\x01"
@@ -70,7 +69,7 @@ def op_response(op: bytes, revision: int, response: bytes) -> bytes:
 
 def nested_txn_prefix(response_bytes: int) -> bytes:
     """Return the prefix that turns a `TxnResponse` of this size into an element of
-    `TxnResponse.responses`. Its header is present but empty (H3)."""
+    `TxnResponse.responses`. Its header is present but empty (spec/kv.md H3)."""
     inner = b"\x22" + varint(len(_EMPTY_HEADER) + response_bytes) + _EMPTY_HEADER
     return b"\x1a" + varint(len(inner) + response_bytes) + inner
 

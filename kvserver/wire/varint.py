@@ -1,9 +1,7 @@
 """Protobuf's varints: numbers in groups of seven bits, the lowest first.
 
-Only short ones are looked up in a table. The numbers of requests, entries and revisions are all
-different: a table for them pushes everything else out of the processor's cache, which makes a put
-a quarter slower.
-"""
+Only small numbers are looked up in a table. A table for IDs and revisions would thrash the CPU
+cache and make a put a quarter slower."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ _PADDING: Final = tuple(bytes(count) for count in range(8))
 
 
 def frame_length(record_bytes: int) -> bytes:
-    """The length field in front of a record of that size."""
+    """Encode the 8-byte length field that precedes a WAL record of `record_bytes` bytes."""
     padding = -record_bytes & 7
     if padding:
         record_bytes |= (PADDED_FLAG | padding) << 56
@@ -49,13 +49,13 @@ def frame_length(record_bytes: int) -> bytes:
 
 
 def split_length(value: int) -> tuple[int, int]:
-    """Split an unsigned length field into (record bytes, padding bytes)."""
+    """Split the length field of a WAL frame into (record bytes, padding bytes)."""
     padding = (value >> 56) & 0x7 if value >> 63 else 0
     return value & RECORD_BYTES_MASK, padding
 
 
 def encode_record(kind: RecordType, data: bytes, crc: int) -> tuple[bytes, int]:
-    """Return the frame of one record and the running CRC after it. `crc` is the value before it."""
+    """Return the WAL frame of one record and the updated running CRC. `crc` is the previous CRC."""
     crc = extend_crc(crc, data)
     record = b"\x08%b\x10%b" % (varint(kind), varint(crc))
     if data:

@@ -29,8 +29,8 @@ def event_entry(is_delete: bool, kv: bytes, prev_kv: bytes | None) -> bytes:
 
 
 def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list[list[bytes]]:
-    """Split a response into fragments, each a list of parts. A fragment is smaller than
-    `limit_bytes` or has a single event (D6)."""
+    """Split a watch response into fragments, each a list of byte strings. A fragment is smaller
+    than `limit_bytes` or has a single event (spec/watch.md D6)."""
     pieces: list[list[bytes]] = []
     room = limit_bytes - len(prefix) - len(_FRAGMENT)
     size = room

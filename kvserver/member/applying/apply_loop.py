@@ -1,9 +1,8 @@
-"""Applies committed entries in log order (spec/kv.md §4).
+"""Applies committed raft entries in log order (spec/kv.md §4).
 
-Each entry is applied, its client answered and its events sent to watchers before the next one.
-Entries are applied in slices, so that they don't hold the event loop for long. One that deletes
-very many keys leaves most of its work for later (storage/mvcc/long_delete.py).
-"""
+An entry is applied, answered and sent to watchers before the next one. After a short time slice,
+the event loop runs other work. A deletion of very many keys (a "long deletion") leaves most of its
+work for later (storage/mvcc/long_delete.py)."""
 
 from __future__ import annotations
 
@@ -37,20 +36,19 @@ from kvserver.wire.response_header import ResponseHeaderEncoder
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
 LONG_DELETES_MAX = 64  # not Final: the simulator changes it
-"""Entries wait while this many long deletions are unfinished: each one slows key lookups and
-reserves a place in the output of its watchers."""
+"""No raft entry is applied while this many deletions of very many keys are unfinished. Each such
+deletion slows key lookups and delays responses to its watchers."""
 DELETION_PAUSE_SECONDS = 0.001  # not Final: the simulator changes it
-"""Pause between two steps of a long deletion, so that a write, which takes several loop iterations,
-doesn't wait for several steps."""
+"""Pause between two steps of deleting very many keys. Without it, a write would wait for one step
+in each of the event loop iterations that it needs."""
 
 
 class Boundary(Enum):
-    """A kind of entry that ends a slice early, because the member must act before the next
-    entry."""
+    """A kind of raft entry to which the member must react before it applies the next entry."""
 
     CONF_CHANGE = auto()
     TERM_START = auto()
-    """A leader's first entry: everything that earlier leaders committed is applied."""
+    """A new leader's first raft entry. It follows all entries that earlier leaders committed."""
 
 
 class ApplyLoop:
@@ -88,13 +86,12 @@ class ApplyLoop:
         self._deleting = Job(runtime.scheduler.maintenance, self._step_deletions)
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Queue newly committed entries."""
         self.queue.extend(entries)
         if len(self.queue) > UNAPPLIED_ENTRIES_MAX:
             self._proposals.refusal = errors.RequestTooManyRequests
 
     def installed(self, index: int, term: int) -> None:
-        """Continue after the index and term of a snapshot that has replaced the state machines."""
+        """Resume applying after `index` and `term`, the position of a newly installed snapshot."""
         self.applied_index, self.applied_term = index, term
         self._node.applied(index)
         self._applier.refresh_quota()
@@ -102,8 +99,8 @@ class ApplyLoop:
     # -- slices
 
     def run(self, *, may_wait: bool = True) -> Boundary | None:
-        """Apply entries for at most one slice. If `may_wait` is false, an armed failpoint blocks
-        the event loop instead of delaying an entry."""
+        """Apply queued raft entries for one time slice. Return the kind of entry that ended it
+        early, if any. Unless `may_wait`, a sleeping failpoint blocks the event loop."""
         queue, times = self.queue, self._times
         boundary: Boundary | None = None
         now = times.begin()
@@ -211,7 +208,8 @@ class ApplyLoop:
             times.note(kind, request, proposal, failure)
 
     def _notify(self, deletion: LongDelete | None) -> bool:
-        """Pass the command's revision to the watchers. Return False if it changed no key."""
+        """Send the events of the last applied command to the watchers. Return False if it has
+        none."""
         events = self._store.take_events()
         if events:
             self._hub.notify(events[0].main, events)

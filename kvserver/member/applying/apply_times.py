@@ -12,8 +12,8 @@ from kvserver.member.proposals import Proposal
 from kvserver.member.runtime import Runtime
 
 BATCH_SIZE: Final = 8
-"""Number of short commands that are timed together, because one takes less time than reading the
-clock a few times and updating the histograms."""
+"""Number of short commands that are timed together. Timing each one would cost more than applying
+it."""
 
 
 class ApplyTimes:
@@ -22,8 +22,8 @@ class ApplyTimes:
     def __init__(self, runtime: Runtime) -> None:
         self.clock_read_at = 0.0
         self.batch: list[tuple[Any, Proposal | None]] = []
-        """The short commands applied since the clock was last read, all of `batch_kind`: each
-        request, with its proposal if this member proposed it."""
+        """The short commands that are applied but not timed yet, as (request, proposal) pairs. The
+        proposal is None if another member proposed the command."""
         self.batch_kind = Kind.PUT
         self._monotonic = runtime.clock.monotonic
         self._counters = runtime.counters
@@ -32,12 +32,13 @@ class ApplyTimes:
         self._log = runtime.log
 
     def begin(self) -> float:
-        """Start timing the next entry and return the current time."""
+        """Start timing the application of the next raft entry, and return the current time."""
         self.clock_read_at = now = self._monotonic()
         return now
 
     def note_batch(self) -> None:
-        """Record the commands in `batch`, dividing the elapsed time equally among them."""
+        """Record the durations of the commands in `batch`, each an equal share of the elapsed
+        time."""
         now = self._monotonic()
         took_seconds = now - self.clock_read_at
         self.clock_read_at = now
@@ -57,7 +58,8 @@ class ApplyTimes:
         proposal: Proposal | None,
         error: errors.RequestError | None,
     ) -> None:
-        """Record one command, and log it if it was slow or has failed."""
+        """Record how long one command took to apply, and log the command if it was slow or
+        failed."""
         began, now = self.clock_read_at, self.begin()
         took_seconds, operation = now - began, OPERATIONS[kind]
         is_success = error is None or isinstance(error, errors.Compacted)

@@ -24,8 +24,8 @@ class AppliedConfChange(NamedTuple):
 
 
 def apply_conf_change(entry: Entry, node: RawNode, membership: Membership) -> AppliedConfChange:
-    """Apply the conf change in `entry`. An invalid one is given to raft with node ID 0, which
-    changes nothing."""
+    """Apply the conf change in `entry` to raft and the membership. An invalid change is passed to
+    raft with node ID 0, which raft ignores."""
     change = decode_conf_change(entry)
     if not isinstance(change, ConfChange):
         raise FatalError(

@@ -15,7 +15,7 @@ from kvserver.raft.types import Snapshot
 from kvserver.storage.mvcc.index import Index
 
 DISCARDED_KEYS = 2000
-"""Number of keys of the old index that are freed in one step of about a millisecond."""
+"""Keys of the old key index that are freed per step (about 1 ms) after installing a snapshot."""
 
 
 class SnapshotInstaller:
@@ -55,7 +55,7 @@ class SnapshotInstaller:
 
 
 def _discard_some(index: Index, leases: dict[bytes, int]) -> bool:
-    """Free some keys of a replaced store. Return whether any are left."""
+    """Free some keys of the store that a snapshot has replaced. Return whether any are left."""
     for _ in range(min(DISCARDED_KEYS, len(leases))):
         leases.popitem()
     return not index.discard_some(DISCARDED_KEYS) or bool(leases)

@@ -1,15 +1,12 @@
-"""Delays commit-only appends under load, so that the commit index is sent with the next entries.
+"""Delays a leader's commit-only messages, so that the commit index is sent with later entries.
 
-A leader normally sends every commit at once in an append without entries, and each follower
-responds to it. With sequential writes, that is half of all messages and of their cost on
-both sides, although the append of the next put contains the same index a fraction of a millisecond
-later. So if a commit follows the previous one within 2 ms, its append is delayed by up to 2 ms,
-unless a client waits for it: a member that has forwarded a write or a read needs the commit to
-answer. It isn't delayed during a conf change either, because a removed member may never get another
-one.
+Raft normally announces each commit in an append message without entries. With sequential writes,
+these appends and their responses are half of all messages. So a commit within 2 ms of the previous
+one is announced up to 2 ms late. There is no delay for a follower that has forwarded a request,
+because its client is waiting. There is none during a conf change either, because a removed member
+may get no further message.
 
-For raft, a delayed append is the same as a lost one. Owner: the event loop.
-"""
+For raft, a delayed append is the same as a lost one. Owner: the event loop."""
 
 from __future__ import annotations
 
@@ -24,12 +21,12 @@ from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import Message
 
 _HELD_SECONDS: Final = COMMIT_DELAY_SECONDS * 0.9
-"""Age at which a delayed commit is sent. Slightly below the delay, because a timer may fire
-early."""
+"""Age at which a delayed commit index is sent: a little less than `COMMIT_DELAY_SECONDS`, because
+timers may fire early."""
 
 
 class CommitBroadcaster:
-    """Decides when raft sends the commit index (raft's config has `broadcasts_commits=False`)."""
+    """Decides when the leader sends its commit index to followers, which raft leaves to it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, node: RawNode, wakeup: Wakeup) -> None:
         self._loop = loop
@@ -42,12 +39,12 @@ class CommitBroadcaster:
         commit."""
         self._eager_until: dict[int, float] = {}
         self._early_commit_members: set[int] = set()
-        """The members with waiting clients that accept early commit hints (raft/commits.py)."""
+        """Followers with waiting clients that can compute the commit index (raft/commits.py)."""
         self._timer: asyncio.TimerHandle | None = None
 
     def check_commit(self) -> None:
-        """Send or delay the commit index, if it has changed. Hot path: called after every message
-        and every write of the log."""
+        """If the commit index has advanced, send it to the followers now or after a short delay.
+        Hot path: called after every raft message and every WAL write."""
         node = self._node
         committed = node.committed
         if committed == self._committed:
@@ -68,8 +65,8 @@ class CommitBroadcaster:
             self._timer = self._loop.call_later(COMMIT_DELAY_SECONDS, self._send_delayed)
 
     def early_commit_hints(self) -> Sequence[Message]:
-        """Return hints that this leader has persisted more of the log. With them, members with
-        waiting clients derive the commit index from their own disks (raft/commits.py)."""
+        """Return messages that tell followers how much of the log this leader has on disk. A
+        follower with waiting clients computes the commit index from that (raft/commits.py)."""
         if not self._early_commit_members:
             return ()
         waiting = self._waiting_members(self._loop.time())
@@ -90,7 +87,7 @@ class CommitBroadcaster:
         return list(expecting)
 
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
-        """Record that clients of `member` wait for a commit."""
+        """Record that clients of `member` are waiting, so that it is told of commits at once."""
         self._eager_until[member] = self._loop.time() + COMMIT_EAGER_SECONDS
         if supports_early_commit:
             self._early_commit_members.add(member)

@@ -21,8 +21,8 @@ class HeartbeatTimer:
         self._sent_at = 0.0
 
     def tick(self, now: float) -> None:
-        """Check, before each tick, whether the heartbeat is late. As in etcd, it is late after
-        twice the interval, and is counted once per follower."""
+        """Check before a raft tick whether the leader's heartbeat is late, i.e. more than two
+        intervals after the previous one. As in etcd, the metric counts it once per follower."""
         node = self._node
         if not node.is_leader:
             self._term = 0

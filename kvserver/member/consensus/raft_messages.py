@@ -1,9 +1,8 @@
-"""Queues for raft messages. Received messages wait for the next iteration of the loop, and outgoing
-ones wait for the disk.
+"""Queues for incoming and outgoing raft messages.
 
-Messages that confirm something wait until it is on disk, in the order raft gave them; a received
-snapshot is installed in the same order.
-"""
+Received messages wait for the next iteration of the member's loop. Outgoing votes and
+acknowledgements wait, in order, until the state that they confirm is on disk. A received snapshot
+waits in the same queue to be installed."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ from kvserver.raft.types import (
 from kvserver.rafthttp.identity import Identity
 
 TEMPORARY: Final = (DropReason.NO_LEADER, DropReason.CANDIDATE, DropReason.TRANSFER)
-"""Reasons for dropping a proposal that are only temporary."""
+"""The reasons for which raft drops a proposal that it may accept a moment later."""
 
 
 class Network(Protocol):
@@ -56,7 +55,7 @@ class RaftInbox:
         self.received: list[Message] = []
         """Messages that wait for the next iteration of the loop."""
         self.removed: asyncio.Future[None] = runtime.loop.create_future()
-        """Done when this member has been removed from the cluster."""
+        """A future that completes when this member has been removed from the cluster."""
         self.is_stopped = False
         self._node = node
         self._wakeup = runtime.wakeup
@@ -93,8 +92,8 @@ class RaftInbox:
 
 
 def _drops(messages: Sequence[Message]) -> bool:
-    """Whether an armed failpoint drops these messages. As in etcd, it drops all messages from
-    streams, not only heartbeats."""
+    """Whether the failpoint `raftDropHeartbeat` drops these received messages. As in etcd, it drops
+    all types except snapshots."""
     has_snapshot = any(message.type is MessageType.SNAPSHOT for message in messages)
     return not has_snapshot and failpoints.fires("raftDropHeartbeat")
 
@@ -104,7 +103,7 @@ class RaftMessageQueue:
 
     def __init__(self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network) -> None:
         self.pending_persist: deque[SendAfterPersist | InstallSnapshot] = deque()
-        """Steps that wait for the disk, in their order."""
+        """Message sends and snapshot installations that wait for a WAL write, oldest first."""
         self._node = node
         self._inbox = inbox
         self._network = network
@@ -140,9 +139,8 @@ class RaftMessageQueue:
             self._commits.check_commit()
 
     def _step_proposal(self, message: Message, now: float) -> None:
-        """Pass a forwarded proposal to raft, or hold it while there is no leader (spec/raft.md §8)
-        or during a leadership transfer. Raft has accepted no part of a held proposal, so the next
-        leader may get it.
+        """Pass a proposal from another member to raft. While there is no leader, or during a
+        leadership transfer, keep the proposal for the next leader (spec/raft.md §8).
 
         The leader drops entries that it can't decode: once committed, they would stop every member.
         """
@@ -157,14 +155,15 @@ class RaftMessageQueue:
                 self._held.append((now, message))
 
     def release_held(self) -> None:
-        """Pass the held proposals to raft, now that there is a leader."""
+        """Pass to raft the proposals of other members that have waited for a leader."""
         if self._held:
             self._inbox.received += [message for _, message in self._held]
             self._held.clear()
             self._wakeup.request()
 
     def expire(self, before: float) -> None:
-        """Drop proposals held since before `before`: their senders no longer wait."""
+        """Drop forwarded proposals that arrived before the time `before` and still await a
+        leader."""
         while self._held and self._held[0][0] < before:
             self._held.popleft()
 
@@ -182,15 +181,15 @@ class RaftMessageQueue:
             self.pending_persist.append(step)
 
     def may_install(self, step: InstallSnapshot) -> bool:
-        """Whether the snapshot may be installed now. If not, it is queued and `persisted` returns
-        it later."""
+        """Whether a received snapshot may be installed now. If it must wait for a WAL write, it is
+        queued, and `persisted` returns it later."""
         if step.after_persist > self._persisted_number:
             self.pending_persist.append(step)
         return step.after_persist <= self._persisted_number
 
     def persisted(self, number: int, *, leads: bool) -> Sequence[Snapshot]:
-        """Send the messages that waited for the Readys up to `number` to be persisted. Return the
-        snapshots that may be installed now."""
+        """Handle the news that raft's `Ready` batches up to `number` are on disk. Send the messages
+        that waited for them, and return the snapshots that may now be installed."""
         self._persisted_number = number
         if leads and not self._node.is_alone:
             early_commit_hints = self._commits.early_commit_hints()

@@ -1,8 +1,7 @@
 """Transfers the leadership away from a member whose disk has stalled (spec/cluster.md §4).
 
-A leader sends heartbeats even if its disk stalls, so no follower would campaign. But it applies
-only entries that its own disk has: its clients' writes and the renewals of all leases would wait.
-"""
+Such a leader still sends heartbeats, so no follower starts an election. But it applies only entries
+that are on its own disk, so its clients' writes and all lease renewals would wait."""
 
 from __future__ import annotations
 

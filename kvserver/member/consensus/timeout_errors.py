@@ -25,8 +25,8 @@ class TimeoutErrors:
         return errors.Timeout()
 
     def _was_connected_since(self, leader: int, time: float) -> bool:
-        """Whether the connection to the leader, or a leader's connections to a quorum, have been up
-        since `time`."""
+        """Whether this member has been connected to the leader (if it leads: a quorum) since
+        `time`."""
         own_id = self._network.identity.member_id
 
         def is_connected(member: int) -> bool:

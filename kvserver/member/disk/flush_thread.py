@@ -29,15 +29,13 @@ from kvserver.platform.clock import Clock
 from kvserver.storage.backend.api import Job
 
 LOOP_CHECK_SECONDS = 0.5
-"""How often a waiting thread checks that its loop still runs."""
+"""How often the flush thread, while waiting for the event loop, checks that the loop still runs."""
 
 
 class LoopPause:
-    """A context manager with which the flush thread pauses the event loop.
+    """A context manager with which the flush thread pauses the event loop, to get the GIL.
 
-    The loop pauses only between `_go` and `_done`, and never longer than `seconds_max`. When the
-    loop has ended, the thread no longer waits for it.
-    """
+    A pause lasts at most `seconds_max`. Once the event loop has ended, the thread doesn't wait."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, seconds_max: float = LOOP_PAUSE_SECONDS_MAX
@@ -52,8 +50,8 @@ class LoopPause:
         self._loop_waits = False
         self.slices_total = 0
         self.slices_overdue_total = 0
-        """Number of slices that took longer than the loop waits, because of a page fault or a lack
-        of free cores."""
+        """Number of times that the flush thread's LMDB calls outlasted the event loop's maximum
+        pause, e.g. because of a page fault."""
 
     def __enter__(self) -> None:
         if self._has_loop_ended:
@@ -83,7 +81,7 @@ class LoopPause:
 
 
 class FlushThread:
-    """A worker thread whose jobs may pause the loop. Its methods are called on the event loop."""
+    """The thread that writes to LMDB. Its methods are called on the event loop."""
 
     def __init__(
         self,

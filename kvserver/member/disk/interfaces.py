@@ -1,8 +1,7 @@
-"""The files of a member and the threads that write them, as `MemberStorage` uses them.
+"""The interfaces through which `MemberStorage` uses a member's files and disk threads.
 
-Log and WAL thread are protocols, because the simulator substitutes them, and compiled code accepts
-no substitute for a compiled class.
-"""
+`Log` and `LogThread` are protocols so that the test simulator can replace them. Compiled code
+accepts no substitute for a concrete compiled class."""
 
 from __future__ import annotations
 
@@ -36,7 +35,7 @@ class Log(Protocol):
 
 
 class LogThread(Protocol):
-    """Runs the jobs that wait for the log's disk (`WorkerThread`)."""
+    """The interface of the thread that writes and syncs the WAL (see `WorkerThread`)."""
 
     def submit(self, job: Callable[[], object], done: Callable[[float], None]) -> None: ...
 

@@ -1,11 +1,8 @@
-"""Keeps a database that is larger than the memory from stopping the event loop.
+"""Keeps page faults from blocking the event loop when the database is larger than memory.
 
-The event loop reads LMDB's memory map. A page that isn't in memory stops it, and every client with
-it, until the disk has delivered the page. As soon as that has happened a few times, reads of
-clients, hashes and compactions announce the records that they read next. Threads read those first;
-py-lmdb releases the GIL meanwhile. If no page has come from the disk for ten seconds, records are
-no longer announced.
-"""
+The event loop reads LMDB's memory map, so a page that isn't in memory blocks all clients. After a
+few such page faults, threads load the records that a range, hash or compaction will read next.
+py-lmdb releases the GIL meanwhile. This read-ahead ends after ten seconds without a page fault."""
 
 from __future__ import annotations
 
@@ -21,13 +18,13 @@ from kvserver.storage.backend.read_ahead import major_faults
 FAULT_CHECK_SECONDS: Final = 0.2
 ACTIVE_SECONDS: Final = 10.0
 FAULTS_MIN: Final = 4
-"""Number of major page faults between two checks that activates read-ahead. Fewer usually come from
-loading the program itself, and read-ahead makes a get cost four times the CPU time."""
+"""Major page faults between two periodic checks that turn read-ahead on. The threshold ignores the
+few faults from loading the program, because read-ahead quadruples a get's CPU time."""
 THREADS: Final = 16
 """Number of read-ahead threads. Disks can serve many reads at once."""
 KEYS_PER_JOB: Final = 16
 JOBS_MAX: Final = 4
-"""Concurrent jobs of one reader, so that there are free threads for others."""
+"""Maximum number of concurrent read-ahead jobs for one read, so that other reads get threads."""
 
 
 class ReadAhead:

@@ -40,13 +40,12 @@ from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005
 DEFRAGMENT_RETRY_SECONDS: Final = 0.01
-"""How often a defragmentation checks whether the job before it has ended."""
+"""How often a waiting defragmentation checks whether the backend's current job has ended."""
 DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
 
 def may_hold(log: MemoryStorage, last: int) -> bool:
-    """Whether the log entries up to `last` are within the limits for being kept for a slow snapshot
-    receiver."""
+    """Whether the raft log up to index `last` is small enough to keep for a snapshot receiver."""
     if last < log.first_index:
         return True
     if last - log.first_index >= LOG_HELD_ENTRIES_MAX:
@@ -94,7 +93,7 @@ class MemberStorage:
         self.read_ahead = ReadAhead(runtime.loop, disk.backend)
         self.received_index = ReceivedIndex()
         self.applied_index = disk.backend.applied_position.consistent_index
-        """The last index whose changes are in the backend or its buffer."""
+        """The index of the last raft entry whose changes are in the backend or its write buffer."""
         self.appends_under_way = 0
         self.is_defragmenting = False
         self.is_installing = False
@@ -128,15 +127,15 @@ class MemberStorage:
         self._timer: asyncio.TimerHandle | None = None
         self._flush_started = 0.0
         self.flushed_bytes = 0
-        """Total size of the new records of all flushes that have begun."""
+        """Total size of the new records in all backend flushes that have started so far."""
         self._waiters: list[tuple[int, Callable[[], None]]] = []
 
     # -- the WAL
 
     @property
     def may_append(self) -> bool:
-        """Whether new entries may be written now. Those that arrive during an append are the next
-        batch (group commit)."""
+        """Whether new raft entries may be written to the WAL now. Entries that arrive during a
+        write are collected for the next write (group commit)."""
         return not (self.appends_under_way or self._is_backlogged)
 
     def append(
@@ -157,7 +156,7 @@ class MemberStorage:
         self._wal_thread.submit(partial(self._wal.write, batch), finished)
 
     def after_appends(self, done: Callable[[], None]) -> None:
-        """Call `done` when the appends that are under way have finished."""
+        """Call `done` when the WAL writes that are in progress have finished."""
         if self.appends_under_way:
             self._wal_thread.submit(lambda: None, lambda took_seconds: done())
         else:
@@ -184,13 +183,12 @@ class MemberStorage:
             self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Ensure that there is a flush within the usual interval, even if no more entries are
-        applied."""
+        """Schedule a flush of the backend's buffer to LMDB, even if no more entries are applied."""
         if self._timer is None:
             self._timer = self._loop.call_later(self._flush_interval_seconds, self.flush_now)
 
     def flush_now(self) -> None:
-        """Start a flush. If a job is in progress, the flush follows it."""
+        """Flush the backend's buffer to LMDB, as soon as the flush thread is free."""
         self.cancel_flush_timer()
         if self._is_job_under_way or self.is_installing:
             self._is_flush_wanted = True
@@ -221,12 +219,10 @@ class MemberStorage:
             self.flush_now()
 
     def when_durable(self, callback: Callable[[], None]) -> None:
-        """Call back once everything applied so far is in LMDB on disk.
+        """Call `callback` once everything applied so far is in LMDB on disk.
 
-        The flush doesn't start immediately, because this may be called while an entry is being
-        applied: its changes are in the buffer then, but its index isn't. A flush would write only
-        the changes, and after a crash the entry would be applied a second time.
-        """
+        The flush doesn't start at once, because the caller may be in the middle of applying a raft
+        entry. Flushing its changes without its index would apply the entry twice after a crash."""
         self._loop.call_soon(self._when_durable, callback)
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
@@ -292,8 +288,8 @@ class MemberStorage:
         )
 
     def _record_snapshot(self, snapshot: Snapshot, took_seconds: float) -> None:
-        """Record a snapshot in the WAL once its file is durable, then release older segments. The
-        record follows a commit index that covers it, so that a restart uses the snapshot."""
+        """Record a durable snapshot file in the WAL, then release older WAL segments. A commit
+        index at or beyond the snapshot is written first, so that a restart uses the snapshot."""
         self.stats.snapshot_save.observe(took_seconds)
         status = self._node.status()
         hard_state = HardState(status.term, status.vote, status.committed)
@@ -333,8 +329,7 @@ class MemberStorage:
         return snapshot, self.backend.open_snapshot()
 
     def hold_log(self) -> None:
-        """Keep the log, within limits, while a database is being sent to a member
-        (spec/peer.md §4.2)."""
+        """Postpone raft log compaction while a snapshot is sent to a member (spec/peer.md §4.2)."""
         self._log_holds += 1
 
     def release_log(self) -> None:
@@ -343,9 +338,8 @@ class MemberStorage:
     # -- snapshots of the leader
 
     def save_received(self, snapshot: Snapshot) -> None:
-        """Write the snapshot's file, then its record in the WAL; the commit index that covers it
-        follows with the append of the same Ready. Until it is installed, nothing else may change
-        backend or snapshots."""
+        """Save a raft snapshot from the leader: first its file, then its WAL record. The backend
+        and the snapshot files must not change until this snapshot is installed."""
         self.is_installing = True
         record = self._wal.encode_snapshot(snapshot.index, snapshot.term, snapshot.conf_state)
 
@@ -358,8 +352,8 @@ class MemberStorage:
         self._wal_thread.submit(write, lambda took: self.stats.snapshot_save.observe(took))
 
     def install(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
-        """Replace the backend's file with the one received with the snapshot, after the current job
-        has finished."""
+        """Replace the backend's file with the database that was received with `snapshot`, then call
+        `done`. Waits until the flush thread is free."""
         if self._is_job_under_way:
             self._loop.call_later(INSTALL_RETRY_SECONDS, self.install, snapshot, done)
             return

@@ -20,7 +20,7 @@ Job = Callable[[], object]
 
 
 class WorkerThread:
-    """One worker and its queue. Its methods are called on the event loop."""
+    """A thread that runs queued disk jobs in order. Its methods are called on the event loop."""
 
     def __init__(
         self,
@@ -47,8 +47,8 @@ class WorkerThread:
         self._queue.put((job, done))
 
     def yield_gil(self) -> None:
-        """Give this thread the GIL if it has work. A loop that never waits for input releases the
-        GIL often, but takes it again before the thread has woken up."""
+        """Pause briefly so that the worker thread gets the GIL, if it has work. A busy event loop
+        otherwise retakes the GIL before the worker has woken up."""
         if self._under_way:
             self._locked.acquire(timeout=GIL_YIELD_SECONDS)
 

@@ -1,4 +1,5 @@
-"""Removes compacted records in steps, paced by the flags and the disk (spec/kv.md §9)."""
+"""Removes compacted records in steps, paced by the compaction flags and the disk (spec/kv.md
+§9)."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from kvserver.platform.scheduler import Job
 from kvserver.storage.mvcc.compaction import CompactionJob
 
 DIRTY_BYTES_PER_WRITTEN = 4
-"""Bytes of pages that a compaction may additionally change for each byte that clients write."""
+"""Extra bytes of LMDB pages that a compaction may change per flush, for each byte clients write."""
 
 
 class CompactionStats:
@@ -24,7 +25,7 @@ class CompactionStats:
     def __init__(self) -> None:
         self.pause_ms = Histogram(exponential(1, 2, 13))
         self.index_pause_ms = Histogram(exponential(0.5, 2, 14))
-        """etcd's index pause metric, which has the same values as `pause_ms` here."""
+        """etcd's metric of index compaction pauses. Keydeck reports the values of `pause_ms`."""
         self.total_ms = Histogram(exponential(100, 2, 14))
         self.last_seconds = 0.0
         """When the last compaction was finished, in Unix time."""
@@ -45,11 +46,11 @@ class CompactionRunner:
         self._waiters: list[Callable[[], None]] = []
         self._started = 0.0
         self._dirty_bytes = 0
-        """Estimated size of the pages changed since the last wait for a flush."""
+        """Estimated size of the LMDB pages that compaction changed since it waited for a flush."""
         self._flushed_bytes = 0
-        """The value of `MemberStorage.flushed_bytes` when the last wait for a flush began."""
+        """`MemberStorage.flushed_bytes` at the time when compaction last waited for a flush."""
         self._is_read_ahead = False
-        """Whether the records of the next step have been read ahead."""
+        """Whether the records for the next compaction step have been loaded into memory."""
 
     def add(self, job: CompactionJob) -> None:
         self._jobs.append(job)
@@ -121,8 +122,8 @@ class CompactionRunner:
 
 
 class PhysicalWaiter:
-    """Wraps the waiter of a physical compaction, and delays its response until the compacted
-    records are removed (spec/kv.md Z4)."""
+    """Delays the response to a Compact request with `physical=true` until the compacted records are
+    removed from the database (spec/kv.md Z4)."""
 
     __slots__ = ("_compactions", "_waiter")
 

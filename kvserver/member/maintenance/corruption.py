@@ -1,7 +1,6 @@
-"""Determines corrupt members from the hashes of all members (spec/maintenance.md §9).
+"""Finds corrupt members by comparing the members' KV hashes (spec/maintenance.md §9).
 
-`rpc/peers/corruption_checks.py` collects them.
-"""
+`rpc/peers/corruption_checks.py` collects the hashes."""
 
 from __future__ import annotations
 
@@ -9,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 UNKNOWN_MEMBER = 0
-"""The member ID of the alarm if the corrupt member can't be determined (C3)."""
+"""The member ID in a CORRUPT alarm if the corrupt member is unknown (spec/maintenance.md C3)."""
 
 
 class PeerHash(NamedTuple):
@@ -22,7 +21,7 @@ class PeerHash(NamedTuple):
 
 
 def mismatched_peers(local: PeerHash, peers: Mapping[int, PeerHash]) -> list[int]:
-    """Return the members that have the same compact revision as `local` but another hash (C1)."""
+    """Return the members that have the same compact revision as `local` but another hash."""
     return [
         number
         for number, peer in peers.items()
@@ -33,7 +32,7 @@ def mismatched_peers(local: PeerHash, peers: Mapping[int, PeerHash]) -> list[int
 def find_corrupt_member(
     leader: int, first: PeerHash, second: PeerHash, peers: Mapping[int, PeerHash]
 ) -> int | None:
-    """Return the ID of the corrupt member that the leader's periodic check finds, or None (C2).
+    """Return the ID of the corrupt member that the leader's periodic check finds, or None.
 
     `first` is the leader's hash before it queried the other members, and `second` its hash after a
     linearizable read that followed their responses.
@@ -55,7 +54,7 @@ def find_corrupt_member(
 
 
 class CompactHashResult(NamedTuple):
-    """The result of comparing the hashes of one compaction."""
+    """The result of comparing the KV hashes that the members computed during one compaction."""
 
     corrupt_members: tuple[int, ...]
     is_complete: bool
@@ -63,14 +62,14 @@ class CompactHashResult(NamedTuple):
 
     @property
     def is_settled(self) -> bool:
-        """Whether older compactions need no check."""
+        """Whether this result is conclusive, so that older compactions need not be compared."""
         return bool(self.corrupt_members) or self.is_complete
 
 
 def compare_compact_hashes(
     leader: int, local: PeerHash, peers: Mapping[int, PeerHash | None]
 ) -> CompactHashResult:
-    """Compare the members' hashes of one compaction (C3). A peer that didn't respond has None."""
+    """Compare the members' KV hashes of one compaction. An unreachable peer's hash is None."""
     groups: dict[int, list[int]] = {local.hash: [leader]}
     compared = 0
     for number, peer in peers.items():

@@ -27,13 +27,14 @@ class QuotaAlarm:
         self._is_proposed = False
 
     def check(self, cost_bytes: int) -> None:
-        """Raise `NoSpace` and activate the alarm if a request of this size doesn't fit."""
+        """Raise `NoSpace` and activate the NOSPACE alarm if `cost_bytes` more would exceed the
+        quota."""
         if not self._applier.has_room_for(cost_bytes):
             self.activate()
             raise errors.NoSpace
 
     def activate(self) -> None:
-        """Propose the alarm, unless it is proposed already."""
+        """Propose the NOSPACE alarm, unless such a proposal is pending."""
         if not self._is_proposed:
             self._log.warn("database space exceeded", quota_bytes=self._applier.quota_bytes)
             with suppress(errors.RequestError):  # the next write that doesn't fit tries again
