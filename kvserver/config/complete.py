@@ -83,7 +83,7 @@ def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
 
 
 def _compaction(mode: str, retention: str) -> tuple[float, int]:
-    """Return the (seconds, revisions) that automatic compaction keeps (spec/config.md §2.7)."""
+    """Parse the auto-compaction flags into (seconds, revisions) to keep (spec/config.md §2.7)."""
     if mode not in ("periodic", "revision"):
         raise ConfigError(
             f'unknown auto-compaction-mode "{mode}"' if mode else "undefined auto-compaction-mode"

@@ -153,7 +153,7 @@ class Config(NamedTuple):
     auto_compaction_revisions: int
     """Number of revisions that compaction by revision keeps; 0 disables it."""
     explicit: frozenset[str] = frozenset()
-    """Names of the flags that were set by any source."""
+    """Names of the flags that the user set, by command line, environment or config file."""
 
     def __repr__(self) -> str:
         """Hide the values, because some are secret."""
@@ -180,5 +180,5 @@ class Config(NamedTuple):
         return self.feature_gates[gate]
 
     def is_explicit(self, flag: str) -> bool:
-        """Whether this flag, for example "max-wals", was set by any source."""
+        """Whether the user set this flag, such as "max-wals", rather than leaving the default."""
         return flag in self.explicit

@@ -6,7 +6,7 @@ from kvserver.errors import KeydeckError
 
 
 class ConfigError(KeydeckError):
-    """Invalid values: exit code 1."""
+    """An invalid configuration value. The process exits with code 1."""
 
 
 class UsageError(KeydeckError):

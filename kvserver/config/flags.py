@@ -43,7 +43,7 @@ GROUPS = (MEMBER, CLUSTERING, SECURITY, AUTH, OBSERVABILITY, OPERATIONS, UNSAFE)
 
 @dataclass(frozen=True, slots=True)
 class Flag:
-    """One option. `default` is parsed like a given value."""
+    """The definition of a server flag. `default` is text, parsed like a user's value."""
 
     name: str
     group: str
@@ -51,7 +51,7 @@ class Flag:
     default: str
     help: str
     key: str = ""
-    """The key in the config file if it isn't the name; dots separate sections."""
+    """The flag's key in the config file, if it differs from its name. Dots separate sections."""
     warning: str = ""
     """A warning that is logged when the flag is set."""
 
@@ -356,7 +356,7 @@ enables a removed feature (spec/config.md §1)."""
 
 
 def lookup(name: str) -> Flag | None:
-    """Find a flag by its current or older name. The result has the name that was given."""
+    """Find a flag by its current name or an older alias. The result's name is `name`."""
     if name in FLAGS:
         return FLAGS[name]
     if name in ALIASES:
@@ -370,5 +370,5 @@ def lookup(name: str) -> Flag | None:
 
 
 def option_names() -> list[str]:
-    """Names, current and older, that a variable or the config file can set."""
+    """Return the flag names, with aliases, that the environment or a config file can set."""
     return [*FLAGS, *ALIASES, *GATE_FLAGS]

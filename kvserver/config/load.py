@@ -61,7 +61,7 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[Conf
 
 
 def add_other_sources(options: Options, environment: Mapping[str, str]) -> Options:
-    """Replace the flags by the config file if there is one, else add the variables."""
+    """Return the config file's options if one is named; else `options` plus the environment's."""
     path = options.values.get("config-file") or environment.get("ETCD_CONFIG_FILE", "")
     if not path:
         add_environment(options, environment)
@@ -82,7 +82,7 @@ def _exit(code: int, text: str) -> NoReturn:
 
 
 def default_route_host() -> str:
-    """The source address of packets to other networks, or "". Nothing is sent."""
+    """Return this machine's IP address on its default route, or "". No packet is sent."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))

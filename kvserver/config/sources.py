@@ -26,12 +26,12 @@ from kvserver.config.flags import (
 from kvserver.config.values import BOOL, DURATION, INT, STRING, STRINGS
 
 NO_OPTIONS = ("ETCD_CONFIG_FILE", "ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH")
-"""Variables with etcd's prefix that don't set the flag of the same name."""
+"""`ETCD_*` environment variables that don't set the flag of the same name."""
 
 
 @dataclass(slots=True)
 class Options:
-    """Values by flag name, older names included, and log lines about them."""
+    """The flag values read so far, by flag name or alias, and pending log lines about them."""
 
     values: dict[str, Any] = field(default_factory=dict)
     log_lines: list[tuple[str, str, dict[str, Any]]] = field(default_factory=list)
@@ -42,8 +42,8 @@ class Options:
         self.log_lines.append((level, message, fields))
 
     def reject_value(self, name: str, reason: str) -> None:
-        """Handle an invalid value of a variable or file. etcd 3.7 ignores older names of flags
-        there, so their values never prevent a start."""
+        """Raise `ConfigError` for an invalid value from the environment or a config file. If `name`
+        is an outdated flag name, only warn, because etcd 3.7 ignores those."""
         if name in FLAGS:
             raise ConfigError(reason)
         self.log("warn", f"ignored an outdated setting: {reason}")
@@ -97,7 +97,7 @@ def _parse_argument(flag: Flag, text: str) -> Any:
 
 
 def add_environment(options: Options, environment: Mapping[str, str]) -> None:
-    """Add the values of variables. Raises `ConfigError` if the flag of a variable is set, too."""
+    """Add `ETCD_*` variables to `options`. Raises `ConfigError` if the same flag is set already."""
     names = {environment_name(name): name for name in option_names()}
     for variable, text in sorted(environment.items()):
         if not variable.startswith(ENVIRONMENT_PREFIX) or not text:
@@ -231,7 +231,7 @@ def _message(flag: Flag, text: str, error: ValueError) -> str:
 
 
 def resolve_older_names(options: Options) -> dict[str, Any]:
-    """Values by current flag name. Older flags that are now feature gates set these gates."""
+    """Return the values by current flag name, converting aliases and flags that became gates."""
     values = {name: value for name, value in options.values.items() if name in FLAGS}
     gates = dict(values.get("feature-gates", {}))
     for name, value in options.values.items():

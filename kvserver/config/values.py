@@ -29,7 +29,7 @@ GATES = {
 }
 """Feature gates and their defaults: alpha off, beta on (spec/config.md §2.8)."""
 META_GATES = {"AllAlpha": False, "AllBeta": True}
-"""Meta gates. Each sets all gates with this default that aren't set explicitly."""
+"""Feature gates that switch all alpha (default False) or all beta (default True) gates at once."""
 
 
 class Kind(NamedTuple):
@@ -38,7 +38,7 @@ class Kind(NamedTuple):
     name: str
     parse: Callable[[str], Any]
     file_types: tuple[type, ...]
-    """Types of YAML values that the config file may have instead of a string."""
+    """The YAML types, besides strings, that the config file may use for such a flag."""
     is_switch: bool = False
     """Whether the flag may be used without a value, which means "true"."""
 
@@ -69,7 +69,7 @@ def _integer(text: str, minimum: int, limit: int) -> int:
 
 
 def _duration(text: str) -> float:
-    """Parse a duration. Go's message for flags is only "parse error"."""
+    """Parse a Go duration into seconds. Any error has Go's message, "parse error"."""
     try:
         return parse_duration(text)
     except ValueError as error:
@@ -108,7 +108,7 @@ def check_url(text: str, *, is_port_optional: bool = False) -> str:
 
 
 def _go_message(text: str, error: ValueError) -> str:
-    """Go's message for an invalid port; other errors, which are rare, keep Python's message."""
+    """Return the message for a URL that can't be parsed: Go's for a bad port, else Python's."""
     _, colon, port = urlsplit(text).netloc.rpartition(":") if "[" not in text else ("", "", "")
     return f'invalid port ":{port}" after host' if colon else str(error)
 
@@ -140,7 +140,7 @@ def _gates(text: str) -> dict[str, bool]:
 
 
 def resolve_gates(given: dict[str, bool]) -> dict[str, bool]:
-    """The state of every gate; `given` has the gates that were set."""
+    """Return whether each feature gate is on: as set in `given`, else by default."""
     gates = dict(GATES)
     for meta, default in META_GATES.items():
         if meta in given:
@@ -159,7 +159,7 @@ def one_of(*choices: str) -> Kind:
 
 
 def list_of(*choices: str) -> Kind:
-    """Build the type of a comma-separated list of `choices`."""
+    """Build a flag type that accepts a comma-separated list of the given choices."""
 
     def parse(text: str) -> str:
         for part in text.split(","):

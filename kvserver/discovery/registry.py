@@ -54,7 +54,7 @@ class Registry:
         self._client.close()
 
     def size(self) -> int:
-        """The configured size of the cluster."""
+        """Read the expected size of the new cluster from the discovery cluster."""
         request = rpc_pb2.RangeRequest(key=f"{self._prefix}/_config/size".encode())
         response = self._retry(lambda: self._read(request))
         if not response.kvs:
@@ -112,7 +112,7 @@ class Registry:
         return self._client.read(lambda stubs: stubs.kv.Range, request, self._request_seconds)
 
     def _retry(self, call: Callable[[], T]) -> T:
-        """Retry until the registry responds: it may be starting together with the members."""
+        """Repeat `call` until the discovery cluster responds; it may still be starting."""
         attempt = 0
         while True:
             try:

@@ -28,7 +28,7 @@ class SrvRecord(NamedTuple):
 
 class SrvLookup(Protocol):
     def __call__(self, name: str) -> list[SrvRecord]:
-        """The records by priority. Raises `LookupError` if there are none."""
+        """Return the SRV records of `name`, sorted by priority. Raises `LookupError` if none."""
 
 
 class SystemDns:
@@ -89,8 +89,9 @@ def cluster_from_srv(
     resolve: Resolve,
     warn: Callable[..., None],
 ) -> Mapping[str, tuple[str, ...]]:
-    """Return the peer URLs by member name. The record that resolves to an `advertised` URL is named
-    `local_name`; the others are numbered. Raises `FatalError` if there are no records."""
+    """Return peer URLs by member name, from DNS SRV records. The record that matches an
+    `advertised` URL is named `local_name`, the others "0", "1", ... Raises `FatalError` if none
+    exist."""
     local_urls = {_address(url, resolve): url for url in advertised}
     found: dict[str, list[str]] = {}
     failures: list[str] = []

@@ -46,8 +46,8 @@ class HttpAccessControl:
         return {"Vary": "Origin"}
 
     def refuse_caller(self, request: HttpRequest) -> HttpResponse | None:
-        """Reject a gateway request from a disallowed origin, or with a client certificate whose
-        name would be ignored."""
+        """Return an error response for a JSON gateway request from a disallowed web origin, or with
+        a client certificate that names a user (the gateway can't use that name). Else None."""
         text = self._access.gateway_refusal(request.remote.common_name)
         if text is not None:
             return text_response(400, text)
@@ -67,7 +67,6 @@ class HttpAccessControl:
 
 
 def _hostname(host: str) -> str:
-    """Return the host without its port and IPv6 brackets."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     name, colon, port = host.rpartition(":")

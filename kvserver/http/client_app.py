@@ -13,7 +13,7 @@ from kvserver.transport import HttpRequest, HttpResponse
 
 PREFIX = "/v3/"
 OLD_PREFIX = "/v3beta/"
-"""The path that etcd 3.3 used (spec/wire-api.md §4.6)."""
+"""The JSON gateway's path prefix in etcd 3.3 (spec/wire-api.md §4.6)."""
 
 
 class ClientApp:
@@ -30,7 +30,7 @@ class ClientApp:
         self._plain = plain
 
     def wants_body_stream(self, method: str, path: str) -> bool:
-        """Whether the body is streamed. Also true for redirects, whose body may be endless."""
+        """Whether to handle the request before its body is complete: streaming RPCs, redirects."""
         gateway = self._gateway
         if gateway is None or method != "POST":
             return False

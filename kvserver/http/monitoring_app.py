@@ -35,7 +35,7 @@ from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 LIVEZ = ("serializable_read",)
 GZIP_LEVEL = 1
-"""The fastest level, because the event loop waits for it. It makes the page ten times shorter."""
+"""The gzip level for /metrics: the fastest, because compression blocks the event loop."""
 READYZ = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
 
 Check = Callable[[], Awaitable[None]]
@@ -53,7 +53,7 @@ class HealthCounters:
 
 
 class ScrapeCounters:
-    """Counts the requests for /metrics, which reports them."""
+    """Counts the requests for /metrics; the counts are themselves metrics."""
 
     def __init__(self) -> None:
         self.in_flight = 0

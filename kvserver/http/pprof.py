@@ -45,8 +45,6 @@ Page = Callable[[dict[str, list[str]]], Awaitable[HttpResponse]]
 
 
 class Pprof:
-    """The handler of /debug/pprof/. Owner: the loop."""
-
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._is_profiling = False
@@ -60,7 +58,7 @@ class Pprof:
         }
 
     async def answer(self, request: HttpRequest) -> HttpResponse:
-        """The response for `ROOT` or a path below it. Raises `HttpError`."""
+        """Answer a request for /debug/pprof/ or a path below it. Raises `HttpError`."""
         name = request.path[len(ROOT) + 1 :]
         page = self._pages.get(name)
         if page is None:

@@ -22,7 +22,6 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, value: float, count: int = 1) -> None:
-        """Add `count` observations of the same value."""
         self.counts[bisect_left(self.bounds, value)] += count
         self.sum += value * count
 

@@ -46,7 +46,7 @@ LEVELS = {level.name.lower(): level for level in Level}
 
 class Sink(Protocol):
     def write(self, line: str) -> None:
-        """Write one whole line, including the newline. It must survive the end of the process."""
+        """Write and flush one whole log line, including the newline."""
 
     def close(self) -> None: ...
 
@@ -128,7 +128,7 @@ class Logger:
 
 
 def _field_name(name: str) -> str:
-    """Convert a keyword to etcd's field name: `_` becomes `-`, and `__` becomes `_`."""
+    """Convert a keyword argument's name to a log field name: `_` becomes `-`, `__` becomes `_`."""
     return name.replace("__", "\0").replace("_", "-").replace("\0", "_")
 
 
@@ -185,8 +185,6 @@ def _place(frame: FrameType, line: int) -> str:
 
 
 class StreamSink:
-    """A sink that writes to standard output or standard error."""
-
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 

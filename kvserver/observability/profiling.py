@@ -55,8 +55,8 @@ class Sampler:
     signal handlers."""
 
     _current: Sampler | None = None
-    """The profiler that receives interrupts. The handler stays installed, because a late signal
-    without one would end the process."""
+    """The active profiler, which receives SIGPROF. The signal handler is never removed, because a
+    late signal would then end the process."""
 
     def __init__(self, cpu_seconds: Callable[[int], float]) -> None:
         """Create a sampler. `cpu_seconds` returns a thread's CPU time by its native ID."""
@@ -148,7 +148,7 @@ def packed_profile(
 
 
 def _module(code: CodeType) -> str:
-    """Return the part of a function's file path that distinguishes it from others of that name."""
+    """Return a short form of the path of a function's source file, for display in a profile."""
     return code.co_filename.rpartition(".")[0].rpartition("/")[2] or "?"
 
 

@@ -9,9 +9,9 @@ from kvserver.observability.histogram import Histogram, LabelledHistograms, expo
 APPLY_BOUNDS: Final = exponential(0.0001, 2, 20)
 REQUEST_BOUNDS: Final = exponential(0.001, 2, 14)
 QUICK_SECONDS: Final = min(APPLY_BOUNDS[0], REQUEST_BOUNDS[0])
-"""The upper bound of the first bucket of all histograms here."""
+"""The upper bound of the lowest bucket in the histograms of request durations."""
 SUCCESS: Final = ("false", "true")
-"""Label values, by outcome."""
+"""The values of the metric label `success`, indexed by a bool."""
 
 
 class RequestTimes:
@@ -19,18 +19,17 @@ class RequestTimes:
 
     def __init__(self) -> None:
         self.applies = LabelledHistograms(APPLY_BOUNDS, "version", "op", "success")
-        """Time to apply one entry."""
+        """Histograms of the time to apply one Raft entry."""
         self.requests = LabelledHistograms(REQUEST_BOUNDS, "type", "success")
         """Time from a request's arrival to its response, including the wait for other members."""
         self.ranges = LabelledHistograms(APPLY_BOUNDS, "success")
-        """Time to read one range, without waiting."""
+        """Histograms of the time to read a key range from the store, without the ReadIndex wait."""
         self.quick_reads = 0
-        """Number of ranges faster than QUICK_SECONDS (nearly all). `settle` adds them to the
-        histograms in one step."""
+        """Number of reads faster than QUICK_SECONDS that aren't in the histograms yet."""
         self.quick_read_seconds = 0.0
 
     def settle(self) -> None:
-        """Add the quick reads to the histograms. Must be called before the histograms are read."""
+        """Add the fast reads, so far only counted, to the histograms. Call before reading those."""
         count, self.quick_reads = self.quick_reads, 0
         seconds, self.quick_read_seconds = self.quick_read_seconds, 0.0
         if count:

@@ -23,7 +23,7 @@ PACKAGE = Path(__file__).parent.parent
 SWITCH = "KEYDECK_COMPILED"
 """The environment variable that disables compiled modules if it is 0."""
 QUICK = "-quick"
-"""The suffix of a directory with unoptimized modules, which are built for tests."""
+"""The name suffix of a directory of modules that were compiled without optimization, for tests."""
 SHARED_LIBRARY = "keydeck__mypyc"
 """The library with the code of all compiled modules. The modules are only entry points to it."""
 
@@ -84,8 +84,8 @@ def source_files() -> list[Path]:
 
 
 def cache_directory() -> Path:
-    """The directory with the compiled copies of these sources for this Python. The hash covers all
-    sources, because constants of other modules are compiled in."""
+    """Return the directory for mypyc-compiled modules. Its name depends on the Python version and
+    on a hash of all sources, because constants of other modules are compiled in."""
     digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
     for folder, folders, names in os.walk(PACKAGE):  # half of the time that Path.rglob takes
         folders.sort()
@@ -98,8 +98,8 @@ def cache_directory() -> Path:
 
 
 def compiled_directory() -> Path | None:
-    """The directory with compiled copies of these sources, if there is one: optimized copies if
-    possible."""
+    """Return the directory of mypyc-compiled modules that match the current sources, or None. An
+    optimized build is preferred."""
     directory = cache_directory()
     for found in (directory, directory.with_name(f"{directory.name}{QUICK}")):
         if found.is_dir():

@@ -97,7 +97,7 @@ class _Term:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def take(self) -> bool:
-        """Count one hit. Return False if the term's `N*` limit is used up."""
+        """Count one hit of the failpoint. Return False if its limit of hits (`N*`) is used up."""
         with self.lock:
             if self.hits_left == 0:
                 return False
@@ -111,14 +111,14 @@ _armed: Final[dict[str, _Term]] = {}
 
 
 def hit(name: str) -> str | None:
-    """Evaluate a failpoint. Returns the text of an active `return("text")`, else None."""
+    """Run the action that a test set for this failpoint. Return the text of `return("text")`."""
     if not _armed:
         return None
     return _act(name)
 
 
 def is_armed(name: str) -> bool:
-    """Whether this failpoint is armed, for code that needs a slower path then."""
+    """Whether a test has activated this failpoint."""
     return name in _armed
 
 
@@ -139,7 +139,7 @@ async def wait(name: str) -> None:
 
 
 def fires(name: str) -> bool:
-    """Whether a failpoint with a built-in effect triggers. Any term except `off` triggers it."""
+    """Whether to simulate this failpoint's fault now: a test set it to anything but `off`."""
     term = _take(name)
     if term is None:
         return False

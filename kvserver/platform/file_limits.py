@@ -33,7 +33,7 @@ class ConnectionsMax(NamedTuple):
     peers: int
     metrics: int
     forwarded: int
-    """Outgoing connections for calls that only the leader can answer."""
+    """The limit on outgoing connections that forward requests to the leader."""
 
 
 def connections_max(limit: int) -> ConnectionsMax:

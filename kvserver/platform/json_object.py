@@ -17,7 +17,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class JsonObject:
-    """The fields of one object."""
+    """A parsed JSON object whose fields are read as in Go: any case, zero values if missing."""
 
     def __init__(self, value: Any) -> None:
         self._fields: dict[str, Any] = _typed(value, dict)

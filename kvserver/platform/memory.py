@@ -7,8 +7,7 @@ import ctypes
 M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
 """Parameters of mallopt(3)."""
 MMAP_BYTES_MIN = 8 * 1024 * 1024
-"""The size from which a block is returned to the system when it is freed. Such blocks are mostly
-tables of large dictionaries, rarely responses."""
+"""Memory blocks of at least this size are returned to the operating system when they are freed."""
 FREE_BYTES_MAX = 64 * 1024 * 1024
 GROWTH_BYTES = 16 * 1024 * 1024
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 CGROUPS = "/sys/fs/cgroup"
 CPU_LIMITS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
-"""Files with a quota and its period, of control groups version 2 and 1."""
+"""The cgroup files (v2 and v1) that hold a container's CPU quota and its period."""
 
 
 def available_cores() -> int:

@@ -1,13 +1,10 @@
 """Divides the event loop's time among all work that is too long for one callback.
 
-Such work is done in steps of at most half a slice, and waits in a `WorkQueue` between them. In each
-iteration of the loop, every queue that has work gets one turn: its steps run in the order of their
-arrival until the queue's budget is used up. So a queue never starves another one, and the delay
-that it causes doesn't grow with the number of its jobs. Sockets and timers are served between two
-iterations.
+Such work is split into steps of at most 2 ms, which wait in a `WorkQueue`. In each loop iteration,
+every queue gets one turn: its steps run in order until its time budget is used up. So no queue
+starves another, however many jobs it has. Sockets and timers are served between iterations.
 
-Callback code uses a `Job`, a coroutine awaits `WorkQueue.next_turn`. Owner: the event loop.
-"""
+Callback code uses a `Job`; a coroutine awaits `WorkQueue.next_turn`. Owner: the event loop."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ from typing import Final
 SLICE_SECONDS_MAX: Final = 0.004
 """The longest time for which one kind of work may occupy the event loop."""
 STEP_SECONDS: Final = SLICE_SECONDS_MAX / 2
-"""The assumed time of a coroutine's step, which runs outside the turn and can't be measured."""
+"""The time charged to a work queue for resuming a coroutine, whose real time can't be measured."""
 
 
 def do_nothing() -> None:
@@ -27,7 +24,7 @@ def do_nothing() -> None:
 
 
 class Scheduler:
-    """The work queues of one event loop. Each server creates further queues for its connections."""
+    """The work queues that share one event loop's time among long-running jobs."""
 
     def __init__(
         self,
@@ -42,7 +39,7 @@ class Scheduler:
         self.yield_gil = yield_gil
         self.is_stopped = False
         self.applying = WorkQueue(self, SLICE_SECONDS_MAX)
-        """The queue for committed entries that didn't fit into the slice in which they arrived."""
+        """The work queue for committed Raft entries that there was no time to apply at once."""
         self.maintenance = WorkQueue(self, SLICE_SECONDS_MAX)
         """The queue for the few jobs that must keep up with writes, such as compaction and unsynced
         watchers."""
@@ -50,16 +47,16 @@ class Scheduler:
         """The queue for long client requests, of which there may be any number."""
 
     def slice_end(self, now: float) -> float:
-        """Return the deadline for work that begins at `now` and checks the clock itself."""
+        """Return the time at which work that starts at `now` must yield to the event loop."""
         return now + SLICE_SECONDS_MAX
 
     def stop(self) -> None:
-        """End all jobs. Connections and coroutines still get their turns, so that they can end."""
+        """Stop all background jobs. Waiting connections and coroutines still run, to finish."""
         self.is_stopped = True
 
 
 class WorkQueue:
-    """Steps that share a time budget in each iteration of the loop.
+    """A queue of short callbacks (steps) that share a time budget per event loop iteration.
 
     Invariant: `_take_turn` is scheduled while a step waits or a budget is running (`_end`).
     """
@@ -74,7 +71,7 @@ class WorkQueue:
         self.scheduler = scheduler
         self.clock = scheduler.clock
         self.is_over = False
-        """Whether the budget was used up when the clock was last checked."""
+        """Whether this loop iteration's time budget was used up at the last `check_clock`."""
         self._budget_seconds = budget_seconds
         self._before_turn = before_turn
         self._end: float | None = None
@@ -88,25 +85,25 @@ class WorkQueue:
         self._schedule()
 
     def defer(self, step: Callable[[], None]) -> None:
-        """Like `add`, but never call `step` in the turn that is running."""
+        """Queue the callback `step`, to run in a later iteration of the event loop."""
         self._deferred.append(step)
         self._schedule()
 
     async def next_turn(self) -> None:
-        """Wait until the calling coroutine may do its next step."""
+        """Yield to the event loop until this queue has time for the calling coroutine."""
         turn: asyncio.Future[None] = self.scheduler.loop.create_future()
         self.defer(lambda: self.resume(turn, STEP_SECONDS))
         await turn
 
     def resume(self, turn: asyncio.Future[None], seconds: float) -> None:
-        """Continue the coroutine that waits for `turn`, and charge `seconds` for its step."""
+        """Wake the coroutine that awaits `turn`, and deduct `seconds` from the time budget."""
         if not turn.done():  # its task may have been cancelled
             self.charge(seconds)
             turn.set_result(None)
 
     def check_clock(self) -> bool:
-        """Return whether the budget is used up. Between two turns, the first call starts a separate
-        budget for work that is done on arrival."""
+        """Return whether the queue's time budget for this loop iteration is used up. If no budget
+        is running, start one."""
         now = self.clock()
         if self._end is None:
             self._end = now + self._budget_seconds
@@ -148,11 +145,9 @@ class WorkQueue:
 
 
 class Job:
-    """Calls `step` repeatedly until it returns False, which means that no work is left.
+    """Background work: calls `step` repeatedly until it returns False (no work is left).
 
-    A job gets at most one step per turn: a write takes several iterations of the loop, and each of
-    them should be short.
-    """
+    At most one step runs per event loop iteration, so that client requests are not delayed."""
 
     def __init__(self, queue: WorkQueue, step: Callable[[], bool]) -> None:
         self._queue = queue

@@ -1,1 +1,1 @@
-"""The gRPC API: the services, and the authentication and rules that all their calls pass."""
+"""The gRPC API: its services, and the authentication and checks that every call goes through."""

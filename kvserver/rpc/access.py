@@ -32,7 +32,7 @@ UNKNOWN_CALLER_BYTES_MAX: Final = 64 * 1024
 CHECKED_BY_HANDLER: Final = frozenset(
     {MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER}
 )
-"""Rules that are not checked before the handler runs."""
+"""Kinds of access rule that are enforced while a request is handled or applied, not before."""
 GATEWAY_REFUSAL: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as "
     "expected"
@@ -41,8 +41,6 @@ GATEWAY_REFUSAL: Final = (
 
 
 class AppliedState(Protocol):
-    """The part of the member that access control uses."""
-
     @property
     def applied_index(self) -> int: ...
 
@@ -82,7 +80,7 @@ class Access:
         return NOBODY
 
     def user_name(self, metadata: Mapping[str, str | bytes], certificate_name: str) -> str:
-        """The user of requests with this metadata, for display; empty if it isn't known."""
+        """Return the user name that call metadata or a certificate identifies; "" if unknown."""
         token = metadata.get("token") or metadata.get("authorization")
         if not self.store.is_enabled or token is None:
             return certificate_name
@@ -108,14 +106,14 @@ class Access:
     # -- the rules of methods
 
     def require_rules(self, methods: Iterable[Method]) -> None:
-        """Check that every method has an access rule; one without a rule can't be registered."""
+        """Check that every RPC method has an access rule in `METHOD_ACCESS`."""
         missing = [method.path for method in methods if method.path not in METHOD_ACCESS]
         if missing:
             raise errors.FatalError(f"methods without an auth rule: {', '.join(missing)}")
 
     def admit(self, call: AnyCall | AnyStream) -> None:
-        """Enforce the part of the method's rule that depends only on the caller. For an internal
-        call, which has no method, the handler does that."""
+        """Reject the call if its RPC method requires a known user or an admin and the caller isn't
+        one. In-process calls that have no RPC method are checked by their handler."""
         method = call.method
         if method is None:
             return
@@ -130,9 +128,9 @@ class Access:
             raise errors.PermissionDenied
 
     def run(self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes) -> Any:
-        """Run a unary call while authentication is enabled. If the entry that created its token
-        isn't applied here yet, the call waits for it. This is safe because handlers check
-        the user before they change anything."""
+        """Run a unary handler while authentication is enabled. If this member hasn't yet applied
+        the Raft entry that created the call's auth token, wait for it and run the handler again.
+        That is safe because handlers check the user before they change anything."""
         try:
             return self._run_now(handler, call, body)
         except TokenAhead:
@@ -161,7 +159,7 @@ class Access:
         return reply
 
     async def wait_for_token(self, stream: AnyStream) -> None:
-        """Wait until the entry that created the stream's token is applied here."""
+        """Wait until this member has applied the Raft entry that created the auth token."""
         if not self.store.is_enabled:
             return
         try:

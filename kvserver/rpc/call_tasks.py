@@ -9,11 +9,11 @@ from typing import Any
 from kvserver.rpc.local_call import AnyCall
 
 Work = Callable[..., Awaitable[Any]]
-"""Returns the response, or None if something else will answer the call."""
+"""A coroutine function that returns a call's response, or None if other code will send it."""
 
 
 class CallTasks:
-    """The running tasks of one service. Owner: the event loop."""
+    """The asyncio tasks that are answering calls of one gRPC service. Owner: the event loop."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()

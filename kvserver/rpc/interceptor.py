@@ -16,13 +16,11 @@ from kvserver.transport import Method, UnaryCall
 from kvserver.wire.decoding import decode_request
 
 UnaryHandler = Callable[[AnyCall, bytes], Any]
-"""Returns the response, a coroutine of it, or None if it answers the call later."""
+"""A unary RPC handler. Returns the response, a coroutine, or None if it will reply later."""
 M = TypeVar("M", bound=Message)
 
 
 class MemberState(Protocol):
-    """The part of the member that the interceptor uses."""
-
     @property
     def is_learner(self) -> bool: ...
 
@@ -36,7 +34,7 @@ UNKNOWN: Final = "unknown"
 
 
 class RequestMetadata:
-    """Parsed metadata, and the number of requests that had it."""
+    """The parsed gRPC metadata of a call, and a count of the calls with identical metadata."""
 
     __slots__ = ("needs_leader", "requests")
 
@@ -46,10 +44,9 @@ class RequestMetadata:
 
 
 class Interceptor:
-    """Wraps handlers. Counts client requests by API version for the metrics."""
+    """Wraps RPC handlers with common checks, and counts requests by client API version."""
 
     def __init__(self, member: MemberState, access: Access | None = None) -> None:
-        """Create an interceptor. Tests omit `access` to run without authentication."""
         self._member = member
         self._access = access
         self._parsed: dict[tuple[str, str, bool], RequestMetadata] = {}
@@ -61,7 +58,7 @@ class Interceptor:
         request_bytes_max: int,
         served_by_learners: Container[str] = (),
     ) -> Iterator[Method]:
-        """The unary methods of a service, from its handlers by name."""
+        """Build a service's unary RPC methods from `handlers`, a mapping by method name."""
         for name, handler in handlers.items():
             wrapped = self.unary(handler, learner_ok=name in served_by_learners)
             yield Method(prefix + name, "unary", wrapped, request_bytes_max)
@@ -126,11 +123,11 @@ class Interceptor:
         return self._access is not None and not self._access.store.is_enabled
 
     def identity(self, call: AnyCall | AnyStream) -> Identity:
-        """Return the identity for the caller's proposals. Raises `InvalidAuthToken`."""
+        """Return the user identity to put in the call's Raft entries. Raises `InvalidAuthToken`."""
         return NOBODY if self._access is None else self._access.identity(call)
 
     async def wait_for_token(self, stream: AnyStream) -> None:
-        """Wait until the entry that created the stream's token is applied here."""
+        """Wait until this member has applied the Raft entry that created the auth token."""
         if self._access is not None:
             await self._access.wait_for_token(stream)
 
@@ -143,7 +140,7 @@ def error_status(error: BaseException) -> tuple[int, str] | None:
 
 
 def parse(message: type[M], body: bytes) -> M:
-    """Decode a request. An invalid one raises an error with the code that gRPC uses."""
+    """Decode `body` as the protobuf type `message`. Invalid bytes raise a gRPC error."""
     try:
         return decode_request(message, body)
     except DecodeError as error:

@@ -18,7 +18,7 @@ LEADERLESS_CHECKS_MAX = 3
 
 
 class LeaderGuard:
-    """The open streams that require a leader. Owner: the loop."""
+    """Ends gRPC streams that require a leader when this member has had none for too long."""
 
     def __init__(
         self, member: MemberLoop, loop: asyncio.AbstractEventLoop, election_timeout_seconds: float
@@ -31,7 +31,7 @@ class LeaderGuard:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, stream: AnyStream, ended: Callable[[], object] = lambda: None) -> None:
-        """Guard a stream. `ended` is called if the guard ends it."""
+        """Register a stream to be ended if the leader is lost; `ended` is called in that case."""
         self._streams[stream] = ended
         if self._timer is None:
             self._leaderless = 0
@@ -44,7 +44,7 @@ class LeaderGuard:
             self._timer = None
 
     def check(self) -> None:
-        """Check once, and end the streams if there has been no leader for too long."""
+        """End all registered streams if this is the third check in a row without a Raft leader."""
         self._leaderless = 0 if self._member.has_leader else self._leaderless + 1
         if self._leaderless < LEADERLESS_CHECKS_MAX:
             return

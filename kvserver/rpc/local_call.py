@@ -22,7 +22,7 @@ Log = Callable[[str, str, dict[str, Any]], None]
 """A log function: (level, message, fields)."""
 
 HIGH_WATER_BYTES = 256 * 1024
-"""Queued bytes at which `writable` turns false, as in the transport."""
+"""Size of unread responses at which `LocalStream.writable` becomes False."""
 DEADLINE_TEXT = "context deadline exceeded"
 LOW_WATER_BYTES = HIGH_WATER_BYTES // 2
 
@@ -48,7 +48,7 @@ class FutureWaiter:
 
 
 class LocalCall(FutureWaiter):
-    """An awaitable unary call. `method` is None if the handler itself checks permissions."""
+    """An in-process unary RPC. `method` is None if the handler itself checks permissions."""
 
     __slots__ = ("cancelled", "deadline", "metadata", "method", "on_cancel", "remote")
 
@@ -74,8 +74,8 @@ class LocalCall(FutureWaiter):
             on_cancel()
 
     async def run(self, body: bytes) -> bytes:
-        """Run the method within its deadline, count the call and return the reply. Raises the
-        handler's errors."""
+        """Call the RPC method with the encoded request `body`, and return the encoded reply.
+        Enforces the deadline, updates the metrics and raises the handler's errors."""
         assert self.method is not None
         counters, on_handled = self.method.counters, self.method.on_handled
         counters.started += 1
@@ -99,7 +99,7 @@ class LocalCall(FutureWaiter):
                 on_handled(loop.time() - started_at)
 
     async def call_handler(self, handler: Handler, body: bytes) -> bytes:
-        """Return the handler's reply. Raises its exception, or `RequestError` for `fail`."""
+        """Run `handler` and return its reply. If it fails the call, raise `RequestError`."""
         reply = handler(self, body)
         if asyncio.iscoroutine(reply):
             return bytes(await reply)
@@ -113,13 +113,13 @@ class LocalCall(FutureWaiter):
 
 
 class CleanUpCall(LocalCall):
-    """A call that undoes a part of a failed one. Rules for a prefix don't apply to it."""
+    """An in-process call that undoes a failed call's write. It is exempt from key prefix limits."""
 
     __slots__ = ()
 
 
 class LocalStream:
-    """A stream whose requests come from an iterator. `take` returns its responses."""
+    """An in-process streaming RPC. Requests come from an iterator; `take` returns the responses."""
 
     def __init__(
         self,
@@ -138,7 +138,6 @@ class LocalStream:
         self.on_writable: Callable[[], None] | None = None
         self.queued_bytes = 0
         self.failure: BaseException | None = None
-        """The error that has ended the stream, if any."""
         self._requests = requests
         self._replies: deque[bytes] = deque()
         self._is_full = False
@@ -284,5 +283,5 @@ def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
 
 AnyCall = UnaryCall | LocalCall
 AnyStream = StreamingCall | LocalStream
-"""The argument types of handlers. Compiled modules check types at run time, so a handler annotated
-with `UnaryCall` would reject internal calls."""
+"""A stream from the network or from this process. Handlers must be annotated with this union,
+because compiled modules check argument types at run time."""

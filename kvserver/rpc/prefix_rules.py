@@ -48,26 +48,26 @@ if TYPE_CHECKING:
     from kvserver.rules.checker import RuleChecker
 
 RELOAD_SECONDS: Final = 1.0
-"""Maximum delay until other members enforce a new rule. The receiving member does so at once."""
+"""How often a member reloads the prefix rules, to see changes made through other members."""
 COMPARISONS_MAX: Final = 100_000
-"""Limit on a request's operations times the number of rules. It allows 128 compares and operations
-per branch with all rules."""
+"""Limit on the work of matching one request against the prefix rules: its operations times the
+number of rules. A transaction of etcd's default maximum size always fits."""
 INLINE_BYTES_MAX: Final = 2048
-"""Maximum bytes of a request whose format is checked on the event loop."""
+"""Values up to this total size are format-checked on the event loop, not in a child process."""
 
 Branches = list[list[KeyAccess]]
 Concerned = list[tuple[RuleLimits, Branches]]
-"""The rules for a request, each with the accesses to its keys."""
+"""The prefix rules that apply to a request, each with the request's operations that it covers."""
 ValueCheck = tuple[RuleLimits | None, bytes, bytes]
-"""A rule, a key and its value. If the rule is None, the value is checked as a new rule."""
+"""A value to validate: (prefix rule, key, value). None means that the value is itself a rule."""
 
 
 class PrefixRules:
-    """The rules of the cluster as this member knows them. Owner: the event loop."""
+    """Enforces the limits that admins have set on key prefixes. Owner: the event loop."""
 
     def __init__(self, member: MemberLoop, log: Logger) -> None:
         self.limits_reads = False
-        """Whether reads have to pass `check_read`."""
+        """Whether any prefix rule limits the read rate, so that reads must call `check_read`."""
         self._is_active = False
         self._member = member
         self._proposals = member.proposals
@@ -78,7 +78,7 @@ class PrefixRules:
         self._revisions: dict[bytes, bytes] = {}
         """The revision at which each rule's key was loaded."""
         self._changing_until = 0.0
-        """Time until which rules are reloaded per request, because a proposal may change them."""
+        """Until this time, every request reloads the rules: a pending write may change them."""
         self._reloading = Job(member.scheduler.maintenance, self._reload)
         self._tasks: set[asyncio.Task[None]] = set()
         self._checker: RuleChecker | None = None
@@ -86,7 +86,7 @@ class PrefixRules:
     # -- loading
 
     async def start(self) -> None:
-        """Load all rules, and again every second."""
+        """Load all prefix rules from the store, and reload them every second."""
         while not self._load():
             await self._member.scheduler.maintenance.next_turn()
         self._reloading.wake(RELOAD_SECONDS)
@@ -104,7 +104,7 @@ class PrefixRules:
         return not is_complete
 
     def _load(self) -> bool:
-        """Load changed rules for one time slice. Return whether all are loaded."""
+        """Load changed prefix rules for a few milliseconds. Return whether all are now loaded."""
         now, index = self._now(), self._member.store.index
         limit = RULES_MAX + index.pending_count(RULES_PREFIX, RULES_END)
         revisions, next_key = index.page(RULES_PREFIX, RULES_END, limit)
@@ -127,7 +127,7 @@ class PrefixRules:
         return self._revisions == found
 
     def _load_rule(self, key: bytes, revision: bytes) -> None:
-        """Load one rule. It may be invalid, because etcd and older releases don't check it."""
+        """Load the prefix rule stored at `key`. It may be invalid, if etcd accepted the write."""
         from kvserver.rules.rule import parse_rule
 
         self._rules.pop(key, None)
@@ -160,12 +160,12 @@ class PrefixRules:
     # -- requests
 
     def check_read(self, request: Any, user: str) -> None:
-        """Count an authorized read. Raises `RequestError` if there have been too many."""
+        """Count a read against the rate limits of its keys. Raises `RequestError` over a limit."""
         self._take_rates(self._concerned(self._branches(request), user))
 
     def propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
-        """Propose a request if the rules allow it. All client writes pass through here, including
-        those of locks, elections and leases."""
+        """Propose a client's write to Raft if the prefix rules allow it. All client writes use this
+        method, including those of locks, elections and leases."""
         is_exempt = not self._is_active or isinstance(call, CleanUpCall)
         if is_exempt and not self._may_change_rules(request):  # hot
             self._proposals.propose(kind, request, call, identity)
@@ -189,7 +189,7 @@ class PrefixRules:
         identity: Identity,
         checks: list[ValueCheck] | None,
     ) -> None:
-        """Run the slow checks, then propose. `checks` is None if not yet authorized."""
+        """Validate a write's values, then propose it. If `checks` is None, authorize it first."""
         user = identity.username
         try:
             if checks is None:
@@ -209,7 +209,7 @@ class PrefixRules:
     def _propose_checked(
         self, kind: Kind, request: Any, call: AnyCall, identity: Identity, concerned: Concerned
     ) -> None:
-        """Check key counts and propose in one step, with no other proposal in between."""
+        """Check the rules' `max_keys` and propose the write, with no other proposal in between."""
         index, queue = self._member.store.index, self._proposals
         for limits, branches in concerned:
             limits.check_deletes(branches, index)
@@ -260,7 +260,8 @@ class PrefixRules:
     # -- checks
 
     def _check_request(self, branches: Branches, concerned: Concerned) -> list[ValueCheck]:
-        """Check rates, sizes and short values. Return the checks for the child process."""
+        """Check a request against the rate, size and format limits of its prefix rules. Return the
+        value checks that are too slow for the event loop."""
         self._take_rates(concerned)
         checks: list[ValueCheck] = [
             (None, key, value) for key, value in _values(branches) if key.startswith(RULES_PREFIX)
@@ -332,7 +333,7 @@ class PrefixRules:
 
 
 def _check_inline(check: ValueCheck) -> bool:
-    """Check a value on the event loop. Return False if its schema needs the child process."""
+    """Validate a value on the event loop. Return False if its schema check is still to be done."""
     from kvserver.rules.rule import check_rule, check_value
 
     limits, key, value = check
@@ -344,7 +345,7 @@ def _check_inline(check: ValueCheck) -> bool:
 
 
 def _values(branches: Branches) -> list[tuple[bytes, bytes]]:
-    """The keys and values that are put."""
+    """Return (key, value) for each put in the branches of a request."""
     accesses = chain.from_iterable(branches)
     return [(a.key, a.value) for a in accesses if a.kind == PUT and a.value is not None]
 

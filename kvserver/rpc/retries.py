@@ -26,15 +26,13 @@ READS: Final = frozenset(
         *("Authors", "RevisionAt", "List", "BusyKeys", "Check"),
     }
 )
-"""Unary methods that change nothing. Every other one counts as a write."""
+"""The unary RPC methods that change nothing. All others count as writes."""
 
 
 def mark_writes(methods: Iterable[Method]) -> None:
-    """Make writes end with etcd's timeout error after their deadline.
+    """Make the RPC methods that write report an expired deadline as etcd's "request timed out".
 
-    The server can't know that the client's deadline has passed: the client's timer may be late, and
-    its clock slower.
-    """
+    After DEADLINE_EXCEEDED, a client whose own timer hasn't fired yet would repeat the write."""
     for method in methods:
         if method.is_unary and method.path.rpartition("/")[2] not in READS:
             method.write_timeout_text = errors.Timeout.message

@@ -1,4 +1,4 @@
-"""The limits of one rule on sizes, counts and rates, and the accesses to keys that they count."""
+"""Enforces one prefix rule's limits on value sizes, key counts and request rates."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 RULES_END: Final = b"keydeck/rules0"
 
 Interval = tuple[bytes, bytes | None]
-"""The first key and the exclusive end; None means no end."""
+"""A key range: the first key and the exclusive end (None: no end)."""
 RULES: Final[Interval] = (RULES_PREFIX, RULES_END)
 READ, PUT, DELETE = range(3)
 
 
 class KeyAccess(NamedTuple):
-    """A read, a compare, a put, a deletion or the revocation of a lease."""
+    """One operation of a request on a key range: read, compare, put, delete or lease revocation."""
 
     kind: int
     key: bytes
@@ -107,11 +107,10 @@ class Budget:
 
 
 class RuleLimits:
-    """A rule and what this member has counted for it. Owner: the event loop.
+    """Enforces the size, key count and rate limits of one prefix rule. Owner: the event loop.
 
-    The methods get the branches of a request as `select` returns them. Which branch runs is not
-    known yet, so each has to be allowed. They raise `RequestError`.
-    """
+    The checks take a request's operations, grouped by transaction branch and filtered by `select`.
+    They raise `RequestError` if any branch would exceed a limit."""
 
     def __init__(self, rule: Rule, now: float) -> None:
         self.rule = rule
@@ -120,15 +119,15 @@ class RuleLimits:
         rates = {"reads": rule.max_reads_per_second, "writes": rule.max_writes_per_second}
         self._budgets = {name: Budget(n, now) for name, n in rates.items() if n is not None}
         self._unapplied_max = rule.max_keys or 0
-        """An upper bound on the keys that pending puts may create. Starts high to force a count."""
+        """Upper bound on the keys that proposed but unapplied puts may create. Starts high."""
 
     def select(self, branches: list[list[KeyAccess]]) -> list[list[KeyAccess]]:
-        """Return the accesses that this rule covers, omitting branches without any."""
+        """Filter each transaction branch to the operations under this rule; drop empty branches."""
         selected = ([a for a in item if any(map(a.concerns, self._intervals))] for item in branches)
         return [item for item in selected if item]
 
     def check_rates(self, branches: list[list[KeyAccess]], now: float) -> list[tuple[Budget, int]]:
-        """Check the rate limits. Return the amounts to take from the budgets if all rules pass."""
+        """Raise `RequestError` over a rate limit; else return (token bucket, tokens to take)."""
         costs = []
         for name, budget in self._budgets.items():
             is_read = name == "reads"
@@ -164,8 +163,9 @@ class RuleLimits:
     def reserve_keys(
         self, branches: list[list[KeyAccess]], index: Index, unapplied: Iterable[list[KeyAccess]]
     ) -> None:
-        """Check `max_keys` for a request that is proposed next. `unapplied` are the accesses of
-        earlier proposals; they are read only near the limit."""
+        """Count a write's new keys against the rule's `max_keys`; raise `RequestError` if they
+        don't fit. `unapplied` holds the operations of writes that are proposed but not yet
+        applied."""
         limit = self.rule.max_keys
         if limit is None:
             return
@@ -187,7 +187,7 @@ class RuleLimits:
 
 
 def _intervals_of(prefix: bytes) -> list[Interval]:
-    """Return the key intervals of a prefix, excluding the rules. UTF-8 never ends with 0xff."""
+    """Return the key ranges under `prefix`, without the range where the rules are stored."""
     end = prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
     if prefix.startswith(RULES_PREFIX):
         return []

@@ -34,7 +34,7 @@ _ABORTS: Final = {
 
 
 class CheckAborted(Exception):
-    """A check's input has terminated the child process; the message gives the reason."""
+    """Validating a value killed the child process that ran the check; the message says why."""
 
 
 class RuleChecker:
@@ -64,7 +64,7 @@ class RuleChecker:
             raise errors.RequestTooManyRequests from None
 
     def run_blocking(self, check: Callable[..., Any], *arguments: Any) -> None:
-        """Like `run`, from any thread and for a small input."""
+        """Run `check` on a small input in the child process, and block until done. Thread-safe."""
         self._thread.submit(self._run_job, (CHECK_SECONDS_BASE, check, arguments)).result()
 
     def stop(self) -> None:
@@ -95,7 +95,6 @@ class RuleChecker:
             raise error
 
     def _end_child(self) -> int:
-        """Kill the child process and return its exit status."""
         child, self._child = self._child, None
         if child is None:
             return 0

@@ -16,15 +16,15 @@ from kvserver.rules.values import children, depth_of, load_json, load_yaml
 
 RULE_BYTES_MAX: Final = 64 * 1024
 RULE_NODES_MAX: Final = 5000
-"""The limit on keys and values in a rule, because new rules are parsed on the event loop."""
+"""Maximum number of YAML nodes in a prefix rule, because rules are parsed on the event loop."""
 NUMBER_MAX: Final = 2**53
 MESSAGE_CHARACTERS_MAX: Final = 500
 """The length limit of error messages. They quote keys and values, and clients limit status
 sizes."""
 EXPLAINED_BYTES_MAX: Final = 64 * 1024
 EXPLAINED_DEPTH_MAX: Final = 16
-"""The size and depth beyond which an error doesn't say where a value violates its schema: the
-validator's report repeats the value and its path for each alternative at each level."""
+"""For a value beyond this depth or `EXPLAINED_BYTES_MAX`, a schema error doesn't say where the
+violation is, because the validator's detailed report would be too large."""
 
 
 class BadRule(ValueError):
@@ -47,7 +47,7 @@ class Rule:
     max_value_bytes: int | None = None
     max_keys: int | None = None
     max_deletes: int | None = None
-    """The number of keys that one request may delete."""
+    """The maximum number of keys under the prefix that one request may delete."""
     max_writes_per_second: int | None = None
     """The write rate limit. Like `max_reads_per_second`, it applies to each member separately."""
     max_reads_per_second: int | None = None

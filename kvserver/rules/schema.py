@@ -17,14 +17,13 @@ import jsonschema_rs
 from kvserver.rules.values import children
 
 APPLIED_MAX: Final = 1000
-"""The limit on subschemas that apply to one part of a value."""
+"""Maximum number of JSON subschemas that may apply to the same element of a validated value."""
 APPLIED_DEPTH_MAX: Final = 32
-"""The nesting limit of these subschemas, because the validator is recursive."""
+"""Maximum nesting of JSON subschemas that apply to the same element; the validator recurses."""
 ANALYSIS_STEPS_MAX: Final = 200_000
 
 UNSUPPORTED: Final = ("unevaluatedProperties", "unevaluatedItems", "$dynamicRef", "$recursiveRef")
-"""The rejected keywords. The first two evaluate their siblings again; the targets of the others
-depend on the value."""
+"""JSON Schema keywords that are rejected, because their validation time can't be bounded."""
 
 Schema = dict[str, Any]
 
@@ -45,7 +44,7 @@ def validator(schema_json: str) -> jsonschema_rs.Validator:
 
 
 class UniqueItems:
-    """A linear-time `uniqueItems`. The library's is quadratic for large numbers close together."""
+    """A linear-time check of JSON Schema's `uniqueItems`; the library's can be quadratic."""
 
     def __init__(self, parent_schema: Schema, value: Any, schema_path: list[str | int]) -> None:
         self._is_required = value is True
@@ -74,9 +73,8 @@ def _refuse_other_resources(root: Schema) -> None:
 
 
 def _limit_subschemas(root: Schema) -> None:
-    """Reject a schema in which too many subschemas can apply to one part of a value. Every
-    combination is visited; a recursion that multiplies them exceeds `APPLIED_MAX` after a few
-    levels."""
+    """Reject a JSON Schema in which more than `APPLIED_MAX` subschemas can apply to the same
+    element of a value. Validating against such a schema could take exponential time."""
     seen = set()
     waiting = [[root]]
     steps = 0
@@ -97,7 +95,7 @@ def _limit_subschemas(root: Schema) -> None:
 
 
 def _add_applied(root: Schema, schema: Any, applied: list[Schema], depth: int) -> None:
-    """Add a schema and the subschemas that it applies to the same value."""
+    """Add to `applied` a JSON Schema and those it includes through `$ref`, `allOf` and the like."""
     if not isinstance(schema, dict):
         return
     applied.append(schema)
@@ -129,8 +127,8 @@ def _target(root: Schema, reference: Any) -> Any:
 
 
 def _for_each_part(applied: list[Schema]) -> Iterator[list[Any]]:
-    """Yield the subschemas for each part of a value: each named property, all other properties,
-    each leading item, all later items, and the property names."""
+    """Given the JSON Schemas that apply to a value, yield the list of subschemas for each kind of
+    child: each named property, other properties, each leading item, later items, property names."""
     objects = [(_field(s, "properties", dict), s.get("additionalProperties")) for s in applied]
     patterns = [pattern for s in applied for pattern in children(s.get("patternProperties"))]
     for name in {None, *(name for named, _ in objects for name in named)}:

@@ -81,7 +81,7 @@ def load_yaml(value: bytes, *, is_read: bool = True, nodes_max: int = sys.maxsiz
     if _TAG_DIRECTIVE.search(text):
         raise ValueError("%TAG is not supported here")
     levels: list[list[Any]] = [[]]
-    """The items of the open collections; for a mapping, keys and values in turn."""
+    """A stack with the items of each unfinished list or mapping (keys and values alternate)."""
     is_mapping = [False]
     anchors = set()
     nodes = 0

@@ -42,7 +42,7 @@ def is_for(leaf: Leaf, host: str) -> bool:
 
 
 def _covers(pattern: str, name: str) -> bool:
-    """Whether `pattern` matches `name`. `*` matches only the first label (RFC 6125 §6.4.3)."""
+    """Whether a certificate's DNS name `pattern` matches `name`; `*` covers one leading label."""
     if not pattern.startswith("*."):
         return pattern == name
     first, _, rest = name.partition(".")

@@ -34,9 +34,9 @@ CIPHER_SUITES = frozenset(TLS12_SUITES) | TLS13_SUITES
 HTTP2_REQUIRED = frozenset(
     ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
 )
-"""Suites of which HTTP/2 over TLS 1.2 needs one (RFC 9113 §9.2.2). etcd doesn't start without."""
+"""HTTP/2 over TLS 1.2 requires at least one of these cipher suites (RFC 9113 §9.2.2)."""
 
 
 def openssl_ciphers(suites: Iterable[str]) -> str:
-    """The argument of `SSLContext.set_ciphers`, in the order given."""
+    """Convert Go's cipher suite names to a string for `SSLContext.set_ciphers`, in order."""
     return ":".join(TLS12_SUITES[name] for name in suites if name in TLS12_SUITES)

@@ -10,8 +10,8 @@ from kvserver.tls.settings import TlsSettings, Warn
 
 
 class ClientTls:
-    """Provides the context of the next connection, and checks the connection after the handshake.
-    Owner: the event loop."""
+    """TLS for outgoing connections to other members: provides the `SSLContext`, and checks the
+    peer's certificate after the handshake. Owner: the event loop."""
 
     def __init__(self, settings: TlsSettings, warn: Warn, server_name: str = "") -> None:
         """Load the settings; raise `TlsError`. If given, `server_name` replaces the URL's host when
@@ -32,7 +32,7 @@ class ClientTls:
         return self._context.value()
 
     def is_allowed(self, tls: ssl.SSLObject | ssl.SSLSocket) -> bool:
-        """Whether the server's certificate has an allowed name, which etcd checks too."""
+        """Whether the server's certificate has a common name or host that the TLS flags allow."""
         settings = self._settings
         names, hosts = settings.allowed_cns, settings.allowed_hostnames
         if not names and not hosts:

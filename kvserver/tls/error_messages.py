@@ -24,7 +24,7 @@ _VERIFY = {
     21: "certificate signed by unknown authority",
     26: "certificate specifies an incompatible key usage",
 }
-"""Go's messages by OpenSSL's X509_V_ERR number."""
+"""Go's messages for certificate verification errors, by OpenSSL's X509_V_ERR number."""
 _ALERT = "_ALERT_"
 
 

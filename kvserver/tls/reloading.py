@@ -13,12 +13,11 @@ Signature = tuple[tuple[int, int, int, int] | None, ...]
 
 
 class Reloading(Generic[T]):
-    """A value that is reloaded when its files change. Each access costs one `stat` per file.
-    Invalid files are logged once and the previous value stays, because a new certificate often
-    arrives just before its key."""
+    """A value, such as a TLS context, that is reloaded when its files change. Each access costs one
+    `stat` per file. If the files are invalid, a warning is logged once and the previous value
+    stays: a new certificate often arrives just before its key."""
 
     def __init__(self, paths: Iterable[str], load: Callable[[], T], warn: Warn) -> None:
-        """Load the first value. Raises the errors of `load`."""
         self._paths = tuple(path for path in paths if path)
         self._load = load
         self._warn = warn

@@ -51,7 +51,7 @@ class ServerTls:
         return self._context.value()
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
-        """Raise `TlsRefused` if the flags don't allow the client's valid certificate."""
+        """Raise `TlsRefused` if the client's certificate is revoked or its names aren't allowed."""
         leaf = tls.getpeercert()
         if not leaf:
             return

@@ -43,7 +43,7 @@ class TlsSettings(NamedTuple):
 
     @property
     def demands_certificates(self) -> bool:
-        """Whether clients need a certificate. As in etcd, a trusted CA implies that (rule 3)."""
+        """Whether clients must present a certificate. As in etcd, a trusted CA file implies it."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
     def require_pair(self) -> None:
@@ -180,4 +180,3 @@ def read_file(path: str) -> bytes:
 
 
 Warn = Callable[..., None]
-"""The type of `Logger.warn`."""

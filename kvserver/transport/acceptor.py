@@ -32,7 +32,7 @@ _ENDED = "EOF"
 
 
 class Acceptor:
-    """The protocol factory of one listener."""
+    """The asyncio protocol factory of one listener: creates a `ProtocolDetector` per connection."""
 
     def __init__(
         self,
@@ -51,9 +51,9 @@ class Acceptor:
         self.handshakes = Evictable()
         """TLS handshakes in progress."""
         self.starts = Turns(context.turns.scheduler)
-        """Handshakes that wait to begin. Their time limit doesn't run yet."""
+        """The queue of TLS handshakes that haven't begun. Their timeout isn't running yet."""
         self.steps = Turns(context.turns.scheduler)
-        """Input of handshakes in progress. It doesn't wait behind `starts`."""
+        """The queue for the input of TLS handshakes in progress, separate from new handshakes."""
 
     def __call__(self) -> ProtocolDetector:
         return ProtocolDetector(self)
@@ -73,7 +73,6 @@ class ProtocolDetector(asyncio.Protocol):
         self._address = ""
         self._host = ""
         self._tls: ssl.SSLObject | None = None
-        """The result of a finished handshake."""
         self._server_name = ""
         self._expects_http = acceptor.tls is None
         """Whether the next input is HTTP, not a TLS handshake."""
@@ -170,7 +169,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._sniff()
 
     async def _check(self, tls: TlsSource, tls_transport: asyncio.Transport) -> None:
-        """Check the client's certificate. Input stays in the socket during DNS lookups."""
+        """Check the client's certificate. The socket isn't read while the check waits for DNS."""
         assert self._tls is not None
         tls_transport.pause_reading()
         async with asyncio.timeout(self._context.limits.handshake_seconds):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from itertools import islice
 
 HOSTS_COMPARED_MAX = 64
-"""Number of addresses that are compared (the oldest), so that a choice takes constant time."""
+"""How many client addresses are compared to choose a connection to close; bounds the time."""
 
 Close = Callable[[str], None]
 """Closes a connection; the argument is the reason, for the log."""
@@ -39,7 +39,7 @@ class Evictable:
                 del self._by_host[host]
 
     def evict(self, reason: str) -> None:
-        """Close one connection. The set must not be empty."""
+        """Close the oldest connection of the address that has the most. There must be one."""
         connections = max(islice(self._by_host.values(), HOSTS_COMPARED_MAX), key=len)
         connection, close = next(iter(connections.items()))
         self.discard(connection)

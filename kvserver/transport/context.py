@@ -20,10 +20,10 @@ from kvserver.transport.turns import Turns
 Log = Callable[[str, str, dict[str, Any]], None]
 """A log function: (level, message, fields)."""
 ErrorStatus = Callable[[BaseException], tuple[int, str] | None]
-"""The gRPC status of an exception that is not an RpcError, or None if it has none."""
+"""A function that maps a handler's exception to (gRPC code, message), or None if unexpected."""
 HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 WantsBodyStream = Callable[[str, str], bool]
-"""(method, path) -> whether the handler starts before the body has arrived."""
+"""A function of (HTTP method, path): whether the handler starts before the body has arrived."""
 WebSocketRefusal = Callable[[HttpRequest], HttpResponse | None]
 """Returns the response that rejects a WebSocket handshake, or None to accept it."""
 
@@ -44,7 +44,7 @@ class ServerContext:
     loop: asyncio.AbstractEventLoop
     limits: TransportLimits
     kind: str
-    """The kind of clients, for the log: "client" or "peer"."""
+    """Who connects to this server, for log lines: "client" or "peer"."""
     methods: dict[str, Method]
     http_handler: HttpHandler | None
     wants_body_stream: WantsBodyStream

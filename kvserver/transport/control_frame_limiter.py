@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 BYTES_PER_FRAME: Final = 64
-"""Number of sent bytes that allow the peer one more control frame."""
+"""For each time the server sends this many bytes, the client may send one more control frame."""
 
 FRAMES_PER_MESSAGE: Final = 2
 """Control frames allowed per stream message: clients send a WINDOW_UPDATE for the stream and one
@@ -27,17 +27,17 @@ class ControlFrameLimiter:
         self._debt = 0.0
         self._checked_at = now
         self._spent = 0.0
-        """The part of the connection's credit that has been used."""
+        """How many of the control frames that useful traffic has earned are already used up."""
 
     def add(self, cost: int = 1) -> bool:
-        """Add `cost` to the debt. Returns whether `exceeded` has to be checked."""
+        """Count a control frame with weight `cost`. Return whether to call `exceeded` now."""
         self._debt += cost
         return self._debt > self._burst
 
     def exceeded(
         self, now: float, bytes_sent: int, calls_ended: int, stream_messages: int = 0
     ) -> bool:
-        """Reduce the debt by completed work and elapsed time; return whether it is too high."""
+        """Whether the client sent too many control frames for its traffic and the elapsed time."""
         earned = bytes_sent / BYTES_PER_FRAME + calls_ended + stream_messages * FRAMES_PER_MESSAGE
         paid = min(self._debt, earned - self._spent)
         self._spent += paid

@@ -9,8 +9,8 @@ from kvserver.transport.turns import TASK_SECONDS, Turns
 
 
 class HandlerTurns:
-    """Resumes one task of a connection at a time, so that a connection with many tasks gets no more
-    turns than others. Owner: the loop."""
+    """Resumes a connection's handler tasks one at a time, so that a connection with many tasks gets
+    no more of the event loop than others. Owner: the loop."""
 
     __slots__ = ("_loop", "_turns", "_waiting")
 
@@ -20,7 +20,7 @@ class HandlerTurns:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def begin(self) -> None:
-        """Wait for a turn if the time budget of this loop iteration is used up."""
+        """Pause the calling handler if connections have used up this loop iteration's time."""
         if self._turns.check_clock():
             await self.next_turn()
 

@@ -45,9 +45,9 @@ class HttpResponse:
     body: bytes | AsyncIterator[bytes] = b""
     """The body. An iterator is streamed, and is closed when the client disconnects."""
     on_streaming: Callable[[WritePiece], None] | None = None
-    """Callback that receives a function to write body parts directly, which saves two loop
-    iterations per part. The function returns False while the client isn't reading; the iterator
-    then takes over. HTTP/1.1 only."""
+    """Optional fast path for a streamed HTTP/1.1 body: a callback that is given a function which
+    writes a chunk directly to the socket. If that function returns False, the chunk must go through
+    the `body` iterator."""
 
 
 def text_response(status: int, line: str, **headers: str) -> HttpResponse:

@@ -18,24 +18,23 @@ class TransportLimits:
     """Maximum unread request bytes per connection. Further streams are refused."""
     concurrent_streams_max: int = 65_536
     header_list_bytes_max: int = 1024 * 1024 + 4096
-    """Maximum decoded size of a header list (RFC 9113 §6.5.2); a longer one is refused. Also limits
-    an HTTP/1.1 head, as in etcd."""
+    """Maximum decoded size of a request's headers, in HTTP/2 and HTTP/1.1."""
     header_block_bytes_max: int = 2 * 1024 * 1024
     """Maximum encoded size of a header block. A longer one ends the connection."""
     header_fields_max: int = 4096
-    """Maximum number of headers. They are checked in one step, which must be short."""
+    """Maximum number of headers per request, so that checking them doesn't block the loop."""
     target_bytes_max: int = 32 * 1024
-    """Maximum length of path and query, which handlers parse in one step."""
+    """Maximum length of a request's path and query string."""
     uncounted_head_bytes: int = 16 * 1024
-    """Size of a header list that isn't counted. The excess of all open streams of a connection is
-    limited to `received_bytes_max`."""
+    """Header bytes that each request may use freely. The excess, summed over a connection's open
+    streams, is limited to `received_bytes_max`."""
 
     # Sending
     stream_high_water_bytes: int = 256 * 1024
     """Queued bytes at which `StreamingCall.writable` turns false."""
     stream_low_water_bytes: int = 64 * 1024
     unsent_bytes_max: int = 64 * 1024 * 1024
-    """Maximum response bytes per connection that wait for a window; then streams are refused."""
+    """Maximum output per connection that waits for flow control. Then new streams are refused."""
     flush_bytes: int = 256 * 1024
     """Output size at which the socket is written before more input is parsed."""
     socket_high_water_bytes: int = 1024 * 1024
@@ -48,8 +47,8 @@ class TransportLimits:
     """Maximum output that a thread sends at a time, while the connection's other output waits."""
 
     connections_max: int = 2**31 - 1
-    """Maximum connections on all listeners of a server. A further one evicts one that has sent no
-    request yet, if there is any."""
+    """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
+    that hasn't sent a request yet, if there is one."""
 
     # Time
     preface_seconds: float = 10.0

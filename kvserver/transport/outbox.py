@@ -11,9 +11,8 @@ class Sender(Protocol):
 
 
 class Outbox:
-    """Collects the output of all listeners of a server, so that each connection is written once per
-    iteration of the loop. `flush` writes earlier, when no more output is expected; the next
-    iteration would first poll all sockets. Owner: the event loop."""
+    """Batches socket writes: each connection with pending output is written once per iteration of
+    the event loop, or earlier when `flush` is called. Owner: the event loop."""
 
     __slots__ = ("_loop", "_waiting")
 

@@ -21,7 +21,7 @@ class Remote:
     certificate: Any = None
     """The verified certificate as `SSLSocket.getpeercert` gives it, or None."""
     author: Any = field(default=None, compare=False, repr=False)
-    """The client's record in the author log (storage/author_log.py)."""
+    """The client's identity as stored in the log of who wrote each revision (author_log.py)."""
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
@@ -48,7 +48,7 @@ def _host(name: tuple[Any, ...]) -> str:
 
 
 def common_name_of(certificate: Any) -> str | None:
-    """The last common name of the subject, which is the one that Go reads."""
+    """Return the common name of a certificate's subject (the last one, as in Go)."""
     subject = (certificate or {}).get("subject", ())
     names = [
         value for relative_name in subject for key, value in relative_name if key == "commonName"

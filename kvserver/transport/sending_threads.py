@@ -23,8 +23,7 @@ QUEUED_MAX: Final = 16
 
 
 class SendingThreads:
-    """A pool of sending threads, started on demand. A ThreadPoolExecutor would take 0.3 ms more for
-    5 MB. Owner: the event loop."""
+    """A pool of threads that write large responses to sockets. Owner: the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads_max: int) -> None:
         self._loop = loop

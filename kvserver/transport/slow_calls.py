@@ -19,10 +19,10 @@ from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.http2.unary_call import UnaryCall
 
 CHECKS_PER_THRESHOLD = 2
-"""Checks per threshold. With 100 ms and 1,000 open calls, they take 0.5 % of the loop's time."""
+"""How often open calls are checked within the duration after which a call counts as slow."""
 INTERVAL_SECONDS_MIN = 0.01
 STREAMS_CHECKED_MAX = 10_000
-"""Maximum streams per check (about 1 ms). With more, some slow calls aren't reported."""
+"""Maximum streams examined per search for slow calls (about 1 ms). Others may be missed."""
 
 
 class CompletedCall(NamedTuple):
@@ -36,7 +36,7 @@ class CompletedCall(NamedTuple):
     response_parts: Sequence[bytes]
     """The response; empty unless the code is OK."""
     item_count: int = 0
-    """Number of repeated items in a multi-part response."""
+    """Number of items, such as keys, in a response that was sent in parts."""
 
     @property
     def response_bytes(self) -> int:
@@ -44,7 +44,7 @@ class CompletedCall(NamedTuple):
 
     @property
     def abridged_response(self) -> bytes:
-        """The response's first and last part. Decoding all of 100 MB would block the event loop."""
+        """Return a multi-part response without its middle parts (the items), for cheap decoding."""
         parts = self.response_parts
         return parts[0] + parts[-1] if len(parts) > 1 else b"".join(parts)
 
@@ -113,7 +113,7 @@ class SlowCallMonitor:
 
 
 def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
-    """Report the end of every unary call."""
+    """Make every unary call of these RPC methods call `report` when it ends."""
 
     def reporting(handler: Handler) -> Handler:
         def observed(call: Any, body: bytes) -> Any:

@@ -52,8 +52,8 @@ async def start_tls(
 
 
 class _PacedHandshake(asyncio.Protocol):
-    """Passes handshake input to the loop's TLS layer in turns, because a step takes up to several
-    milliseconds and many may arrive at once."""
+    """Queues the input of a TLS handshake before the event loop's TLS layer gets it. Each step
+    takes milliseconds, so many handshakes at once would block the loop."""
 
     def __init__(self, transport: asyncio.Transport, received: bytes, turns: Turns) -> None:
         self._transport = transport

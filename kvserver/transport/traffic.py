@@ -11,8 +11,8 @@ from kvserver.transport.slow_calls import CallReporter, SlowCall, SlowCallMonito
 
 
 class Traffic:
-    """Connection state that request handlers need, and that is therefore created before the server.
-    Owner: the event loop."""
+    """The state of a server's connections that RPC handlers need. It is a separate object because
+    the handlers are created before the server. Owner: the event loop."""
 
     def __init__(
         self,

@@ -1,10 +1,8 @@
-"""The scheduler's queue for the connections of one server.
+"""Shares the event loop's time fairly among the connections of one server.
 
-A connection processes `SLICE_BYTES` of input at a time. The rest waits in the queue, and the socket
-isn't read meanwhile. In each iteration of the loop, all connections together get half a slice for
-the input that waits, and half a slice for new input. So a connection that sends without a pause
-doesn't delay others.
-"""
+A connection processes at most `SLICE_BYTES` of input at a time. Then it waits in a queue, and its
+socket isn't read. In each loop iteration, queued input and newly arrived input get about 2 ms each,
+for all connections together. So a client that sends without a pause doesn't delay others."""
 
 from __future__ import annotations
 
@@ -16,10 +14,10 @@ from kvserver.platform.scheduler import STEP_SECONDS, Scheduler, WorkQueue, do_n
 SLICE_BYTES: Final = 8 * 1024
 """Input that a connection handles before others have their turn: about a hundred small requests."""
 CLOCK_CHECK_BYTES: Final = 1024
-"""Bytes of input between clock checks, because small requests may be expensive."""
+"""After parsing this much input, a connection checks whether its time budget is used up."""
 CLOCK_CHECK_REQUESTS: Final = 8
 TASK_SECONDS: Final = 0.0002
-"""The assumed time of a request whose handler runs later, as a task."""
+"""The time charged to the connections' budget for a request whose handler runs as a task."""
 
 
 class Turns(WorkQueue):
@@ -30,7 +28,7 @@ class Turns(WorkQueue):
         self._unchecked_requests = 0
 
     def count(self) -> bool:
-        """Count about one request. Return whether the budget is used up."""
+        """Count a request. Return whether connections have used up this loop iteration's time."""
         self._unchecked_requests += 1
         if self._unchecked_requests < CLOCK_CHECK_REQUESTS:
             return self.is_over
@@ -38,5 +36,5 @@ class Turns(WorkQueue):
         return self.check_clock()
 
     def charge_task(self) -> None:
-        """Count a request whose handler runs later, as a task."""
+        """Deduct the estimated time of a handler task from this loop iteration's time budget."""
         self.charge(TASK_SECONDS)

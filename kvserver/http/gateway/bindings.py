@@ -70,7 +70,7 @@ PATHS: dict[str, str] = {
     "election/resign": "v3electionpb.Election/Resign",
 }
 STREAMS_OF_REQUESTS = frozenset({"etcdserverpb.Watch/Watch", "etcdserverpb.Lease/LeaseKeepAlive"})
-"""Methods whose body may contain several requests."""
+"""The client-streaming RPC methods, whose HTTP body may contain several JSON requests."""
 STREAMS = STREAMS_OF_REQUESTS | {
     "etcdserverpb.Maintenance/Snapshot",
     "v3electionpb.Election/Observe",
@@ -78,7 +78,7 @@ STREAMS = STREAMS_OF_REQUESTS | {
 
 
 class Binding(NamedTuple):
-    """The gRPC method of a path, and its message types."""
+    """The gRPC method behind a URL path of the JSON gateway, and its message types."""
 
     name: str
     """Package, service and method: "etcdserverpb.KV/Put"."""

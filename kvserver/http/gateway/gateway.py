@@ -30,11 +30,11 @@ JSON_BYTES_PER_BYTE = 2
 """Ratio of a message's JSON size to its binary size, due to base64 and field names."""
 
 REQUESTS_PER_TURN = 16
-"""Requests of a stream that are processed without a pause for others."""
+"""How many requests of one stream are processed before other work on the event loop may run."""
 
 
 class Gateway:
-    """Answers requests for paths below /v3/."""
+    """The JSON gateway: translates HTTP requests for paths below /v3/ to gRPC handler calls."""
 
     def __init__(self, methods: Iterable[Method], queue: WorkQueue, log: Log) -> None:
         self._queue = queue
@@ -113,8 +113,8 @@ def _request(binding: Binding, json: bytes) -> bytes:
 async def _requests(
     binding: Binding, request: HttpRequest, queue: WorkQueue
 ) -> AsyncIterator[bytes]:
-    """Yield the requests in a body. An invalid first one raises an error; a later one only ends the
-    input, because the response has begun."""
+    """Yield each JSON request of a streamed body as protobuf bytes. An invalid first request raises
+    an error. A later invalid one only ends the iteration, as the response has begun."""
     splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
     is_first = True
     try:

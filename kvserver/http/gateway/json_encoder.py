@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from kvserver.platform.scheduler import WorkQueue
 
 MESSAGES_PER_PAUSE = 500
-"""Number of list entries that are encoded without a pause; a key takes a few microseconds."""
+"""How many list items, such as keys, are encoded before other work on the event loop may run."""
 
 _LONG = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
 _SHORT = frozenset({FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UINT32})
@@ -42,7 +42,7 @@ async def encode_in_slices(message: Message, queue: WorkQueue) -> bytes:
 
 
 def _pieces(message: Message) -> Iterator[str]:
-    """Yield the JSON text in pieces of at most one list entry."""
+    """Yield a message's JSON text in pieces, each with at most one item of a repeated field."""
     separator = "{"
     for field, value in message.ListFields():
         yield f'{separator}"{field.name}":'
@@ -108,7 +108,7 @@ def _enum_writer(field: FieldDescriptor) -> Writer:
 
 @cache
 def _has_lists(field: FieldDescriptor) -> bool:
-    """Whether the field can be so long that it has to be written in parts."""
+    """Whether the field is or contains a list of messages, so that it is encoded in pieces."""
     inner = field.message_type
     return inner is not None and (field.is_repeated or not _is_flat(inner))
 

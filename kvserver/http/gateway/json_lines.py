@@ -22,7 +22,7 @@ class JsonLines:
         self._is_over = False
 
     async def response(self) -> HttpResponse:
-        """Starts the response with the first line or the error."""
+        """Wait for the stream's first message or error, then return the HTTP response."""
         try:
             body = await self._stream.take()
         except Exception as error:

@@ -28,7 +28,7 @@ class JsonSplitter:
         self._scanned = 0
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The objects that `data` completes. Raises `BadJson`."""
+        """Add `data` to the buffer and return the JSON objects now complete. Raises `BadJson`."""
         self._buffer += data
         found = []
         while (end := self._end_of_object()) is not None:

@@ -40,7 +40,7 @@ PERMANENT = frozenset(
         "warning",
     }
 )
-"""Headers that are copied to the metadata with a prefix."""
+"""Standard HTTP headers that are copied to gRPC metadata with the prefix `grpcgateway-`."""
 
 _UNIT_SECONDS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")

@@ -41,7 +41,7 @@ def refusal(code: int, message: str, status: int | None = None) -> HttpResponse:
 
 
 def stream_error(code: int, message: str) -> bytes:
-    """The last line of a stream that failed."""
+    """Encode a gRPC error as the last JSON line of a streamed response."""
     return _dump({"error": {"code": int(code), "message": message}}) + b"\n"
 
 

@@ -87,7 +87,7 @@ def register_grpc(registry: Registry, methods: Sequence[Method]) -> None:
 
 
 def _stream_failures(methods: Sequence[Method]) -> Samples:
-    """Count the streams that failed, except those that the client cancelled."""
+    """Return metric samples that count failed gRPC streams, except those that clients cancelled."""
     for method in methods:
         name = FAILING_STREAMS.get(method.path)
         if name is not None:

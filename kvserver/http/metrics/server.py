@@ -57,7 +57,7 @@ def register_raft(registry: Registry, member: MemberLoop) -> None:
 
 
 def register_identity(registry: Registry, member: MemberLoop, features: Mapping[str, bool]) -> None:
-    """Register the metrics whose information is in their labels."""
+    """Register the info metrics, whose labels give versions, the member ID and feature gates."""
     versions: dict[str, int] = {}
 
     def cluster_versions() -> Samples:

@@ -58,7 +58,7 @@ class ElectionService:
     async def campaign(
         self, call: AnyCall, request: election_pb2.CampaignRequest
     ) -> election_pb2.CampaignResponse:
-        """Wait until the caller leads. The response has the first transaction's header (E1)."""
+        """Join the election and wait until the caller is its leader (spec/concurrency.md E1)."""
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
@@ -93,7 +93,7 @@ class ElectionService:
     async def _proclaim(
         self, call: AnyCall, leader: election_pb2.LeaderKey, value: bytes
     ) -> rpc_pb2.ResponseHeader:
-        """Change a participant's value, whether or not it is the leader (E2)."""
+        """Set an election participant's value, even if it isn't leader (spec/concurrency.md E2)."""
         request = rpc_pb2.TxnRequest(
             compare=[created_at(leader.key, leader.rev)],
             success=[put(leader.key, value, leader.lease)],
@@ -114,7 +114,7 @@ class ElectionService:
     async def resign(
         self, call: AnyCall, request: election_pb2.ResignRequest
     ) -> election_pb2.ResignResponse:
-        """Delete the participant's key. Does nothing if it no longer holds the key (E4)."""
+        """Leave the election: delete the caller's key, if it exists (spec/concurrency.md E4)."""
         leader = await self._leader_of(call, request)
         participant = Participant(b"", leader.key, leader.rev)
         response = await self._client.txn(call, deletion(participant))
@@ -123,7 +123,7 @@ class ElectionService:
     async def _leader_of(
         self, call: AnyCall, request: election_pb2.ProclaimRequest | election_pb2.ResignRequest
     ) -> election_pb2.LeaderKey:
-        """Return the request's leader key, with its lease renewed or a new one granted (B4)."""
+        """Return `request.leader` after renewing its lease, or granting one if it has none."""
         if not request.HasField("leader"):
             raise errors.RequestError(MISSING_LEADER)
         leader = request.leader
@@ -149,8 +149,8 @@ class ElectionService:
             self._guard.discard(stream)
 
     async def _observe(self, stream: AnyStream, prefix: bytes) -> None:
-        """Send each leader until the call ends. A leader that was replaced before it was read is
-        skipped; the absence of a leader isn't reported."""
+        """Stream the key and value of each successive election leader until the call ends. A
+        short-lived leader may be skipped. Nothing is sent while there is no leader."""
         while True:
             response = await self._client.range_(stream, oldest_participant(prefix))
             header = response.header
@@ -180,7 +180,7 @@ class ElectionService:
         return None
 
     async def _follow(self, stream: AnyStream, key: bytes, revision: int) -> None:
-        """Send each later value of this leader, until its key is deleted."""
+        """Stream each new value of the election leader's `key`, until the key is deleted."""
         request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
         with closing(self._client.watch(stream, request)) as watch:
             async for response in watch:

@@ -27,7 +27,7 @@ Caller = AnyCall | AnyStream
 
 
 class LocalClient:
-    """Sends requests on behalf of the `caller` argument. All methods raise `RequestError`."""
+    """An in-process KV and Lease client that acts with the identity of a gRPC call (`caller`)."""
 
     def __init__(
         self, member: MemberLoop, kv: KVService, lease: LeaseService, access: Access
@@ -42,7 +42,7 @@ class LocalClient:
         return rpc_pb2.TxnResponse.FromString(reply)
 
     async def clean_up(self, caller: Caller, request: rpc_pb2.TxnRequest) -> None:
-        """Run a transaction that is exempt from prefix rules."""
+        """Run a transaction that undoes a failed call. Limits on key prefixes don't apply to it."""
         await self._request(caller, self._kv.txn, request, CleanUpCall)
 
     async def range_(self, caller: Caller, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
@@ -60,7 +60,7 @@ class LocalClient:
         return rpc_pb2.LeaseGrantResponse.FromString(reply).ID
 
     async def renew(self, caller: Caller, lease_id: int) -> None:
-        """Renew a lease once. Whether the lease exists is checked when it is used."""
+        """Send one keep-alive for a lease. A missing lease is not an error."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
         stream = LocalStream(caller.metadata, caller.remote, _once(request.SerializeToString()))
         with suppress(RequestError):
@@ -83,10 +83,9 @@ async def _once(body: bytes) -> AsyncIterator[bytes]:
 
 
 class LocalWatch:
-    """An in-process watch: an iterator over the hub's responses that have events.
+    """An in-process watch: an iterator over the watch responses that contain events.
 
-    Ends when a compaction has cancelled the watcher. Raises `RequestError` if it has failed.
-    """
+    Ends if a compaction cancels the watch. Raises `RequestError` if the watch fails."""
 
     def __init__(self, member: MemberLoop, request: rpc_pb2.WatchCreateRequest) -> None:
         self._member = member

@@ -37,7 +37,7 @@ class LockService:
         yield task_method(PREFIX + "Unlock", interceptor, lock_pb2.UnlockRequest, self.unlock, size)
 
     async def lock(self, call: AnyCall, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
-        """Wait for the lock. Locking again with the lease that holds it changes nothing (L3)."""
+        """Wait for the lock. Returns at once for its holder (spec/concurrency.md L3)."""
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
@@ -65,7 +65,7 @@ class LockService:
     async def unlock(
         self, call: AnyCall, request: lock_pb2.UnlockRequest
     ) -> lock_pb2.UnlockResponse:
-        """Delete the lock's key, without checking its owner (L6)."""
+        """Delete the lock's key, without checking its owner (spec/concurrency.md L6)."""
         deleted = await self._client.delete(call, request.key)
         return lock_pb2.UnlockResponse(header=deleted.header)
 

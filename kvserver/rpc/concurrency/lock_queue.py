@@ -1,14 +1,11 @@
-"""The queue behind locks and elections (spec/concurrency.md §1).
+"""The waiting queue of a lock or an election (spec/concurrency.md §1).
 
-Participants are keys under a prefix, each attached to its lease. Their order is that of their
-create_revisions; the first one holds the lock or is the leader. Everything is done with ordinary
-requests in the caller's name. A participant leaves the queue when its caller ends or its wait fails
-(B5).
+Each participant is a key under a common prefix, attached to a lease. The key with the lowest
+create_revision holds the lock or is the leader. Keys are written with ordinary requests, as the
+calling user. A participant's key is deleted when its call is cancelled or its wait fails.
 
-Differences from etcd: a caller that ends while its key is being created leaves no key; keys are
-deleted in the name of their caller, so it works with authentication; a compaction doesn't end a
-wait.
-"""
+Unlike in etcd, a call that is cancelled while its key is being created leaves no key, the clean-up
+works with authentication, and a compaction doesn't end a wait."""
 
 from __future__ import annotations
 
@@ -28,7 +25,7 @@ from kvserver.rpc.retries import REPEATED_TEXTS
 from kvserver.transport import Method
 
 SESSION_TTL_SECONDS = 60
-"""The TTL of the lease that the server grants to a caller without one (B4)."""
+"""The TTL of the lease granted to a Lock or Campaign call without one (spec/concurrency.md B4)."""
 
 _Compare = rpc_pb2.Compare
 _Range = rpc_pb2.RangeRequest
@@ -36,7 +33,7 @@ Work = Callable[[Any, Any], Coroutine[Any, Any, Message]]
 
 
 class Participant(NamedTuple):
-    """A participant's place in the queue."""
+    """The key that represents one client in the waiting queue of a lock or an election."""
 
     prefix: bytes
     key: bytes
@@ -49,12 +46,12 @@ def queue_prefix(name: bytes) -> bytes:
 
 
 def participant_key(name: bytes, lease_id: int) -> bytes:
-    """Return the queue prefix plus the lease ID in signed, unpadded lower-case hex (B1)."""
+    """Return a client's key in the queue of a lock: `name/<hex lease>` (spec/concurrency.md B1)."""
     return b"%b/%b" % (name, f"{lease_id:x}".encode())
 
 
 def oldest_participant(prefix: bytes, **bounds: Any) -> rpc_pb2.RangeRequest:
-    """Build the request that reads the oldest participant (B2)."""
+    """Build a request for the oldest key under `prefix`: the lock's holder or election's leader."""
     return _ranked(prefix, _Range.ASCEND, **bounds)
 
 
@@ -71,7 +68,7 @@ def _ranked(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
 
 
 def created_at(key: bytes, revision: int) -> rpc_pb2.Compare:
-    """The condition that the key was created at `revision`; 0 means that it doesn't exist."""
+    """Build a compare: the key's create_revision equals `revision` (0: the key doesn't exist)."""
     return _Compare(
         key=key, target=_Compare.CREATE, result=_Compare.EQUAL, create_revision=revision
     )
@@ -96,14 +93,14 @@ def deletion(participant: Participant) -> rpc_pb2.TxnRequest:
 
 
 class LockQueue:
-    """Adds participants to queues, waits for their turn and removes them. Owner: the loop."""
+    """Manages the waiting queues of locks and elections. Owner: the event loop."""
 
     def __init__(self, client: LocalClient) -> None:
         self.client = client
         self._leaving: set[asyncio.Task[Any]] = set()
 
     async def session(self, call: AnyCall, lease_id: int) -> int:
-        """Renew and return the caller's lease, or grant a new one if it has none (B4)."""
+        """Renew lease `lease_id` and return its ID. If it is 0, grant a new lease instead."""
         if not lease_id:
             return await self.client.grant(call, SESSION_TTL_SECONDS)
         await self.client.renew(call, lease_id)
@@ -112,8 +109,8 @@ class LockQueue:
     async def enter(
         self, call: AnyCall, participant: Participant, request: rpc_pb2.TxnRequest
     ) -> rpc_pb2.TxnResponse:
-        """Run the transaction that creates the participant's key. If the caller ends meanwhile, the
-        key is deleted again."""
+        """Join a lock's queue by running `request`, the transaction that creates the participant's
+        key. If the call is cancelled meanwhile, the key is deleted again."""
         txn_task = asyncio.ensure_future(self.client.txn(call, request))
         try:
             return await asyncio.shield(txn_task)
@@ -133,7 +130,7 @@ class LockQueue:
     async def queued(
         self, call: AnyCall, participant: Participant, *, has_own_lease: bool
     ) -> AsyncIterator[None]:
-        """Leave the queue if the block fails or is cancelled (B5)."""
+        """Delete the participant's key if the `async with` body fails or is cancelled."""
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
@@ -146,8 +143,8 @@ class LockQueue:
     async def _leave_before_retry(
         self, call: AnyCall, participant: Participant, has_own_lease: bool
     ) -> None:
-        """Leave the queue before the client retries. If the key may remain and a retry might not
-        find it again, raise an error that clients don't retry."""
+        """Delete the participant's key before the client retries its call. If the deletion fails
+        and a retry might create a second key, raise an error that clients don't retry."""
         try:
             await self.client.clean_up(call, deletion(participant))
         except errors.RequestError as error:
@@ -158,13 +155,10 @@ class LockQueue:
     async def wait(
         self, call: AnyCall, participant: Participant, *, serializable: bool = False
     ) -> None:
-        """Return when no participant is before `participant`. Each waits for its direct predecessor
-        only, and checks again when that one has left (B3).
+        """Wait until `participant` is first in the queue of its lock (spec/concurrency.md B3).
 
-        `serializable` saves the ReadIndex rounds for a caller that makes a linearizable read
-        afterwards. This member has applied the creation of the key, so it knows all predecessors;
-        if it lags, it only sees them leave later.
-        """
+        `serializable` reads the queue locally, without ReadIndex. That is safe: this member has
+        applied the participant's key, so it knows all earlier keys."""
         while True:
             bound = participant.revision - 1
             request = _ranked(participant.prefix, _Range.DESCEND, max_create_revision=bound)
@@ -175,8 +169,7 @@ class LockQueue:
             await self._wait_for_deletion(call, response.kvs[0].key, response.header.revision)
 
     async def _wait_for_deletion(self, call: AnyCall, key: bytes, revision: int) -> None:
-        """Return when the key that existed at `revision` is deleted, or when a compaction makes
-        that impossible to find out."""
+        """Wait until `key` is deleted after `revision`, or until that revision is compacted."""
         request = rpc_pb2.WatchCreateRequest(
             key=key, start_revision=revision + 1, filters=[rpc_pb2.WatchCreateRequest.NOPUT]
         )
@@ -185,7 +178,7 @@ class LockQueue:
                 return
 
     def leave(self, call: AnyCall, participant: Participant) -> None:
-        """Delete the key without waiting for it, even when the caller has gone."""
+        """Delete the participant's key in the background, even if its call has been cancelled."""
         task = asyncio.ensure_future(self._leave(call, participant))
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
@@ -198,8 +191,8 @@ class LockQueue:
 def task_method(
     path: str, interceptor: Interceptor, message: type[Message], work: Work, request_bytes_max: int
 ) -> Method:
-    """Build a unary method that runs as a task. Errors of inner calls become UNKNOWN with their
-    text (spec/wire-api.md §5.2); the interceptor's errors keep their code."""
+    """Build a unary RPC method from the coroutine function `work`. A `RequestError` raised by
+    `work` is sent with the gRPC code UNKNOWN, as in etcd (spec/wire-api.md §5.2)."""
 
     def begin(call: AnyCall, body: bytes) -> Any:
         return work(call, parse(message, body))

@@ -1,4 +1,4 @@
-"""Counts requests by key, only while a client asks for the counts."""
+"""Finds the most requested keys. Requests are counted only while a client waits for the result."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class BusyKeys:
         self._loop = loop
         self._methods: list[Method] = []
         self._handlers: list[Any] = []
-        """The original handlers, while counting handlers replace them."""
+        """The RPC methods' original handlers, saved while wrappers that count replace them."""
         self._counts: list[Counter[KeyUse]] = []
-        """One counter for each waiting caller."""
+        """Request counts by key: one counter for each `count` call in progress."""
 
     def observe(self, methods: Iterable[Method]) -> None:
-        """Choose the methods whose requests can be counted."""
+        """Register the RPC methods whose requests `count` will count."""
         self._methods = [method for method in methods if method.path in REQUESTS]
 
     def count(self, seconds: float, report: Callable[[Counter[KeyUse]], None]) -> None:
@@ -82,7 +82,7 @@ class BusyKeys:
 
 
 def _uses(request: Any) -> Iterator[KeyUse]:
-    """Yield the keys of a request. For a transaction, only the success branch counts."""
+    """Yield the keys that a request reads or writes; for a transaction, in its success branch."""
     is_txn = isinstance(request, rpc_pb2.TxnRequest)
     for item in _operations(request.success) if is_txn else (request,):
         end = b"" if isinstance(item, rpc_pb2.PutRequest) else item.range_end
@@ -91,7 +91,7 @@ def _uses(request: Any) -> Iterator[KeyUse]:
 
 
 def _operations(branch: Iterable[rpc_pb2.RequestOp]) -> Iterator[Any]:
-    """The operations of a branch, with both branches of nested transactions."""
+    """Yield the operations of a transaction's branch, including all of nested transactions."""
     for item in branch:
         kind = item.WhichOneof("request")
         if kind == "request_txn":

@@ -31,7 +31,7 @@ class ReadTimes:
         self._counters = counters
         self._warning_seconds = warning_seconds
         self.quick_seconds = min(QUICK_SECONDS, warning_seconds)
-        """Duration below which a single-key read is only counted (`RequestTimes.quick_reads`)."""
+        """A single-key read faster than this is only counted, in `RequestTimes.quick_reads`."""
         self._ranges = times.range_(True)
         self._range_requests = times.request("Range", True)
 
@@ -43,8 +43,8 @@ class ReadTimes:
         reply: bytes | list[bytes],
         kv_count: int = 0,
     ) -> None:
-        """Record a Range that has just been answered. A multi-part reply needs `kv_count`, because
-        it may be too long to decode. Hot path."""
+        """Record the duration of a Range request, and log it if it was slow. `kv_count` is the
+        number of keys in the reply; it is needed only if `reply` is a list of parts."""
         now = self.now()
         self._ranges.observe(now - began)
         self._range_requests.observe(now - arrived)
@@ -57,7 +57,7 @@ class ReadTimes:
             self._warn(request, now - arrived, response=response)
 
     def note_txn(self, request: rpc_pb2.TxnRequest, arrived: float, reply: bytes) -> None:
-        """Record a read-only transaction that has just been answered."""
+        """Record the duration of a read-only transaction, and log it if it was slow."""
         took = self.now() - arrived
         self.times.request("ReadonlyTxn", True).observe(took)
         if took > self._warning_seconds:

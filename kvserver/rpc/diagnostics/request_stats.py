@@ -18,7 +18,7 @@ from kvserver.wire.decoding import decode_request
 
 M = TypeVar("M", bound=Message)
 UNKNOWN = -1
-"""The count and size that are logged for methods that have none."""
+"""The placeholder that is logged if an RPC method has no item count or size to report."""
 LINES_PER_SECOND_MAX = 10
 CONTENT_CHARS_KEPT = 300
 
@@ -50,7 +50,7 @@ COUNTED: dict[str, tuple[type[Message], type[Message], Count]] = {
 
 
 BUSY_KEYS: Final = "/keydeckpb.Clients/BusyKeys"
-"""A method that isn't logged as slow, because the client chooses its duration."""
+"""An RPC method that is never logged as slow, because the client chooses its duration."""
 
 
 class LogRateLimiter:
@@ -92,7 +92,7 @@ class RequestStats:
         *,
         logs_all: bool = False,
     ) -> None:
-        """Create the logger. A threshold of 0 disables warnings. `recent` collects slow calls."""
+        """`warning_seconds` of 0 disables the warnings. `recent` collects the slow calls."""
         self._clock = clock
         self._log = log
         self._warning_seconds = warning_seconds

@@ -33,7 +33,7 @@ SERVER_FAULTS = frozenset({2, 4, 12, 13, 14, 15})
 
 
 class Tracing:
-    """Wraps methods to create a span for each sampled call."""
+    """Wraps RPC methods to create an OpenTelemetry span for each sampled call."""
 
     def __init__(self, config: Config, log: Logger) -> None:
         try:

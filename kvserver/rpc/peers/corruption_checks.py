@@ -68,7 +68,7 @@ class CorruptionChecks:
     # -- at startup
 
     async def check_before_start(self) -> None:
-        """Compare this member's hash with the others' (C1). Raises `FatalError` on a mismatch."""
+        """Compare this member's KV hash with its peers'. Raises `FatalError` on a mismatch."""
         local_id = self._member.member_id
         self._log.info("starting initial corruption check", local_member_id=format_id(local_id))
         local_hash = await local_store_hash(self._member, 0)
@@ -96,7 +96,7 @@ class CorruptionChecks:
     # -- while this member leads
 
     async def check_members(self) -> None:
-        """Compare the current data of all members at one revision."""
+        """Compare all members' KV hashes at one revision; a mismatch raises a CORRUPT alarm."""
         member = self._member
         first = await local_store_hash(self._member, 0)
         hashes = await self._peers.ask_all(member.membership.members(), first.revision)
@@ -117,7 +117,7 @@ class CorruptionChecks:
             self._raise_alarm(corrupt_id, first)
 
     async def check_compactions(self) -> None:
-        """Compare the members' compaction hashes, newest first (C3)."""
+        """Compare the hashes that members computed during compactions (spec/maintenance.md C3)."""
         member = self._member
         for local_hash in reversed(tuple(member.store.compactions.hashes)):
             if local_hash.revision <= self._compaction_checked:
@@ -159,5 +159,4 @@ class CorruptionChecks:
 
 
 def _as_peer_hash(local_hash: KVHash) -> PeerHash:
-    """The hash in the form in which other members report theirs."""
     return PeerHash(local_hash.hash, local_hash.compact_revision, local_hash.revision)

@@ -23,7 +23,7 @@ RENEW: Final = "/leases"
 
 
 class LeaseForwarder:
-    """Gives a follower access to the leader's lessor."""
+    """Forwards a follower's lease renewals and TimeToLive requests to the leader."""
 
     def __init__(self, member: MemberLoop, network: PeerNetwork, connections_max: int = 64) -> None:
         """Create a forwarder with at most `connections_max` concurrent requests per member."""
@@ -54,12 +54,10 @@ class LeaseForwarder:
         return _parsed(lease_pb2.LeaseInternalResponse, answer).LeaseTimeToLiveResponse
 
     async def _request(self, path: str, body: bytes) -> PeerResponse | None:
-        """The leader's response with status 200 or 404; None if this member is the leader now.
-        Raises `NoLeader` or `Timeout`.
+        """Send a lease request to the leader and return its response (HTTP 200 or 404). Returns
+        None if this member has become the leader. Raises `NoLeader` or `Timeout`.
 
-        A stalled leader doesn't respond, so the request goes to its successor as soon as that is
-        known.
-        """
+        If the leader changes meanwhile, the request is sent to the new one."""
         member = self._member
         end = member.loop.time() + member.request_timeout_seconds
         attempts: dict[int, asyncio.Task[PeerResponse]] = {}
@@ -87,9 +85,9 @@ class LeaseForwarder:
                 attempt.cancel()
 
     def _targets(self, path: str) -> list[int]:
-        """Return the members to send to: normally the leader, or 0 for none. If Raft is blocked
-        here, the leader may be outdated, so renewals go to all others; only the leader accepts
-        them."""
+        """Return the IDs of the members to forward a lease request to: normally just the leader (0
+        if none). While this member's Raft processing is stalled, it may not know the current
+        leader, so renewals go to all other voters."""
         member = self._member
         if path == RENEW and member.is_blocked(member.clock.monotonic()):
             voters = member.node.conf_state.voters
@@ -97,7 +95,7 @@ class LeaseForwarder:
         return [member.leader]
 
     async def _request_from(self, member_id: int, path: str, body: bytes) -> PeerResponse:
-        """Repeat the request until the member gives a final response."""
+        """POST a lease request to a member, and retry until the HTTP status is 200 or 404."""
         client = self._network.client
         while True:
             known = self._member.membership.get(member_id)

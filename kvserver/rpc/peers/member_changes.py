@@ -81,7 +81,7 @@ class MemberChanges:
             await self._propose(ConfChangeType.UPDATE_NODE, number, encode_conf_context(changed))
 
     async def promote(self, number: int) -> None:
-        """Promote a learner. Only the leader can do this, so another member asks it (§3.4)."""
+        """Promote the learner whose member ID is `number`. A follower asks the leader to do it."""
         end = self._member.loop.time() + self._member.request_timeout_seconds
         while True:
             if self._member.is_leader:

@@ -46,8 +46,8 @@ class PeerHashes:
         return {member.id: found for member, found in zip(peers, hashes, strict=True)}
 
     async def ask(self, member: Member, revision: int) -> PeerHash | None:
-        """The hash of another member. If there is none, the reason is only logged: a member that
-        lags behind or has compacted more isn't corrupt."""
+        """Request another member's KV hash at `revision`. On failure, log the reason and return
+        None: the member may only lag behind or have compacted that revision."""
         reason = "the member has no peer URL"
         for url in member.peer_urls:
             try:

@@ -100,7 +100,7 @@ class AuthService:
         return handler
 
     def _read(self, kind: Kind, message: type[Message]) -> UnaryHandler:
-        """Build a handler that uses ReadIndex instead of a log entry (spec/raft-wire.md W3)."""
+        """Build a read-only Auth RPC's handler, which uses ReadIndex (spec/raft-wire.md W3)."""
 
         def handler(call: AnyCall, body: bytes) -> bytes | None:
             request = parse(message, body)
@@ -148,8 +148,8 @@ class AuthService:
         self._propose(kind, request, call, identity)
 
     def _propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
-        """Validate and propose a request. One that would crash etcd members, or that old ones would
-        apply although it is invalid, must not reach the log (§4)."""
+        """Validate an Auth request and propose it to Raft. Invalid requests must not reach the log:
+        etcd members could crash on them or apply them (spec/auth.md §4)."""
         try:
             if kind is Kind.AUTH_ROLE_GRANT_PERMISSION:
                 checked_permission(request.perm if request.HasField("perm") else None)
@@ -169,7 +169,7 @@ class AuthService:
         self._tasks.start(call, self._authenticate, request)
 
     async def _authenticate(self, request: rpc_pb2.AuthenticateRequest) -> bytes:
-        """Check the password and issue a token. Retries if users or roles changed (§7.1)."""
+        """Check the password and issue an auth token. Retries if users or roles change."""
         store = self._store
         while True:
             await self._member.reads.readable()

@@ -22,7 +22,7 @@ REVISIONS_MAX = 10_000
 
 
 class ChangesService:
-    """Handlers of `keydeckpb.Changes`. Files are read in another thread."""
+    """The gRPC service that tells who wrote a revision and when. It reads files in a thread."""
 
     def __init__(
         self, authors: AuthorLog, interceptor: Interceptor, loop: asyncio.AbstractEventLoop

@@ -35,7 +35,7 @@ COUNT_SECONDS_MAX: Final = 60
 
 
 class ClientsService:
-    """Handlers of `keydeckpb.Clients`. Owner: the event loop."""
+    """The gRPC service that lists and disconnects this member's clients. Owner: the event loop."""
 
     def __init__(
         self,
@@ -115,7 +115,7 @@ class ClientsService:
         return b""
 
     def cancel_watch(self, call: AnyCall, body: bytes) -> bytes:
-        """Cancel a client's watch and notify the client. Most libraries don't create it again."""
+        """Cancel another client's watch and notify that client, which usually won't recreate it."""
         request = parse(clients_pb2.CancelWatchRequest, body)
         for stream, watches in self._watch_streams()[self._connection(request.address).table]:
             if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:
@@ -143,7 +143,7 @@ class ClientsService:
         )
 
     def _watch_streams(self) -> defaultdict[object, list[tuple[StreamingCall, StreamState]]]:
-        """The watch streams by the stream table of their connection."""
+        """Return the open watch streams, grouped by connection (the key is its `StreamTable`)."""
         found: defaultdict[object, list[tuple[StreamingCall, StreamState]]] = defaultdict(list)
         for watches in self._hub.streams:
             if isinstance(watches.output, StreamingCall):  # skip streams of the JSON gateway

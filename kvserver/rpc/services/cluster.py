@@ -54,7 +54,7 @@ class ClusterService:
     # -- changes: answered once they are applied here
 
     def _change(self, message: type[Message], change: Work) -> UnaryHandler:
-        """Return a handler whose task outlives the call, because a change may be partly done."""
+        """Build a membership change's handler, which continues if the call is cancelled."""
         return lambda call, body: self._tasks.start(
             call, change, parse(message, body), outlives_call=True
         )

@@ -20,7 +20,7 @@ from kvserver.version import minor_version
 
 PATH = "/etcdserverpb.Maintenance/Downgrade"
 VERSION = re.compile(r"v?([0-9]{1,18})\.([0-9]{1,18})(?:\.[0-9]+(?:[-+].*)?)?")
-"""Matches a version. The patch release is ignored (W1)."""
+"""Matches a downgrade's target version. The patch number is ignored (spec/maintenance.md W1)."""
 Action = rpc_pb2.DowngradeRequest.DowngradeAction
 
 
@@ -30,8 +30,6 @@ class UnknownAction(errors.RequestError):
 
 
 class DowngradeService:
-    """The handler of `Maintenance.Downgrade`. Owner: the loop."""
-
     def __init__(self, member: MemberLoop, interceptor: Interceptor) -> None:
         self._member = member
         self._interceptor = interceptor
@@ -65,7 +63,7 @@ class DowngradeService:
             raise UnknownAction
 
     async def _validate(self, text: str) -> str:
-        """The target version, such as "3.6.0", if a downgrade to it is possible (W2)."""
+        """Check that the cluster can be downgraded to version `text`; return it, as in "3.6.0"."""
         match = VERSION.fullmatch(text)
         if match is None:
             raise errors.WrongDowngradeVersionFormat

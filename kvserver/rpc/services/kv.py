@@ -1,8 +1,7 @@
 """The KV service: validates requests, then proposes writes and serves reads (spec/kv.md).
 
-Checks come in the order of spec/kv.md §4. A plain `Put` costs no task and no future: its call
-waits in the member's table until the entry is applied.
-"""
+Checks run in the order of spec/kv.md §4. For speed, a `Put` creates no task or future: the member
+keeps the call and answers it when the Raft entry is applied."""
 
 from __future__ import annotations
 
@@ -128,8 +127,8 @@ class KVService:
         return None
 
     def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
-        """Check a transaction's ranges before it is proposed. etcd members before 3.7 skip them,
-        and would apply the writes although a range fails here (spec/raft-wire.md W4)."""
+        """Check the permissions and revisions of a transaction's reads before proposing it. etcd
+        before 3.7 would apply the writes even if a read fails (spec/raft-wire.md W4)."""
         if self._member.membership.rules_version() >= (3, 7):
             return
         txn = request.message() if isinstance(request, PlainTxn) else request
@@ -174,7 +173,7 @@ class KVService:
         return self._read(call, lambda: self._read_range(call, request, arrived))
 
     def _get(self, key: bytes, body: bytes, arrived: float) -> bytes:
-        """Answer a plain get, whose encoded request is `body`."""
+        """Answer a simple single-key Range request. `body` is the encoded request."""
         revision, found = self._store.get(key)
         reply = self._member.header(revision) + found
         took = self._times.now() - arrived
@@ -187,8 +186,8 @@ class KVService:
         return reply
 
     def _read(self, call: AnyCall, answer: Callable[[], bytes | None]) -> bytes | None:
-        """Run a linearizable read. One ReadIndex round may confirm thousands of large ranges, so
-        they are answered one at a time, with pauses for other work."""
+        """Run `answer` as a linearizable read. The reads that one ReadIndex round confirms run one
+        at a time, with pauses, so that they don't block the event loop."""
 
         def answer_in_turn() -> bytes | None:
             if not self._turns.count():
@@ -238,15 +237,15 @@ class KVService:
         return None
 
     def _permit_read(self, call: AnyCall | AnyStream, request: Any, is_new: bool = True) -> None:
-        """Check permissions and prefix rules. Rate limits count the read only if `is_new`."""
+        """Check a read's permissions and prefix rules. Rate limits count it only if `is_new`."""
         if self._auth.is_enabled:
             self._access.permit(call, request)
         if self._rules is not None and self._rules.limits_reads and is_new:
             self._rules.check_read(request, self._access.identity(call).username)
 
     def _check_revision(self, revision: int) -> None:
-        """Discard a result that was read in slices if permissions may have changed meanwhile
-        (spec/kv.md §4.7)."""
+        """Raise `AuthOldRevision` if the auth revision is no longer `revision`, that is, if
+        permissions may have changed during a long read (spec/kv.md §4.7)."""
         if self._auth.is_enabled and self._auth.revision != revision:
             raise errors.AuthOldRevision
 

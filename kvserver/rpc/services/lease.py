@@ -1,9 +1,7 @@
-"""The Lease service: proposes grants and revocations, and sends other requests to the primary
-lessor (spec/lease.md).
+"""The Lease service (spec/lease.md). Grants and revocations go through Raft; keep-alives and
+TimeToLive requests are answered by the leader.
 
-A keep-alive is answered without a task or a future unless the lease is past its deadline, has a
-checkpoint to clear, or there is no primary here.
-"""
+For speed, the leader answers an ordinary keep-alive without creating a task or a future."""
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ from kvserver.wire.responses import keep_alive_response
 
 PREFIX: Final = "/etcdserverpb.Lease/"
 APPLIED_WAIT_SECONDS_MAX: Final = 1.0
-"""How long a lease request at the leader waits until committed entries are applied (K7, T3)."""
+"""How long a lease request waits for the leader to apply committed entries (spec/lease.md K7)."""
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
 
@@ -41,7 +39,7 @@ keys it only requires a known caller (spec/lease.md G1, K11, T4, L2)."""
 
 
 class LeaderLeases(Protocol):
-    """A follower's interface to the leader's lessor (K6, T1).
+    """How a follower forwards lease requests to the leader (spec/lease.md K6, T1).
 
     Both methods raise `NoLeader` or `Timeout` if the leader is unreachable, and return None if this
     member has become the leader.
@@ -104,7 +102,7 @@ class LeaseService:
     # -- reads
 
     def leases(self, call: AnyCall, body: bytes) -> bytes:
-        """List the leases from this member's local state (L1)."""
+        """List the leases from this member's local state (spec/lease.md L1)."""
         parse(rpc_pb2.LeaseLeasesRequest, body)
         member = self._member
         ids = member.lessor.leases()
@@ -159,7 +157,7 @@ class LeaseService:
     # -- renewals
 
     async def keep_alive(self, stream: AnyStream) -> None:
-        """Answer each renewal in order (K1), until the client half-closes the stream (K9)."""
+        """Answer keep-alives in order, until the client stops sending (spec/lease.md K1, K9)."""
         interceptor = self._interceptor
         interceptor.open_stream(stream)
         if stream.metadata.get("hasleader") == "true":
@@ -184,7 +182,7 @@ class LeaseService:
             self._guard.discard(stream)
 
     def _may_renew_at_once(self, now: float) -> bool:
-        """Whether a renewal needs neither a permission nor another member."""
+        """Whether this member can renew leases without a permission check or asking its peers."""
         return (
             self._member.lessor.is_primary
             and (self._authorize is None or self._interceptor.is_auth_disabled)
@@ -194,7 +192,7 @@ class LeaseService:
         )
 
     def _renew_at_once(self, stream: AnyStream, bodies: list[bytes]) -> list[bytes]:
-        """Answer requests until one may have to wait or fail; returns the rest. Hot."""
+        """Answer keep-alives from `bodies` until one may wait or fail; return the rest."""
         member = self._member
         now = member.clock.monotonic()
         if not self._may_renew_at_once(now):
@@ -227,7 +225,7 @@ class LeaseService:
             await self._wait_until_primary()
 
     async def renew_here(self, lease_id: int) -> int | None:
-        """Renew a lease locally. Return its TTL, or None if this member may not be primary."""
+        """Renew a lease as leader. Return its TTL, 0 if it is gone, or None if not the leader."""
         member = self._member
         lessor = member.lessor
         if self._may_lack_commit():  # another member may have seen the lease's end
@@ -252,7 +250,7 @@ class LeaseService:
         return None
 
     async def _wait_until_renewable(self, lease_id: int) -> None:
-        """Wait until a lease whose renewal failed can be renewed or no longer exists (K4, K10)."""
+        """Wait until a lease can be renewed again or no longer exists (spec/lease.md K4, K10)."""
         member = self._member
         waiter = FutureWaiter()
         if member.lessor.is_expired(lease_id, member.clock.monotonic()):
@@ -266,7 +264,7 @@ class LeaseService:
     # -- waiting
 
     async def _wait_until_primary(self) -> None:
-        """Wait until this member's lessor is primary; `NoLeader` after the request timeout (K6)."""
+        """Wait until this member manages lease expiry as leader. Raises `NoLeader` on timeout."""
         if self._member.lessor.is_primary:
             return
         if self._promotion is None:  # shared by all waiters
@@ -280,7 +278,7 @@ class LeaseService:
         self._promotion = None
 
     async def _wait_until_applied(self) -> None:
-        """Wait until everything committed is applied here (K7, T3)."""
+        """Wait until this member has applied all committed Raft entries (spec/lease.md K7, T3)."""
         try:
             async with asyncio.timeout(APPLIED_WAIT_SECONDS_MAX):
                 await self._member.reads.caught_up()
@@ -288,12 +286,11 @@ class LeaseService:
             raise errors.TimeoutWaitAppliedIndex from None
 
     def _is_behind(self) -> bool:
-        """Whether there may be committed entries that aren't applied here, including those that
-        only another member knows to be committed."""
+        """Whether the cluster may have committed Raft entries that this member hasn't applied."""
         return bool(self._member.node.observable_commit_index > self._member.applied_index)
 
     def _may_lack_commit(self) -> bool:
-        """Whether another member may know of a commit that this leader doesn't know yet."""
+        """Whether a follower may know that a Raft entry is committed before this leader does."""
         node = self._member.node
         return bool(node.observable_commit_index > node.committed)
 

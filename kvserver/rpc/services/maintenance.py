@@ -59,8 +59,8 @@ class MaintenanceService:
         return self._interceptor.methods(PREFIX, unary, request_bytes_max, {"Status"})
 
     def alarm(self, call: AnyCall, body: bytes) -> None:
-        """Get, activate or deactivate alarms through the Raft log (spec/maintenance.md A5). Changes
-        require an admin (P1)."""
+        """Get, activate or deactivate alarms through the Raft log. Only an admin may change them
+        (spec/maintenance.md A5, P1)."""
         request = parse(rpc_pb2.AlarmRequest, body)
         if request.action != rpc_pb2.AlarmRequest.GET:
             self._access.permit_admin(call)

@@ -31,8 +31,6 @@ T = TypeVar("T")
 
 
 class SnapshotService:
-    """The handler of `Maintenance.Snapshot`. Owner: the loop."""
-
     def __init__(
         self,
         scheduler: Scheduler,
@@ -93,7 +91,7 @@ class SnapshotService:
                 self._thread.submit(file.close)
 
     async def _build(self, builder: ImageBuilder, file: SpoolFile) -> None:
-        """Build the image into `file`, one megabyte ahead of the thread that writes it."""
+        """Write the snapshot in bbolt format to `file`. A thread writes, a megabyte at a time."""
         started = self._loop.time()
         writing = None
         is_complete = False
@@ -135,7 +133,7 @@ class SnapshotService:
 
 
 class SnapshotMessages:
-    """Encodes the messages of one stream, with the number of remaining bytes (N1-N3)."""
+    """Encodes the responses of one Snapshot stream (spec/maintenance.md N1-N3)."""
 
     def __init__(self, size_bytes: int, version: str) -> None:
         self.remaining = size_bytes

@@ -1,9 +1,8 @@
-"""The Watch service: one hub stream per gRPC stream (spec/watch.md).
+"""The Watch service: connects each gRPC stream to the watch hub, which produces the events.
 
-The transport's stream is the hub's sink. While it is not writable no further request is read, so
-neither events nor answers can pile up. The client's half-close ends nothing (W13): the call lasts
-until it is cancelled, the server stops, or a `hasleader` stream has no leader (W14).
-"""
+While a client doesn't read its responses, its requests aren't read either, so no output piles up. A
+stream stays open after the client stops sending. It ends when it is cancelled, the server stops, or
+a required leader is lost (spec/watch.md W13, W14)."""
 
 from __future__ import annotations
 
@@ -25,21 +24,19 @@ from kvserver.watch.stream import WatchStream
 
 PATH: Final = "/etcdserverpb.Watch/Watch"
 PROGRESS_JITTER: Final = 0.1
-"""Maximum random fraction that is added to a stream's progress interval (G1)."""
+"""Maximum random fraction added to the interval of progress notifications (spec/watch.md G1)."""
 
 Authorize = Callable[[AnyStream, bytes, bytes], None]
 """Raises `RequestError` when the stream's user may not read [key, end) (spec/watch.md A1)."""
 
 OnCreate = Callable[[AnyStream, rpc_pb2.WatchCreateRequest], None]
-"""Called for every request to create a watch, whatever its result."""
+"""A callback for every request to create a watch, whether or not the request succeeds."""
 
 _CODE_NAMES: Final = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
-"""Spelling of the codes in the reason of a refused watch."""
+"""Names of gRPC status codes, as they appear in the `cancel_reason` of a refused watch."""
 
 
 class WatchMember(Protocol):
-    """The part of the member that the service uses."""
-
     @property
     def hub(self) -> WatchHub: ...
 
@@ -47,7 +44,7 @@ class WatchMember(Protocol):
     def loop(self) -> asyncio.AbstractEventLoop: ...
 
     def schedule_hub(self) -> None:
-        """Schedule the hub's `step`, and repeat it while it returns True."""
+        """Schedule the delivery of pending watch events, in steps, until none are left."""
 
 
 class WatchService:
@@ -119,7 +116,7 @@ class WatchService:
                 await stream.drain()
 
     def _refusals(self, stream: AnyStream) -> Callable[[bytes, bytes], str | None]:
-        """Return a function that gives the reason why a range may not be watched (A1)."""
+        """Return a function of (key, range_end): why the caller may not watch it, or None."""
         authorize = self._authorize
 
         def refusal(key: bytes, end: bytes) -> str | None:
@@ -136,7 +133,7 @@ class WatchService:
 
 
 def progress_interval(configured_seconds: float, log: Logger) -> float:
-    """Return the effective value of `--watch-progress-notify-interval` (G1)."""
+    """Return the effective value of `--watch-progress-notify-interval` (spec/watch.md G1)."""
     if configured_seconds <= 0:
         return WATCH_PROGRESS_INTERVAL_SECONDS
     if configured_seconds < WATCH_PROGRESS_INTERVAL_SECONDS_MIN:
@@ -149,7 +146,7 @@ def progress_interval(configured_seconds: float, log: Logger) -> float:
 
 
 class ProgressTicker:
-    """Triggers a stream's periodic progress notifications (G1)."""
+    """Triggers a watch stream's periodic progress notifications (spec/watch.md G1)."""
 
     __slots__ = ("_handle", "_interval_seconds", "_loop", "_timer", "_watches")
 

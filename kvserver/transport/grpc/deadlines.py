@@ -21,7 +21,7 @@ SLOTS_PER_SECOND: Final = 100
 TIMER_SECONDS: Final = 0.001
 """The resolution of uvloop's timers, which may fire this much too early."""
 WRITE_GRACE_SECONDS: Final = 1.0
-"""Delay after its deadline until the server ends a write, so that the client times out first."""
+"""How long after its deadline the server fails a write RPC, so that the client times out first."""
 
 
 def expiry_seconds(method: Method, timeout_seconds: float) -> float:
@@ -50,7 +50,7 @@ class DeadlineWheel:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, deadline: float, call: Expiring) -> set[Expiring]:
-        """Add `call` to its deadline's slot. Remove it from the returned slot when it ends."""
+        """Expire `call` at `deadline`. To cancel that, remove the call from the returned set."""
         number = int(deadline * SLOTS_PER_SECOND) + 1
         slot = self._slots.get(number)
         if slot is None:

@@ -34,7 +34,7 @@ def message_head(size: int) -> bytes:
 
 
 def message_length(data: bytes, at: int) -> int:
-    """The length of the message whose prefix begins at `at`."""
+    """Return the length of the gRPC message whose 5-byte prefix is at offset `at`."""
     return data[at + 1] << 24 | data[at + 2] << 16 | data[at + 3] << 8 | data[at + 4]
 
 

@@ -83,5 +83,5 @@ class Method:
         self.on_handled: Callable[[float], None] | None = None
         """Optional callback for the duration of each unary call, in seconds."""
         self.write_timeout_text = ""
-        """Optional error text. If set, an expired call ends with UNAVAILABLE and this text, because
-        clients would retry it after DEADLINE_EXCEEDED."""
+        """Set for RPC methods that write: a call past its deadline fails with UNAVAILABLE and this
+        text. DEADLINE_EXCEEDED would make clients repeat the write."""

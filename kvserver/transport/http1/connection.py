@@ -35,7 +35,7 @@ WEBSOCKET = "kvserver.transport.http1.websocket"
 OPTIONS_MAX = 32
 """Maximum number of options that are read from a `Connection` header."""
 Queued = tuple[HttpRequest | HttpResponse, bool]
-"""A request or its error response, and whether the connection stays open."""
+"""A pipelined request (or the error response for it), and whether to keep the connection open."""
 
 
 class Http1Connection(asyncio.Protocol):
@@ -61,7 +61,7 @@ class Http1Connection(asyncio.Protocol):
         self._handshake: HttpRequest | None = None
         self._wants_upgrade = False
         self._head_bytes = 0
-        """Bytes received since the last head or body part. The parser may buffer all of them."""
+        """Bytes received since the parser last completed the headers or a part of the body."""
         self._reset_message()
 
     def start(self) -> None:
@@ -89,7 +89,7 @@ class Http1Connection(asyncio.Protocol):
             self._input.feed(data)
 
     def _parse_bytes_max(self) -> int:
-        """Return how many bytes to parse at once: the rest of a body, or a few request heads."""
+        """Return how much input to parse in one step: the rest of a body, or a few requests."""
         limits = self.context.limits
         if len(self._queue) >= limits.http_pipelined_max:
             return 0
@@ -261,8 +261,8 @@ class Http1Connection(asyncio.Protocol):
         return HttpRequest(method, path, query, self._headers, body, self.remote, chunks)
 
     def _upgrade(self, request: HttpRequest, rest: bytes) -> None:
-        """Start the upgrade to WebSocket. The first upgrade imports the module in a thread, because
-        that takes 50 ms; an `import` statement would block until then."""
+        """Switch this connection to WebSocket; `rest` is the input after the request. The WebSocket
+        module is imported in a thread on first use, because that takes 50 ms."""
         if self.context.has_websocket_module:
             self._become_websocket(request, rest)
             return
@@ -340,7 +340,7 @@ class Http1Connection(asyncio.Protocol):
         self._arm_idle()
 
     async def _answer(self, item: HttpRequest | HttpResponse, keep_alive: bool) -> bool:
-        """Sends one response. Returns whether the connection stays open."""
+        """Respond to a queued request, or send a queued error. Return whether to keep alive."""
         if isinstance(item, HttpRequest):
             response = await self.context.respond(item)
             head_only = item.method == "HEAD"
@@ -390,7 +390,7 @@ class Http1Connection(asyncio.Protocol):
         return "\r\n".join([*lines, "", ""]).encode("latin-1", "replace")
 
     def _write_piece(self, piece: bytes) -> bool:
-        """Writes a part of a streamed body directly, before its iterator continues."""
+        """Write a chunk of a streamed response now. Return False if the socket is not ready."""
         # Hot path: runs for every message between members.
         if not (self._is_streaming and self._writable.is_set()) or self.transport.is_closing():
             return False
@@ -411,7 +411,7 @@ def _is_websocket_handshake(request: HttpRequest) -> bool:
 
 
 def _head(line: str, parser: httptools.HttpRequestParser, headers: Mapping[str, str]) -> bytes:
-    """Serialize a parsed request head."""
+    """Serialize a parsed request's first line and headers back to bytes."""
     lines = [f"{line} HTTP/{parser.get_http_version()}"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     return "\r\n".join([*lines, "", ""]).encode("latin-1")

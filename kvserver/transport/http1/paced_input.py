@@ -1,8 +1,7 @@
-"""Input of an HTTP/1.1 or WebSocket connection, parsed in slices.
+"""Passes the input of an HTTP/1.1 or WebSocket connection to its parser, a little at a time.
 
-Invariant: the socket is read only while no input is buffered here, so the kernel's buffers slow
-down a fast client. Owner: the event loop.
-"""
+Invariant: the socket is read only while no input is buffered, so the kernel's buffers slow down a
+fast client. Owner: the event loop."""
 
 from __future__ import annotations
 
@@ -46,7 +45,6 @@ class PacedInput:
         self.resume()
 
     def take_rest(self) -> bytes:
-        """Remove and return the unprocessed input."""
         rest = self._held[self._handled :] if self._held else b""
         self._held, self._handled = b"", 0
         return rest
@@ -56,7 +54,7 @@ class PacedInput:
         self._held = data + self.take_rest()
 
     def resume(self) -> None:
-        """Process the next slice of input, or wait for a turn."""
+        """Parse the next part of the buffered input, now or after other connections have run."""
         if self._awaits_turn:
             return
         used = 0

@@ -28,14 +28,14 @@ from kvserver.transport.http_message import HttpRequest, HttpResponse, close_bod
 PARSED_BYTES = 128
 """Bytes parsed at once. A frame may have only six bytes but costs as much as a request."""
 CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND = 20, 1.0
-"""Limits for frames without content, such as pings. Each costs as much as a request."""
+"""Rate limit for WebSocket frames without content, such as pings."""
 NORMAL, GOING_AWAY, POLICY_VIOLATION, TOO_BIG, INTERNAL = 1000, 1001, 1008, 1009, 1011
 BEARER = "Bearer"
 TOKEN_COOKIE = re.compile(r";[ \t]*token=([^;]*)")
 HANDSHAKE_FIELDS = ("host", "connection", "upgrade", "sec-websocket-key", "sec-websocket-version")
 HANDSHAKE_FIELD_BYTES_MAX = 1024
 PASSED = ("host", "origin", "referer", "sec-fetch-site")
-"""The headers of the handshake that reach the handler; a page can't set any others."""
+"""The WebSocket handshake headers that are passed on to the HTTP handler."""
 
 
 def as_post(request: HttpRequest) -> HttpRequest:
@@ -208,7 +208,8 @@ class WebSocketConnection(asyncio.Protocol):
         self._close(code, reason)
 
     async def _whole_request(self) -> HttpRequest:
-        """Build the handler's request: from the first message if it is unary, else from all."""
+        """Build the POST request for the handler. Its body is all WebSocket messages, or just the
+        first for a unary RPC."""
         post = as_post(self._request)
         if self._context.wants_body_stream("POST", post.path):
             return post._replace(chunks=self._body)

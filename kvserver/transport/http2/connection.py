@@ -68,7 +68,7 @@ class Http2Connection(asyncio.Protocol):
         self._turns = context.turns
         self._held = b""
         self._handled = 0
-        """Number of processed bytes in `_held`. It avoids copying the rest for each slice."""
+        """The offset up to which the buffered input (`_held`) has been processed."""
         self._awaits_turn = False
         self._is_parsing = False
         self._has_settings = False
@@ -141,7 +141,7 @@ class Http2Connection(asyncio.Protocol):
         self._resume_input()
 
     def _resume_input(self) -> None:
-        """Process the held input; when it is empty, read from the socket again."""
+        """Process buffered input; once none is left, read from the socket again."""
         if self._is_parsing or self._awaits_turn:
             return
         writer = self.writer
@@ -175,7 +175,7 @@ class Http2Connection(asyncio.Protocol):
             writer.flush()
 
     def _handle_frames(self, data: bytes, position: int) -> int:
-        """Handle one slice of whole frames. Returns the position of the next frame."""
+        """Handle a limited number of frames from offset `position`. Return the next offset."""
         size = len(data)
         turns, writer, requests = self._turns, self.writer, self.requests
         slice_end = position + SLICE_BYTES
@@ -229,7 +229,7 @@ class Http2Connection(asyncio.Protocol):
         self._close()
 
     def begin_drain(self) -> None:
-        """Start a graceful shutdown. New streams are refused once the client answers the ping."""
+        """Start a graceful shutdown: send GOAWAY and a ping; refuse new streams after its ack."""
         if self.table.is_draining or self.writer.closing:
             return
         self.table.is_draining = True
@@ -265,7 +265,7 @@ class Http2Connection(asyncio.Protocol):
             self._linger = self._context.loop.call_later(LINGER_SECONDS, transport.abort)
 
     def _cancel_streams(self) -> None:
-        """Cancel the streams in slices, because each may have a task that ends now."""
+        """Cancel all open streams, a few at a time, so that the event loop isn't blocked."""
         streams = self.table.streams
         for _ in range(min(len(streams), STREAMS_CANCELLED_PER_TURN)):
             _, stream = streams.popitem()

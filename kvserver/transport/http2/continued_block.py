@@ -21,16 +21,16 @@ class ContinuedBlock:
         self._fields_left = 2 * limits.header_fields_max
         self._plain = bytearray()
         self._rest = b""
-        """The start of an integer that continues in the next fragment."""
+        """The first bytes of an HPACK integer that continues in the next frame."""
         self._strings_left = 0
-        """Number of strings that the current field still needs."""
+        """How many strings (name, value) of the current header field are still to be read."""
         self._string = bytearray()
         self._string_bytes_left = 0
         self._is_huffman = False
         self._huffman_state = 0
 
     def feed(self, fragment: bytes) -> None:
-        """Decode the next fragment. Raises ConnectionFault."""
+        """Decode the header block's fragment from the next frame. Raises ConnectionFault."""
         data, position = self._rest + fragment, 0
         try:
             while position < len(data):
@@ -50,7 +50,7 @@ class ContinuedBlock:
             raise ConnectionFault(ENHANCE_YOUR_CALM, "header block too long")
 
     def finish(self) -> bytes:
-        """Return the block without Huffman coding. Raises ConnectionFault."""
+        """Return the whole header block without Huffman coding. Raises ConnectionFault."""
         if self._rest or self._strings_left:
             raise ConnectionFault(COMPRESSION_ERROR, "malformed header block")
         return bytes(self._plain)

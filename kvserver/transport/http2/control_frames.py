@@ -15,7 +15,7 @@ from kvserver.transport.http2.stream_table import StreamTable
 
 
 class ControlFrames:
-    """The control frames of one connection. Owner: the event loop."""
+    """Handles a connection's SETTINGS, PING and other frames that carry no request data."""
 
     def __init__(self, table: StreamTable) -> None:
         limits = table.limits

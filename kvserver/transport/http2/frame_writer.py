@@ -58,12 +58,13 @@ class FrameWriter:
         self.stream_messages = 0
         """Number of messages that streaming calls have sent and received."""
         self.unsent_bytes = 0
-        """Queued DATA of all streams."""
+        """Total size of the response data that is queued in the connection's streams."""
         self.closing = False
         self.write_paused = False
         """Whether the socket is full or a thread is writing to it."""
         self.output_seen = False
-        """Whether HEADERS or DATA were sent since the last ping, which allows another ping."""
+        """Whether HEADERS or DATA were sent since the client's last ping; if so, it may ping
+        again."""
         self._out: list[bytes | memoryview] = []
         self.pending_bytes = 0
         self.is_flush_due = False
@@ -99,7 +100,7 @@ class FrameWriter:
             self.emit(frames.frame(frames.CONTINUATION, last, stream_id, piece))
 
     def emit_reply(self, stream: Http2Stream, body: bytes) -> bool:
-        """Emit HEADERS, DATA and OK trailers together. Return False if a window is too small."""
+        """Send a whole unary response. Return False if it exceeds a flow-control window."""
         size = len(body) + 5
         if (
             size > self.send_window
@@ -134,7 +135,7 @@ class FrameWriter:
         return True
 
     def emit_messages(self, stream: Http2Stream, messages: bytes, count: int) -> bool:
-        """Emit `count` framed messages in one DATA frame; False if they have to be queued."""
+        """Send `count` gRPC messages in one DATA frame. Return False if they must be queued."""
         size = len(messages)
         if (
             size > self.send_window
@@ -187,7 +188,7 @@ class FrameWriter:
         return True
 
     def _on_thread_done(self, rest: list[bytes | memoryview]) -> None:
-        """Continue after a thread has sent everything except `rest`."""
+        """Resume writing after a sending thread has finished; `rest` is what it couldn't send."""
         self.is_thread_sending = False
         transport = self.transport
         if transport is None or transport.is_closing():
@@ -213,7 +214,7 @@ class FrameWriter:
     # Flow control
 
     def enqueue(self, stream: Http2Stream, parts: Sequence[bytes]) -> None:
-        """Queue `parts` as DATA, and send as much as the windows allow."""
+        """Queue `parts` as the stream's DATA, and send as much as flow control allows."""
         if stream.queue is None:
             stream.queue = deque()
         stream.queue.extend(parts)
@@ -229,14 +230,13 @@ class FrameWriter:
         stream.queue = None
 
     def window_opened(self, stream: Http2Stream) -> None:
-        """Mark the stream as sendable if it has queued output and an open window."""
+        """Let the stream send again if it has queued output and its flow-control window is open."""
         if stream.queued_bytes and stream.send_window > 0:
             self._sendable.setdefault(stream.stream_id, stream)
             self.pump()
 
     def pump(self) -> None:
-        """Send as much queued DATA as the windows allow, one frame per stream and round. A single
-        stream may fill the whole write."""
+        """Send as much queued DATA as flow control allows, going round robin over the streams."""
         sendable = self._sendable
         limits, frame_bytes = self.limits, self.frame_bytes_max
         is_large = self._threads is not None and self.unsent_bytes >= limits.thread_bytes_min

@@ -42,7 +42,7 @@ WINDOW_BYTES_MAX: Final = 2**31 - 1
 STREAM_ID_MAX: Final = 2**31 - 1
 
 FRAME_HEADER: Final = Struct(">HBBBL")
-"""Length (high 16 bits, low 8 bits), type, flags, stream id with the reserved bit."""
+"""The layout of a frame header: length (16 + 8 bits), type, flags, stream ID."""
 _SETTING: Final = Struct(">HL")
 _U32: Final = Struct(">L")
 
@@ -56,7 +56,7 @@ def header(kind: int, flags: int, stream_id: int, length: int) -> bytes:
 
 
 def uint31_at(data: bytes, at: int) -> int:
-    """Read a stream ID or window increment. When compiled, it avoids `struct`'s allocations."""
+    """Read a 31-bit big-endian integer (a stream ID or window increment) at offset `at`."""
     return (data[at] & 0x7F) << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 

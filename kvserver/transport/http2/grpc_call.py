@@ -104,7 +104,7 @@ class GrpcCall(Http2Stream):
             self.fail(code, message)
 
     def _settle(self, code: int) -> None:
-        """Count the call's result, remove its deadline and break reference cycles."""
+        """Clean up an ended call: count its status `code`, cancel its deadline, drop references."""
         self.done = True
         if self._slot is not None:
             self._slot.discard(self)

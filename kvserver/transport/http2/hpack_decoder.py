@@ -1,19 +1,13 @@
-"""Decodes request header blocks (RFC 7541), and caches the results.
+"""Decodes request header blocks (HPACK, RFC 7541), and caches the results.
 
-Every field has a number that never changes its meaning during a connection: 1-61 for the static
-table, and 62 + n for the n-th entry ever inserted into the dynamic table. HPACK's own indexes
-shift with each insertion; these numbers do not. So there are two caches, each valid by
-construction:
+HPACK's indexes shift with each insertion, so this module gives each table entry a permanent number:
+1-61 in the static table, 62 + n for the n-th entry ever inserted into the dynamic table. Two caches
+hold the resulting `RequestHead`:
 
-- a field list, written as the tuple of its numbers (literals that are not inserted stand for
-  themselves), always means the same `RequestHead`: never invalidated, only bounded;
-- a block that did not change the table means the same until the table changes.
+- by the tuple of a block's entry numbers and literals, valid for the whole connection;
+- by a block's bytes, valid until the dynamic table changes.
 
-`grpc-timeout` isn't part of the list, because clients send a new value with every call. Such a call
-costs one pass over a few bytes and one lookup.
-
-`request_head.py` interprets the fields. Owner: the connection.
-"""
+`grpc-timeout` is left out of the tuple, because it differs in every call. Owner: the connection."""
 
 from __future__ import annotations
 
@@ -30,19 +24,19 @@ Field = tuple[bytes, bytes]
 Decoded = tuple[RequestHead, float | None]
 
 TABLE_BYTES: Final = 4096
-"""Size of the decoder's table. It is the protocol's default, so it isn't announced."""
+"""Size of the HPACK dynamic table. It is the protocol's default, so it isn't announced."""
 FIELD_OVERHEAD_BYTES: Final = 32
 BLOCKS_MAX: Final = 128
 BLOCK_BYTES_MAX: Final = 4096
-"""Maximum size of a cached block, which keeps the caches below about 2 MB."""
+"""Maximum size of a header block that is cached, which keeps the caches below about 2 MB."""
 HEADS_MAX: Final = 256
 _STATIC_LENGTH: Final = 61
 _STATIC: Final[list[Field]] = [(b"", b""), *HeaderTable.STATIC_TABLE]
 _FIRST_DYNAMIC: Final = _STATIC_LENGTH + 1
 EVICTED_MAX: Final = 64
-"""Maximum number of evicted entries that wait to be removed together."""
+"""How many entries evicted from the HPACK table are kept before they are freed in one batch."""
 EVICTING_BYTES: Final = 256
-"""Block size above which evicted entries are removed at once, because they may be long."""
+"""After a header block larger than this, evicted HPACK table entries are freed at once."""
 _TIMEOUT: Final = b"grpc-timeout"
 _VARINT_SHIFT_MAX: Final = 21
 
@@ -90,13 +84,13 @@ class HeaderDecoder:
     def __init__(self, build: HeadBuilder) -> None:
         self._build = build
         self._entries: list[Field] = []
-        """The dynamic table, preceded by evicted entries that the current block may need."""
+        """The HPACK dynamic table, preceded by evicted entries that haven't been freed yet."""
         self._sizes: list[int] = []
-        """The sizes of the entries, kept separately to avoid cache misses."""
+        """The size of each table entry in `_entries`; a separate list is faster to scan."""
         self._first = _FIRST_DYNAMIC
-        """The number of the first entry."""
+        """The permanent number of `_entries[0]`. Table entries are numbered in insertion order."""
         self._oldest = _FIRST_DYNAMIC
-        """The number of the oldest entry that hasn't been evicted."""
+        """The permanent number (in insertion order) of the oldest entry still in the table."""
         self._bytes = 0
         self._bytes_max = TABLE_BYTES
         self._blocks: dict[bytes, Decoded] = {}
@@ -104,12 +98,12 @@ class HeaderDecoder:
 
     @property
     def newest_head(self) -> RequestHead | None:
-        """The head of the newest list of fields."""
+        """Return the request headers that were cached most recently, or None."""
         decoded = next(reversed((self._heads or self._blocks).values()), None)
         return None if decoded is None else decoded[0]
 
     def decode(self, block: bytes) -> Decoded:
-        """Return the request head and its timeout in seconds, if any. Raises ConnectionFault."""
+        """Decode a header block into (headers, timeout in seconds). Raises ConnectionFault."""
         known = self._blocks.get(block)
         if known is not None:
             return known

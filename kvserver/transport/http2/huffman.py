@@ -16,7 +16,7 @@ from hpack.huffman_table import (
 )
 
 Step = tuple[int, bytes, bool]
-"""The next state, the decoded text, and whether a string may end here."""
+"""The result of decoding one byte: next decoder state, output, whether the string may end now."""
 
 
 class HuffmanError(ValueError):
@@ -25,7 +25,7 @@ class HuffmanError(ValueError):
 
 _FAILED: Final = (-1, b"", False)
 _steps: Final[list[list[Step | None]]] = [[] for _ in range(256)]
-"""Cached steps by state and byte. A row is empty until its state is reached."""
+"""Cached results of decoding one byte, by decoder state and byte. Rows are filled on demand."""
 
 
 def _compose(state: int, byte: int) -> Step:
@@ -45,7 +45,7 @@ def decode(data: bytes) -> bytes:
 
 
 def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
-    """Decode a part of a string; return its text and the next state. The first state is 0."""
+    """Decode part of a Huffman string. Return the text and the `state` for the next (first: 0)."""
     complete = True
     parts = []
     for byte in data:

@@ -27,7 +27,7 @@ class PingPolicy:
         self._strikes = 0
 
     def too_many(self, now: float, output_seen: bool, has_streams: bool) -> bool:
-        """Record a ping. Return whether the client has too many strikes."""
+        """Record a client's ping. Return whether it has pinged too often and must be dropped."""
         last, self._last = self._last, now
         if output_seen:
             self._strikes = 0

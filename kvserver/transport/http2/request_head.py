@@ -65,10 +65,10 @@ class RequestHead:
         self.encoding = encoding
         self.content_length = content_length
         self.counted_bytes = 0
-        """The size of the fields beyond `TransportLimits.uncounted_head_bytes`."""
+        """By how much these headers exceed `TransportLimits.uncounted_head_bytes`."""
         self._metadata: Mapping[str, MetadataValue] | None = None
         self.parsed_metadata: Any = None
-        """Cached result of the interceptor for these fields."""
+        """The gRPC metadata as `rpc.Interceptor` parsed it, cached for calls with these headers."""
 
     @property
     def metadata(self) -> Mapping[str, MetadataValue]:
@@ -102,7 +102,7 @@ def list_bytes(fields: Sequence[Field]) -> int:
 
 
 def _pseudo_fields(fields: Sequence[Field]) -> dict[bytes, bytes] | None:
-    """The request's pseudo fields, or None for a malformed list."""
+    """Return the pseudo-headers, such as `:path`, or None if the header list is malformed."""
     pseudo: dict[bytes, bytes] = {}
     regular = False
     for name, value in fields:
@@ -142,7 +142,7 @@ MALFORMED_TIMEOUT: Final = _refused(INTERNAL, "malformed grpc-timeout", status=4
 
 
 class HeadFactory:
-    """Builds heads for one connection."""
+    """Validates the header lists of one connection and turns them into `RequestHead` objects."""
 
     __slots__ = ("_limits", "_methods", "_serve_grpc", "_serve_http")
 

@@ -40,7 +40,7 @@ class RequestReader:
         self._on_first_request = on_first_request
         self._window = table.limits.connection_window_bytes
         self._large_heads: dict[int, int] = {}
-        """Counted header bytes by stream ID. Ended streams are removed at the limit."""
+        """The excess size of unusually large header lists, by stream ID. May have ended streams."""
         self._large_head_bytes = 0
 
     # Header blocks
@@ -115,7 +115,7 @@ class RequestReader:
             self._deliver(call, b"", True)
 
     def _hold_head(self, stream_id: int, size: int) -> bool:
-        """Count a large header list. Return False if the connection's limit is exceeded."""
+        """Count large headers against the connection's memory limit; False if it is exceeded."""
         bytes_max = self._limits.received_bytes_max
         held = self._large_heads
         if self._large_head_bytes + size > bytes_max or len(held) > 2 * len(self._table.streams):

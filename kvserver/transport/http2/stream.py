@@ -22,12 +22,12 @@ class Http2Stream:
     headers_sent = False
     queued_bytes = 0
     unacknowledged_bytes = 0
-    """DATA bytes since the last stream WINDOW_UPDATE."""
+    """Request bytes that haven't been returned to the client by a WINDOW_UPDATE yet."""
     body_bytes = 0
     """Received DATA bytes, counted only if the request has a content-length."""
     queue: deque[bytes | memoryview] | None = None
     trailers: bytes | None = None
-    """Trailers that wait behind the queued output. Empty for a response without trailers."""
+    """Encoded trailers to send after the queued output; empty if the response has none."""
 
     def __init__(self, stream_id: int, head: RequestHead, send_window: int) -> None:
         self.stream_id = stream_id
@@ -43,7 +43,7 @@ class Http2Stream:
         raise NotImplementedError
 
     def take(self, size: int) -> list[bytes | memoryview]:
-        """Remove and return the next `size` queued bytes, at most `queued_bytes`."""
+        """Remove and return the next `size` bytes of queued output (at most `queued_bytes`)."""
         queue = self.queue
         assert queue is not None
         self.queued_bytes -= size

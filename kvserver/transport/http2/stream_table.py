@@ -55,7 +55,8 @@ class StreamTable:
         return stream_id > self.last_stream_id or not stream_id & 1
 
     def hold(self, stream: Http2Stream, growth: int, code: int) -> bool:
-        """Count buffered request bytes. Over the limit, reset the stream and return False."""
+        """Count `growth` more buffered request bytes. Over the connection's limit, reset the stream
+        with error `code` and return False."""
         self.held_bytes += growth
         if self.held_bytes <= self.limits.received_bytes_max:
             return True
@@ -63,7 +64,7 @@ class StreamTable:
         return False
 
     def consumed(self, stream: Http2Stream, size: int) -> None:
-        """Return `size` bytes to the stream's window, with one WINDOW_UPDATE per half window."""
+        """Let the client send `size` more bytes on the stream. WINDOW_UPDATE frames are batched."""
         stream.unacknowledged_bytes += size
         if stream.unacknowledged_bytes * 2 >= self.limits.stream_window_bytes:
             if not stream.ended:
@@ -75,8 +76,8 @@ class StreamTable:
     # The end of a stream
 
     def finish(self, stream: Http2Stream, trailers: bytes) -> None:
-        """End the stream with `trailers`, or with an empty DATA frame if there are none. While
-        output is queued, the stream keeps them and calls this again when it is `drained`."""
+        """End the response with `trailers`, or with an empty DATA frame if there are none. If the
+        stream has queued output, this happens after that output is sent."""
         if stream.queued_bytes:
             stream.trailers = trailers
             return
@@ -127,7 +128,7 @@ class StreamTable:
                 self._on_drained()
 
     def count_control_frame(self, cost: int = 1) -> None:
-        """Count a frame that doesn't advance any request."""
+        """Count a frame without request data, such as PING, against the limit on such frames."""
         if self._limiter.add(cost) and self._limiter.exceeded(
             self.context.loop.time(),
             self.writer.bytes_sent,

@@ -18,14 +18,14 @@ from kvserver.transport.http2 import hpack_encoder
 from kvserver.transport.http2.grpc_call import GrpcCall
 
 MESSAGES_PER_TURN: Final = 32
-"""Number of messages that a handler gets without a pause for other connections."""
+"""How many messages a stream's handler may read before it pauses for other connections."""
 UNJOINED_BYTES_MIN: Final = 1024
-"""Average size below which joining the parts of a message is faster than queueing them."""
+"""If a message's parts are smaller than this on average, they are joined before sending."""
 
 
 class StreamingCall(GrpcCall):
     on_writable: Callable[[], None] | None = None
-    """Callback for when the queue has fallen below the low-water mark. Runs in a later turn."""
+    """Callback for when the output queue has shrunk enough for the handler to send again."""
     _reader: MessageReader | None = None
     _waiter: asyncio.Future[None] | None = None
     _drained: asyncio.Future[None] | None = None
@@ -33,7 +33,7 @@ class StreamingCall(GrpcCall):
     _held_bytes = 0
     _full = False
     _messages_read = 0
-    """Messages since the handler last waited."""
+    """Number of messages that the handler has read since it last yielded to the event loop."""
     _messages: deque[bytes]
 
     def start(self) -> None:
@@ -70,7 +70,7 @@ class StreamingCall(GrpcCall):
         return bodies
 
     def _release(self, count: int, size: int) -> None:
-        """Release the buffer and window of `count` messages that the handler has read."""
+        """Let the client send more, after the handler has read `count` messages of `size` bytes."""
         self._hold(-size)
         credit = self._uncredited
         if self._messages:
@@ -125,7 +125,7 @@ class StreamingCall(GrpcCall):
 
     @property
     def writable(self) -> bool:
-        """Whether to send more: False from the high-water mark down to the low-water mark."""
+        """Whether the output queue is short enough for the handler to send more."""
         return not self._full
 
     def send(self, body: bytes) -> None:

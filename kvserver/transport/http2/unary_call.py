@@ -20,17 +20,16 @@ class UnaryCall(GrpcCall):
     _reader: MessageReader | None = None
     _body: bytes | None = None
     request = b""
-    """The request message, once it is complete."""
     _held_bytes = 0
     is_monitored = False
-    """Whether the end of the call will be reported (slow_calls.py)."""
+    """Whether the call has been found slow, so that it is reported when it ends (slow_calls.py)."""
     on_end: Callable[[int, Sequence[bytes]], None] | None = None
     """Called once with the status code and, for OK, the response's parts (slow_calls.py)."""
     item_count = 0
-    """Number of repeated items in a multi-part response, for the log."""
+    """Number of items, such as keys, in a response that is sent in parts. Used for logging."""
 
     def report_duration(self, report: Callable[[float], None]) -> None:
-        """Report the seconds from now to the end of the call."""
+        """When the call ends, call `report` with the seconds that have passed since now."""
         loop = self.context.loop
         started = loop.time()
         self.on_end = lambda code, parts: report(loop.time() - started)
@@ -122,9 +121,9 @@ class UnaryCall(GrpcCall):
 
 
 def reply_or_join(call: object, parts: list[bytes], item_count: int = 0) -> bytes | None:
-    """Answer an HTTP/2 call with `parts`, without copying them. For another kind of call, or for a
-    single part, returns the response instead. The first and the last part consist of whole fields,
-    and those in between only have repeated items (`slow_calls.CompletedCall`)."""
+    """Send a response that is encoded in several `parts`, without copying, and return None. For an
+    in-process call or a single part, return the joined bytes for the caller to send. The first and
+    last part must be whole protobuf fields, the others only repeated items."""
     if len(parts) == 1 or not isinstance(call, UnaryCall):
         return b"".join(parts)
     call.item_count = item_count
