@@ -13,37 +13,38 @@ from dataclasses import dataclass, field
 
 from kvserver.app.force_new_cluster import rewrite_for_new_cluster
 from kvserver.apply.alarms import Alarms
-from kvserver.auth import AuthStore
+from kvserver.auth.store import AuthStore
 from kvserver.config import Config
 from kvserver.errors import FatalError
-from kvserver.lease import Lessor
-from kvserver.lease.lessor import ttl_seconds_min
+from kvserver.lease.lessor import Lessor, ttl_seconds_min
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
 from kvserver.member.disk.storage import database_sizes, log_defragment
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Member, Membership, cluster_id, member_id
 from kvserver.membership.codec import decode_conf_state, encode_conf_context
 from kvserver.observability.logs import Logger
-from kvserver.raft import (
+from kvserver.raft.codec import encode_conf_change
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import (
     ConfChange,
     ConfChangeType,
     ConfState,
     Entry,
     EntryType,
     HardState,
-    MemoryStorage,
     Snapshot,
 )
-from kvserver.raft.codec import encode_conf_change
 from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
-from kvserver.storage.snap.snapshotter import snapshot_db_name
-from kvserver.storage.wal import Wal, WalMetadata, decode_metadata, encode_metadata, has_segments
+from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
+from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
+from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
+from kvserver.storage.wal.segment import has_segments
+from kvserver.storage.wal.wal import Wal
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +61,7 @@ class NewCluster:
     check: Callable[[int], None] | None = None
     """Raises an error if the member with the given ID has already been bootstrapped."""
     validate: Callable[[], None] = lambda: None
-    """Raises an error for contradictory flags. Not called for a member with data (§2)."""
+    """Raises an error for contradictory flags. Only called if the member has no data yet."""
     is_forced: bool = False
     """Whether --force-new-cluster is set: the member continues alone with its data."""
 
@@ -86,7 +87,7 @@ class Recovered:
     applied_index: int
     snapshot_index: int
     known_members: tuple[Member, ...] = ()
-    """Members of the cluster to join; they aren't in the log yet."""
+    """The members of the cluster that this member is joining, until its own raft log has them."""
 
 
 def recover(
@@ -158,8 +159,8 @@ def map_bytes(quota_bytes: int) -> int:
 
 
 def _choose_ids(new_cluster: NewCluster) -> tuple[int, int, tuple[Member, ...]]:
-    """Return the member ID and cluster ID for a member without data, and the members that it
-    joins."""
+    """Return the member ID, the cluster ID and (if joining) the existing members, for a new
+    member."""
     new_cluster.validate()
     if new_cluster.join is not None:
         joined = new_cluster.join()
@@ -250,9 +251,8 @@ def _reopen(
 def _finish_bootstrap(
     point: StartingPoint, number: int, new_cluster: NewCluster
 ) -> tuple[Member, ...]:
-    """Complete a bootstrap whose log has only its metadata, and return the members of the cluster
-    to join. A crash leaves such a log during the creation of a cluster, or before the leader has
-    sent anything to a new member."""
+    """Complete a first start that was interrupted while the WAL was still empty. `number` is the
+    member ID in the WAL. Return the members of the cluster to join, if any."""
     contents = point.contents
     if point.snapshot or contents.entries:
         return ()

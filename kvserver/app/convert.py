@@ -33,8 +33,8 @@ from kvserver.membership.legacy_image import (
 from kvserver.membership.legacy_requests import apply_legacy, refuse_v2_keys
 from kvserver.membership.membership import Tables
 from kvserver.observability.logs import NULL_LOGGER, Logger
-from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.raft.codec import decode_conf_change
+from kvserver.raft.types import ConfChange, ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.storage.backend.api import AppliedPosition
 from kvserver.storage.backend.environment import LOCK
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -51,11 +51,11 @@ from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.spool import ImageBuilder
 from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database, write_format
-from kvserver.storage.filesystem import FileSystem
-from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
-from kvserver.storage.snap.snapshotter import snapshot_db_name
-from kvserver.storage.wal import has_segments
+from kvserver.storage.filesystem import FileSystem, closing_handle
+from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
+from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
+from kvserver.storage.wal.segment import has_segments
 
 PROGRESS_SECONDS = 5.0
 WRITE_BYTES = 1 << 20
@@ -66,7 +66,7 @@ INDEX_MAX = 2**64
 
 
 class Limits(NamedTuple):
-    """The settings of the member that will run on the directory."""
+    """The configured limits of the member that will run on the converted data directory."""
 
     quota_bytes: int = QUOTA_BYTES_DEFAULT
     learners_max: int = 1
@@ -130,7 +130,7 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
 def _conversion(
     fs: FileSystem, layout: DataDir, log: Logger
 ) -> Iterator[tuple[StartingPoint, str]]:
-    """Lock the WAL, and yield it with the path for the converted database."""
+    """Lock the WAL during a conversion. Yield its contents and the path for the new database."""
     if not has_segments(fs, layout.wal):
         raise FatalError(
             f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {RECOVERY_ADVICE}"
@@ -180,11 +180,8 @@ def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int)
 
 
 def _size_bytes(fs: FileSystem, path: str) -> int:
-    handle = fs.open(path)
-    try:
+    with closing_handle(fs, fs.open(path)) as handle:
         return fs.size(handle)
-    finally:
-        fs.close(handle)
 
 
 # -- bbolt to LMDB
@@ -192,11 +189,8 @@ def _size_bytes(fs: FileSystem, path: str) -> int:
 
 @contextmanager
 def _open_image(fs: FileSystem, path: str) -> Iterator[Image]:
-    handle = fs.open(path)
-    try:
+    with closing_handle(fs, fs.open(path)) as handle:
         yield Image(handle, fs.size(handle), fs.read)
-    finally:
-        fs.close(handle)
 
 
 def _meta(image: Image) -> dict[bytes, bytes]:
@@ -252,7 +246,8 @@ def _import(
 
 
 def _replay(tables: Tables, point: StartingPoint, index: int, limits: Limits) -> Membership:
-    """Write the membership as of entry `index` into tables that have no members."""
+    """Rebuild the membership as of raft entry `index`, and write it into the empty member
+    tables."""
     if point.snapshot is not None and point.snapshot.data:
         store_legacy_membership(tables, decode_legacy_image(point.snapshot.data))
     membership = Membership(tables, limits.learners_max)
@@ -281,8 +276,8 @@ def _apply(entry: Entry, membership: Membership) -> None:
 
 
 def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -> None:
-    """Refuse a database that is too large for the quota, because it would stop the writes of the
-    whole cluster. LMDB needs more space than bbolt for values of one to a few pages."""
+    """Raise an error if the converted database is too large for the quota, because it would stop
+    the whole cluster's writes. LMDB may need more space than bbolt."""
     applied = backend.applied_position.consistent_index
     unapplied = sum(len(entry.data) for entry in point.contents.entries if entry.index > applied)
     size = backend.size_bytes + unapplied
@@ -301,8 +296,8 @@ def _term_at(point: StartingPoint, index: int) -> int:
 
 
 def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
-    """Return the raft configuration for the converted database. After `member update`, etcd 3.5.16
-    lists a learner as a voter; for raft it stays a learner and can't be promoted any more."""
+    """Return the raft configuration for the converted database. A learner that etcd 3.5.16 wrongly
+    lists as a voter after `member update` stays a learner."""
     ids = {member.id for member in membership.members()}
     learners = {member.id for member in membership.members() if member.is_learner}
     if point.snapshot is not None and point.snapshot.data:
@@ -325,8 +320,8 @@ def _save_snapshot(
     position: AppliedPosition,
     membership: Membership,
 ) -> None:
-    """Take a raft snapshot at the applied index. etcd decodes all entries after its snapshot, even
-    applied ones, and may fail at those of earlier cluster versions (spec/raft-wire.md §5)."""
+    """Take a raft snapshot at the applied index, so that etcd doesn't read older entries. It may
+    fail to decode those of earlier cluster versions (spec/raft-wire.md §5)."""
     index = position.consistent_index
     if index <= (point.snapshot.index if point.snapshot else 0):
         return

@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from kvserver.app.bootstrap import Recovered, make_state
 from kvserver.app.cluster_member import ClusterMember
-from kvserver.auth import AuthStore, make_tokens
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
+from kvserver.auth.store import AuthStore
+from kvserver.auth.token_options import make_tokens
 from kvserver.config import Config
 from kvserver.limits import APPEND_BYTES_MAX, APPLY_BYTES_MAX, INFLIGHT_APPENDS_MAX
 from kvserver.member.consensus.raft_messages import RaftInbox
@@ -28,10 +29,10 @@ from kvserver.member.runtime import Runtime, Wakeup
 from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.platform.durations import parse_duration
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Config as RaftConfig
-from kvserver.raft import RawNode, plan_ready
+from kvserver.raft.config import Config as RaftConfig
+from kvserver.raft.plan import plan_ready
+from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.author_log import DISABLED, AuthorLog
@@ -40,7 +41,7 @@ from kvserver.transport.traffic import Traffic
 
 
 class RaftLimits(NamedTuple):
-    """Limits that only tests change."""
+    """Limits of raft that have no flag. Only tests change them."""
 
     append_bytes_max: int = APPEND_BYTES_MAX
     inflight_appends_max: int = INFLIGHT_APPENDS_MAX
@@ -48,7 +49,7 @@ class RaftLimits(NamedTuple):
 
 
 class Dependencies(NamedTuple):
-    """The parts that the simulator replaces."""
+    """The parts of a member that the test simulator replaces, such as network and disk."""
 
     loop: asyncio.AbstractEventLoop
     clock: Clock
@@ -109,7 +110,6 @@ class Core:
         tokens = make_tokens(
             config.auth_token,
             simple_ttl_seconds=config.auth_token_ttl,
-            parse_duration=parse_duration,
             read_file=deps.fs.read_file,
             monotonic=deps.clock.monotonic,
             wall=deps.clock.wall,

@@ -16,7 +16,9 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tls import ClientTls, ServerTls, TlsSettings
 from kvserver.transport import Server as Transport
-from kvserver.transport import TlsSource, address_to_listen_at, host_and_port
+from kvserver.transport.remote import host_and_port
+from kvserver.transport.sockets import address_to_listen_at
+from kvserver.transport.tls import TlsSource
 
 SECURE_SCHEMES = ("https", "unixs")
 
@@ -94,23 +96,15 @@ class Listeners:
                 self._log_listener(kind, url, address, is_secure=url in secure)
 
     def _log_listener(self, kind: str, url: str, address: str, *, is_secure: bool) -> None:
-        log = self._log
-        if kind != "client":
-            log.info(f"serving {kind} traffic", address=address, url=url)
-        elif is_secure:
-            log.info("serving client traffic securely", address=address, url=url)
-        else:
-            log.info(
-                "serving client traffic insecurely; this is strongly discouraged!",
-                address=address,
-                url=url,
-            )
+        message = f"serving {kind} traffic"
+        if kind == "client":
+            message += " securely" if is_secure else " insecurely; this is strongly discouraged!"
+        self._log.info(message, address=address, url=url)
 
     # -- TLS
 
     def _server_tls(self, settings: TlsSettings, *, is_peer: bool) -> ServerTls | None:
-        """Return the TLS settings for a listener, or None if there is no certificate.
-        `config/validate.py` ensures that there are no https URLs in that case."""
+        """Return the TLS settings for a listener, or None if there is no certificate."""
         if settings.is_empty:
             return None
         self._log.info(

@@ -8,7 +8,7 @@ from kvserver.app.bootstrap import NewCluster
 from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
-from kvserver.rafthttp.joining import JoinedCluster, join, refuse_if_bootstrapped
+from kvserver.rafthttp.joining import join, refuse_if_bootstrapped
 from kvserver.tls import ClientTls
 
 
@@ -20,19 +20,13 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
     others = [url for name, known in cluster.items() if name != config.name for url in known]
     joins = config.initial_cluster_state == "existing"
 
-    def join_existing() -> JoinedCluster:
-        return join(config.name, cluster, tls, config.max_learners)
-
-    def check(number: int) -> None:
-        refuse_if_bootstrapped(number, others, tls)
-
     return NewCluster(
         config.name,
         urls,
         config.initial_cluster_token,
         cluster,
-        join=join_existing if joins else None,
-        check=check if others else None,
+        join=(lambda: join(config.name, cluster, tls, config.max_learners)) if joins else None,
+        check=(lambda number: refuse_if_bootstrapped(number, others, tls)) if others else None,
         validate=lambda: refuse_contradictions(config),
         is_forced=config.force_new_cluster,
     )
@@ -54,7 +48,8 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
 
 
 def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve: Resolve) -> None:
-    """Compare the URLs as text first, then by the addresses that they resolve to."""
+    """Raise an error unless the `listed` and `advertised` URLs are equal, as text or as
+    addresses."""
     listed_urls, own_urls = sorted(listed), sorted(advertised)
     if listed_urls == own_urls:
         return
@@ -79,7 +74,7 @@ def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve:
 def _difference(
     own_urls: list[str], listed_urls: list[str], resolved_own: list[str], resolved: list[str]
 ) -> str:
-    """Describes the first difference between two sorted lists, or that their lengths differ."""
+    """Describe how the advertised peer URLs differ from those in `--initial-cluster`."""
     if len(own_urls) != len(listed_urls):
         return f"len([{_quoted(own_urls)}]) != len([{_quoted(listed_urls)}])"
     for a, b in zip(resolved_own, resolved, strict=True):

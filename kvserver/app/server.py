@@ -19,7 +19,6 @@ from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
 from kvserver.config import Config
 from kvserver.errors import FatalError, KeydeckError
-from kvserver.http.failpoints import answer_failpoints
 from kvserver.limits import PEER_DIAL_SECONDS_BASE, QUOTA_BYTES_WARN, SHUTDOWN_GRACE_SECONDS_MIN
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
@@ -39,6 +38,7 @@ from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport import Server as Transport
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
@@ -216,8 +216,8 @@ class MemberServer:
             await self._failpoints.listen_tcp(host or "127.0.0.1", int(port), serve_grpc=False)
 
     async def wait(self, *others: asyncio.Future[None]) -> None:
-        """Wait until this member is removed or one of `others` is done. Raises the member's fatal
-        error, if it has one."""
+        """Wait until this member is removed or fails, or one of the futures passed in completes.
+        Raises the member's fatal error, if it has one."""
         futures = (self._fatal, self._removed, *others)
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if self._fatal.done():
@@ -287,3 +287,8 @@ def freeze_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 1000)
+
+
+async def answer_failpoints(request: HttpRequest) -> HttpResponse:
+    status, text = failpoints.handle_request(request.method, request.path, request.body.decode())
+    return HttpResponse(status, {"Content-Type": "text/plain; charset=utf-8"}, text.encode())

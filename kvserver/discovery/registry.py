@@ -45,6 +45,7 @@ class Registry:
     ) -> None:
         self._client = Client(config)
         self._prefix = f"{ROOT}/{token}"
+        self._members_prefix = f"{self._prefix}/members/".encode()
         self._request_seconds = request_seconds
         self._warn = warn
         self._pause = pause or threading.Event().wait
@@ -53,7 +54,7 @@ class Registry:
         self._client.close()
 
     def size(self) -> int:
-        """The configured size of the cluster."""
+        """Read the expected size of the new cluster from the discovery cluster."""
         request = rpc_pb2.RangeRequest(key=f"{self._prefix}/_config/size".encode())
         response = self._retry(lambda: self._read(request))
         if not response.kvs:
@@ -107,15 +108,11 @@ class Registry:
     def key_of(self, local_id: int) -> bytes:
         return self._members_prefix + format_id(local_id).encode()
 
-    @property
-    def _members_prefix(self) -> bytes:
-        return f"{self._prefix}/members/".encode()
-
     def _read(self, request: rpc_pb2.RangeRequest) -> Any:
         return self._client.read(lambda stubs: stubs.kv.Range, request, self._request_seconds)
 
     def _retry(self, call: Callable[[], T]) -> T:
-        """Retry until the registry responds: it may be starting together with the members."""
+        """Repeat `call` until the discovery cluster responds; it may still be starting."""
         attempt = 0
         while True:
             try:

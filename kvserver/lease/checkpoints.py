@@ -9,12 +9,10 @@ from math import ceil
 from kvserver.lease.lease import Lease
 
 INTERVAL_SECONDS = 300.0
-PER_ENTRY_MAX = 1000
-"""Maximum number of leases in one checkpoint entry (C1)."""
 
 
 class Checkpoints:
-    """Times of the next checkpoint, one per long lease. Owner: the loop, through the Lessor."""
+    """Schedules when the remaining TTL of each long lease is next written to the raft log."""
 
     __slots__ = ("_heap", "_leases", "_times")
 

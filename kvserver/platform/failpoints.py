@@ -97,7 +97,7 @@ class _Term:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def take(self) -> bool:
-        """Count one hit. Return False if the term's `N*` limit is used up."""
+        """Count one hit of the failpoint. Return False if its limit of hits (`N*`) is used up."""
         with self.lock:
             if self.hits_left == 0:
                 return False
@@ -111,14 +111,14 @@ _armed: Final[dict[str, _Term]] = {}
 
 
 def hit(name: str) -> str | None:
-    """Evaluate a failpoint. Returns the text of an active `return("text")`, else None."""
+    """Run the action that a test set for this failpoint. Return the text of `return("text")`."""
     if not _armed:
         return None
     return _act(name)
 
 
 def is_armed(name: str) -> bool:
-    """Whether this failpoint is armed, for code that needs a slower path then."""
+    """Whether a test has activated this failpoint."""
     return name in _armed
 
 
@@ -139,19 +139,17 @@ async def wait(name: str) -> None:
 
 
 def fires(name: str) -> bool:
-    """Whether a failpoint with a built-in effect triggers. Any term except `off` triggers it."""
+    """Whether to simulate this failpoint's fault now: a test set it to anything but `off`."""
     term = _take(name)
     if term is None:
         return False
-    _run(term, _die, lambda seconds: None)
+    _run(term, lambda seconds: None)
     return True
 
 
-def _act(
-    name: str, die: Callable[[], None] = _die, sleep: Callable[[float], None] = _sleep
-) -> str | None:
+def _act(name: str, sleep: Callable[[float], None] = _sleep) -> str | None:
     term = _take(name)
-    return None if term is None else _run(term, die, sleep)
+    return None if term is None else _run(term, sleep)
 
 
 def _take(name: str) -> _Term | None:
@@ -159,11 +157,11 @@ def _take(name: str) -> _Term | None:
     return term if term is not None and term.take() else None
 
 
-def _run(term: _Term, die: Callable[[], None], sleep: Callable[[float], None]) -> str | None:
+def _run(term: _Term, sleep: Callable[[float], None]) -> str | None:
     if term.call is not None:
         term.call()
     elif term.action == "panic":
-        die()
+        _die()
     elif term.action == "sleep":
         sleep(_seconds(term.argument))
     elif term.action == "return":

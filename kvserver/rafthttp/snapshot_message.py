@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from kvserver.limits import SNAPSHOT_ENVELOPE_BYTES_MAX
-from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.errors import MalformedMessage
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.identity import PeerRequestRejected
 
@@ -20,8 +20,8 @@ def encode_envelope(message: Message) -> bytes:
 
 
 async def read_envelope(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
-    """Read the envelope. Return its message and the bytes of the image that were read with it.
-    Raises `PeerRequestRejected`."""
+    """Read the raft message at the start of a snapshot request's body. Return it and any database
+    bytes that were read beyond it. Raises `PeerRequestRejected`."""
     buffered = b""
     envelope_bytes = LENGTH.size
     async for chunk in chunks:

@@ -26,13 +26,12 @@ from kvserver.membership.legacy_image import decode_legacy_image, store_legacy_m
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Snapshot
+from kvserver.raft.types import Snapshot
 from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
 from kvserver.rafthttp.snapshot_message import read_envelope
-from kvserver.rafthttp.timeout_reader import TimeoutReader
-from kvserver.rafthttp.transfer import TransferLimits, submit_cleanup
+from kvserver.rafthttp.transfer import TimeoutReader, TransferLimits, submit_cleanup
 from kvserver.storage.backend.api import FileBackend, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY
@@ -45,8 +44,7 @@ from kvserver.transport import HttpRequest, HttpResponse
 T = TypeVar("T")
 INDEX_KEPT_SECONDS = 120.0
 LEAVES_PER_SLICE = 16
-"""Pages that are copied to the backend's buffer without a pause for the event loop: less than a
-millisecond."""
+"""Leaf pages of a received database that are copied before yielding to the event loop (< 1 ms)."""
 
 
 class Flusher(Protocol):
@@ -80,7 +78,7 @@ class SnapshotReceiver:
         self._directory = directory
         self._index = index
         self._map_bytes = map_bytes
-        """Returns the map size for a backend with the given initial size."""
+        """Returns the size of LMDB's memory map for a database of the given size."""
         self._log = log
         self._open_backend = open_backend
         self._limits = limits

@@ -42,6 +42,7 @@ from kvserver.storage.filesystem import (
     FILE_MODE,
     LOST_AND_FOUND,
     FileSystem,
+    closing_handle,
     write_file,
 )
 
@@ -86,10 +87,6 @@ class DataDir(NamedTuple):
     def database(self) -> str:
         return os.path.join(self.snap, "db")
 
-    @property
-    def fixtures(self) -> str:
-        return os.path.join(self.root, "fixtures")
-
     @classmethod
     def at(cls, root: str, wal_dir: str = "") -> DataDir:
         return cls(root, wal_dir.rstrip("/") or os.path.join(root, "member", "wal"))
@@ -104,8 +101,8 @@ class DataDirLock:
         self._handle = handle
 
     def release(self) -> None:
-        """Release the lock. Before that, give files that root has created to the directory's owner,
-        and remove Keydeck's files if the directory is still etcd's."""
+        """Release the lock. First, give files created by root to the directory's owner. If the
+        directory still has etcd's database, also remove Keydeck's own files."""
         fs, layout = self._fs, self._layout
         with suppress(OSError):
             if holds_etcd_database(fs, layout):
@@ -143,24 +140,20 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
 
 @contextmanager
 def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
-    """Keep etcd from opening its database, if the directory has one. Raises `DataDirLocked` if etcd
+    """Lock etcd out of the data directory during the `with` block. Raises `DataDirLocked` if etcd
     is running.
 
-    Both locks are checked: etcd doesn't lock the database during a defragmentation, and its WAL,
-    which is always locked, may be in a directory that the caller doesn't know.
-    """
+    Both the database lock and the WAL lock are checked. etcd doesn't lock its database during a
+    defragmentation, and its WAL may be in a directory that the caller doesn't know."""
     if not holds_etcd_database(fs, layout):
         yield
         return
-    handle = fs.open(layout.database)
-    try:
+    with closing_handle(fs, fs.open(layout.database)) as handle:
         if not fs.lock_shared(handle) or _is_log_locked(fs, layout):
             raise DataDirLocked(
                 f"the data directory {layout.root!r} is in use by another server: stop it first"
             )
         yield
-    finally:
-        fs.close(handle)
 
 
 def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
@@ -168,11 +161,8 @@ def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
     segments = [name for name in names if name.endswith(".wal")]
     if not segments:
         return False
-    handle = fs.open(os.path.join(layout.wal, segments[-1]))
-    try:
+    with closing_handle(fs, fs.open(os.path.join(layout.wal, segments[-1]))) as handle:
         return not fs.lock(handle)
-    finally:
-        fs.close(handle)
 
 
 def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:
@@ -244,7 +234,7 @@ def _check_format(fs: FileSystem, layout: DataDir) -> None:
 
 
 def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
-    """Reject data that another program has written."""
+    """Raise `DataDirError` if a directory without a format file has a database or a WAL."""
     if not fs.exists(layout.database):
         if fs.is_dir(layout.wal) and any(n.endswith(".wal") for n in fs.listdir(layout.wal)):
             raise DataDirError(
@@ -268,8 +258,8 @@ def holds_etcd_database(fs: FileSystem, layout: DataDir) -> bool:
 
 @contextmanager
 def replacing_database(fs: FileSystem, layout: DataDir) -> Iterator[str]:
-    """Yields the path for a new database, which then replaces the old one in one step and gets its
-    owner and mode. After an error it is deleted; after a crash `remove_leftovers` does that."""
+    """Yield a path at which to build a new database. On success, the new file atomically replaces
+    the old database and gets its owner and mode. On an error, the new file is deleted."""
     new = layout.database + ".tmp.new"
     try:
         yield new

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvserver.tls.settings import TlsError, read_file
-from kvserver.transport import TlsRefused
 from kvserver.transport.remote import common_name_of
+from kvserver.transport.tls import TlsRefused
 
 Leaf = Mapping[str, Any]
 _PEM = b"-----BEGIN"
@@ -42,7 +42,7 @@ def is_for(leaf: Leaf, host: str) -> bool:
 
 
 def _covers(pattern: str, name: str) -> bool:
-    """Whether `pattern` matches `name`. `*` matches only the first label (RFC 6125 §6.4.3)."""
+    """Whether a certificate's DNS name `pattern` matches `name`; `*` covers one leading label."""
     if not pattern.startswith("*."):
         return pattern == name
     first, _, rest = name.partition(".")

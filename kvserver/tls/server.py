@@ -14,7 +14,7 @@ from kvserver.tls.error_messages import explain
 from kvserver.tls.origin import Resolver, SystemResolver, check_origin
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
-from kvserver.transport import TlsRefused
+from kvserver.transport.tls import TlsRefused
 
 NOT_ALLOWED = "client certificate authentication failed"
 
@@ -51,7 +51,7 @@ class ServerTls:
         return self._context.value()
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
-        """Raise `TlsRefused` if the flags don't allow the client's valid certificate."""
+        """Raise `TlsRefused` if the client's certificate is revoked or its names aren't allowed."""
         leaf = tls.getpeercert()
         if not leaf:
             return

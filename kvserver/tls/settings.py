@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from kvserver.errors import FatalError
 from kvserver.tls.ciphers import openssl_ciphers
-from kvserver.transport import ALPN_PROTOCOLS
+from kvserver.transport.server import ALPN_PROTOCOLS
 
 VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 _PEM_BEGIN = b"-----BEGIN "
@@ -43,7 +43,7 @@ class TlsSettings(NamedTuple):
 
     @property
     def demands_certificates(self) -> bool:
-        """Whether clients need a certificate. As in etcd, a trusted CA implies that (rule 3)."""
+        """Whether clients must present a certificate. As in etcd, a trusted CA file implies it."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
     def require_pair(self) -> None:
@@ -180,4 +180,3 @@ def read_file(path: str) -> bytes:
 
 
 Warn = Callable[..., None]
-"""The type of `Logger.warn`."""

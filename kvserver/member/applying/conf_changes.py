@@ -10,14 +10,13 @@ from kvserver.errors import FatalError
 from kvserver.membership.codec import decode_conf_context
 from kvserver.membership.member import Member
 from kvserver.membership.membership import REMOVE, Membership
-from kvserver.raft import ConfChange, ConfState, Entry, RawNode
 from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.errors import MalformedMessage
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.types import ConfChange, ConfState, Entry
 
 
 class AppliedConfChange(NamedTuple):
-    """The outcome of one conf change."""
-
     request_id: int
     conf_state: ConfState
     refusal: errors.RequestError | None
@@ -25,8 +24,8 @@ class AppliedConfChange(NamedTuple):
 
 
 def apply_conf_change(entry: Entry, node: RawNode, membership: Membership) -> AppliedConfChange:
-    """Apply the conf change in `entry`. An invalid one is given to raft with node ID 0, which
-    changes nothing."""
+    """Apply the conf change in `entry` to raft and the membership. An invalid change is passed to
+    raft with node ID 0, which raft ignores."""
     change = decode_conf_change(entry)
     if not isinstance(change, ConfChange):
         raise FatalError(

@@ -1,8 +1,7 @@
-"""The files of a member and the threads that write them, as `MemberStorage` uses them.
+"""The interfaces through which `MemberStorage` uses a member's files and disk threads.
 
-Log and WAL thread are protocols, because the simulator substitutes them, and compiled code accepts
-no substitute for a compiled class.
-"""
+`Log` and `LogThread` are protocols so that the test simulator can replace them. Compiled code
+accepts no substitute for a concrete compiled class."""
 
 from __future__ import annotations
 
@@ -10,11 +9,11 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from kvserver.member.disk.flush_thread import FlushThread
-from kvserver.raft import ConfState, Entry, HardState
+from kvserver.raft.types import ConfState, Entry, HardState
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.backend.api import FileBackend
-from kvserver.storage.snap import Snapshotter
-from kvserver.storage.wal import AppendBatch
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.wal.encoder import AppendBatch
 
 
 class Log(Protocol):
@@ -36,7 +35,7 @@ class Log(Protocol):
 
 
 class LogThread(Protocol):
-    """Runs the jobs that wait for the log's disk (`WorkerThread`)."""
+    """The interface of the thread that writes and syncs the WAL (see `WorkerThread`)."""
 
     def submit(self, job: Callable[[], object], done: Callable[[float], None]) -> None: ...
 

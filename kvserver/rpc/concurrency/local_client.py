@@ -11,34 +11,26 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any
 
 from kvserver.errors import Code, RequestError
 from kvserver.limits import WATCH_QUEUE_RESPONSES_MAX
+from kvserver.member.loop import MemberLoop
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import AnyCall, AnyStream, CleanUpCall, Handler, LocalCall, LocalStream
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
-from kvserver.watch import WatchHub, WatchStream
+from kvserver.watch.stream import WatchStream
 
 Caller = AnyCall | AnyStream
 
 
-class WatchMember(Protocol):
-    """The part of the member that a watch uses."""
-
-    @property
-    def hub(self) -> WatchHub: ...
-
-    def schedule_hub(self) -> None: ...
-
-
 class LocalClient:
-    """Sends requests on behalf of the `caller` argument. All methods raise `RequestError`."""
+    """An in-process KV and Lease client that acts with the identity of a gRPC call (`caller`)."""
 
     def __init__(
-        self, member: WatchMember, kv: KVService, lease: LeaseService, access: Access
+        self, member: MemberLoop, kv: KVService, lease: LeaseService, access: Access
     ) -> None:
         self._member = member
         self._kv = kv
@@ -50,7 +42,7 @@ class LocalClient:
         return rpc_pb2.TxnResponse.FromString(reply)
 
     async def clean_up(self, caller: Caller, request: rpc_pb2.TxnRequest) -> None:
-        """Run a transaction that is exempt from prefix rules."""
+        """Run a transaction that undoes a failed call. Limits on key prefixes don't apply to it."""
         await self._request(caller, self._kv.txn, request, CleanUpCall)
 
     async def range_(self, caller: Caller, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
@@ -68,7 +60,7 @@ class LocalClient:
         return rpc_pb2.LeaseGrantResponse.FromString(reply).ID
 
     async def renew(self, caller: Caller, lease_id: int) -> None:
-        """Renew a lease once. Whether the lease exists is checked when it is used."""
+        """Send one keep-alive for a lease. A missing lease is not an error."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
         stream = LocalStream(caller.metadata, caller.remote, _once(request.SerializeToString()))
         with suppress(RequestError):
@@ -91,12 +83,11 @@ async def _once(body: bytes) -> AsyncIterator[bytes]:
 
 
 class LocalWatch:
-    """An in-process watch: an iterator over the hub's responses that have events.
+    """An in-process watch: an iterator over the watch responses that contain events.
 
-    Ends when a compaction has cancelled the watcher. Raises `RequestError` if it has failed.
-    """
+    Ends if a compaction cancels the watch. Raises `RequestError` if the watch fails."""
 
-    def __init__(self, member: WatchMember, request: rpc_pb2.WatchCreateRequest) -> None:
+    def __init__(self, member: MemberLoop, request: rpc_pb2.WatchCreateRequest) -> None:
         self._member = member
         self._responses: deque[bytes] = deque()
         self._arrived = asyncio.Event()

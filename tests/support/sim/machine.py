@@ -17,7 +17,8 @@ from typing import Any
 
 from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.core import Core, Dependencies, RaftLimits
-from kvserver.config import Config, complete
+from kvserver.config import Config
+from kvserver.config.complete import complete
 from kvserver.errors import FatalError
 from kvserver.http.peer_app import PeerApp
 from kvserver.limits import GRPC_OVERHEAD_BYTES
@@ -25,7 +26,9 @@ from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.membership import Membership
 from kvserver.platform.scheduler import Scheduler
-from kvserver.raft import Message, Ready, plan
+from kvserver.raft import plan
+from kvserver.raft.ready import Ready
+from kvserver.raft.types import Message
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.rafthttp.transfer import TransferLimits

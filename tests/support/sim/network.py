@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvserver.membership import Membership
-from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreachable
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.network import without_stale_acknowledgements
@@ -24,7 +24,8 @@ from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.transport import HttpRequest, HttpResponse, Remote
+from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.remote import Remote
 from tests.support.sim.world import World
 
 if TYPE_CHECKING:
