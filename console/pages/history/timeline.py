@@ -25,7 +25,7 @@ from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
 LINES_SHOWN = 4
-DIFF_BYTES_MAX = 8 * 1024
+DIFF_BYTES_MAX = 4 * 1024
 FILTERS = ("prefix", "author", "since", "until")
 PERIODS = (
     ("", "All"),

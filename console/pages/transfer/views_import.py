@@ -31,6 +31,7 @@ from console.jobs.transfer.write_batch import command_of
 from console.jobs.transfer.write_job import import_plan, kept_plan, stages
 from console.jobs.worker import Busy
 from console.models import Cluster, Job, Snapshot
+from console.monitoring.time_lookup import NoRevisionAtTime
 from console.pages.keys.context import keys_context
 from console.pages.transfer.comparison import Comparison, go_to_page, posted_selection, render_page
 from console.pages.transfer.jobs import begin, busy, planned
@@ -38,6 +39,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, page_url
+from console.web.revision_field import revision_of
 from console.web.visibility import sees_all_results
 from kvserver.client.backup import BackupError
 from kvserver.client.batches import OPS_MAX
@@ -272,7 +274,14 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         if "deletes" in params:
             source = replace(source, deletes_under=fields["target"])
         return _compare_source(request, page | {"existing": "change", "leases": "none"}, source)
-    except (KeyFileError, BadAddress, BackupError, ArchiveError, OSError) as error:
+    except (
+        KeyFileError,
+        BadAddress,
+        NoRevisionAtTime,
+        BackupError,
+        ArchiveError,
+        OSError,
+    ) as error:
         return render(
             request, "transfer/copy_from.html", page | {"problem": str(error)}, status=422
         )
@@ -322,13 +331,13 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
         )
         if cluster is None:
             raise KeyFileError("choose where the keys come from")
-        revision = number_of(fields["revision"]) if fields["revision"] else 0
-        if cluster.pk == request.cluster.pk and prefix == target and not revision:
-            raise KeyFileError("source and target are the same keys")
         if cluster.asks_sign_in:
             cluster.credentials = recall(request.session, cluster)
             if cluster.credentials is None:
                 raise KeyFileError(f"sign in to {cluster.name} first")
+        revision = revision_of(request, Reader(cluster), fields["revision"])
+        if cluster.pk == request.cluster.pk and prefix == target and not revision:
+            raise KeyFileError("source and target are the same keys")
         keys = keys_under(Reader(cluster), prefix, revision)
         text = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
     note_read(request, "compare keys", f"{text}: {show(prefix) or 'all keys'}")

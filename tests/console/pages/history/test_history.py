@@ -103,8 +103,8 @@ def test_deleted_key_has_a_history(as_viewer, as_editor, store, prefix) -> None:
     store.put(prefix, b"one")
     store.delete(prefix)
     assert version_rows(get(as_viewer, prefix))[0] == ("deleted", "delete", ["–", "–"], True)
-    assert "restore…" in get(as_editor, prefix)
-    assert "restore…" not in get(as_viewer, prefix)
+    assert "Restore…" in get(as_editor, prefix)
+    assert "Restore…" not in get(as_viewer, prefix)
 
 
 def test_any_two_versions_can_be_compared(as_viewer, store, prefix) -> None:
