@@ -27,14 +27,17 @@ COMPACT_SECONDS_MAX = 300.0
 HASH_SECONDS_MAX = 60.0
 
 
-def defragment(writer: Writer, member: Member) -> Sizes:
-    """Defragment one member's database and return its new sizes."""
+def defragment(writer: Writer, member: Member) -> Sizes | None:
+    """Defragment one member's database and return its new sizes; None if they can't be read."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
     request, seconds = rpc_pb2.DefragmentRequest(), DEFRAGMENT_SECONDS_MAX
     with writer.sending():
         writer._client.write_to(endpoint, lambda s: s.maintenance.Defragment, request, seconds)
-    return Sizes.of(verify_member(writer, endpoint, member))
+    try:
+        return Sizes.of(verify_member(writer, endpoint, member))
+    except ClusterError:
+        return None
 
 
 def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberStatus:

@@ -31,7 +31,7 @@ class Dependencies:
     """The job's dependencies, which tests replace."""
 
     read_health: Callable[[], Health]
-    defragment: Callable[[Member], Sizes]
+    defragment: Callable[[Member], Sizes | None]
     move: Callable[[Member, Member], None]
     """Transfers the leadership from the first member to the second."""
     pause: Callable[[float], None] = time.sleep
@@ -168,15 +168,20 @@ class Defragmentation(Worker):
             raise Stopped(
                 f"{member.label}: {step['state']}. The members left were not touched."
             ) from None
+        if after is None:
+            step["state"] = "done"
+            self.save()
+            raise Stopped(f"{member.label} was defragmented, but then stopped responding.")
         step["state"], step["after"] = "done", [after.size_bytes, after.in_use_bytes]
         self.save()
 
-    def _defragment(self, member: Member, before: Sizes) -> Sizes:
+    def _defragment(self, member: Member, before: Sizes) -> Sizes | None:
         job = self.job
         command = defragment_command(job.cluster, member)
         with recorded(Actor.of(job), "defragment member", member.label, command=command) as row:
-            after: Sizes = self.dependencies.defragment(member)
-            row.detail = f"{before.size_bytes} to {after.size_bytes} bytes, job {job.pk}"
+            after = self.dependencies.defragment(member)
+            size = after.size_bytes if after else "unknown"
+            row.detail = f"{before.size_bytes} to {size} bytes, job {job.pk}"
             return after
 
 
