@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 
 from django.conf import settings
 from django.http import HttpRequest
+from django.utils.timezone import now
 
 from console import config
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown, Writer
@@ -21,6 +23,9 @@ from console.models import Account, AuditRow, Cluster
 from console.monitoring.authors import record_author
 
 Outcome = AuditRow.Outcome
+
+REVEAL_INTERVAL = timedelta(minutes=1)
+"""A live page that shows secrets is recorded once per interval, not at every update."""
 
 REFUSALS = {
     "INVALID_ARGUMENT",
@@ -121,7 +126,10 @@ def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") ->
     if not state.is_revealed:
         query = request.GET.copy()
         query.pop("q", None)  # a search text may be a secret
-        note_read(request, action, target, f"{request.path}?{query.urlencode(safe='/')}")
+        detail = f"{request.path}?{query.urlencode(safe='/')}"
+        recent = AuditRow.objects.filter(account=request.user.pk, at__gt=now() - REVEAL_INTERVAL)
+        if not recent.filter(action=action, target=target, detail=detail).exists():
+            note_read(request, action, target, detail)
         state.is_revealed = True
 
 

@@ -100,11 +100,7 @@ def test_role_is_created_tested_and_enforced_by_mouse(
     page = tab.page
     tab.open("/c/local/users")
     expect(page.locator("main")).to_contain_text("Nothing here yet")
-    page.get_by_role("link", name="Create the user root").click()
-    expect(page.get_by_label("Name", exact=True)).to_have_value("root")
-    page.get_by_label("Password", exact=True).fill(PASSWORD)
-    page.get_by_label("Confirm password").fill(PASSWORD)
-    page.get_by_role("button", name="Create user").click()
+    create_user(page, "root")
     page.get_by_label("Grant role").select_option("root")
     page.get_by_role("button", name="Grant role…").click()
     expect_state(page, "full-access")

@@ -49,6 +49,7 @@ def test_pages_mask_a_secret_until_it_is_revealed(
         assert not [text for text in encodings if text in page.text], address
         assert "secrets-masked" in states(page) and not actions(), address
         [link] = select(page, "#reveal a")
+        as_editor.get(link["href"])  # a live page is loaded repeatedly
         revealed = as_editor.get(link["href"], follow=True)
         assert any(text in revealed.text for text in encodings), address
         assert actions() == ["reveal secrets"], address
