@@ -13,14 +13,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 
-from bench import requests
-from bench.load import ConnectionGroup
-from bench.targets import Target, etcd_target, keydeck_target
+from bench.targets import CALL_SECONDS_MAX, Target, etcd_target, keydeck_target
 from kvserver.proto import rpc_pb2 as rpc
 from tests.console.support.serving import ServeProcess, console_for
 from tests.support.etcd_binaries import etcd_release
@@ -54,14 +53,13 @@ def load(target: Target, keys: int) -> None:
     """Write the keys. Neighbours get different revisions, so each row has its own author."""
     txns = -(-keys // TXN_KEYS)
 
-    def txn(first: int) -> bytes:
+    def write(first: int) -> None:
         numbers = range(first, keys, txns)
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key(n), value=VALUE)) for n in numbers]
-        return rpc.TxnRequest(success=puts).SerializeToString()
+        target.kv.Txn(rpc.TxnRequest(success=puts), timeout=CALL_SECONDS_MAX)
 
-    with ConnectionGroup(target.address, requests.TXN, 1) as group:
-        group.prepare([txn(first) for first in range(txns)])
-        group.run(4)
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(write, range(txns)))
 
 
 def actions() -> Iterator[tuple[str, list[Call]]]:
@@ -70,14 +68,18 @@ def actions() -> Iterator[tuple[str, list[Call]]]:
     def level(prefix: str) -> Call:
         return f"keys/tree?prefix={prefix}&level=1", IN_PANE
 
-    name = key(1).decode()
+    name = key(241).decode()  # not among the first rows of its folder
+    its_row = f"keys/tree?prefix=/sessions/&level=2&key={name}", IN_PANE
     yield "open Keys", [("keys", {})]
     for label, folder in (("keys", "/sessions/"), ("folders", "/services/")):
         page = f"keys?prefix={folder}"
         yield f"click a folder of {label}", [(page, IN_PANE), level(folder)]
         yield f"follow a link to a folder of {label}", [(page, {}), level("")]
-    yield "click a key", [(f"key?key={name}", IN_PANE)]
-    yield "follow a link to a key", [(f"key?key={name}", {}), level("/sessions/"), level("")]
+    yield "click a key", [(f"key?key={name}", IN_PANE), its_row]
+    yield (
+        "follow a link to a key",
+        [(f"key?key={name}", {}), level("/sessions/"), level(""), its_row],
+    )
     yield "check an open page for changes", [(f"keys/revisions?key={name}", IN_PANE)]
 
 

@@ -166,9 +166,22 @@
     }
     resetTabStop();
   }
+  /** Add the row that leads to the open key or folder, if it is on a page that isn't loaded. */
+  async function addCurrentRow(list) {
+    const path = currentPath();
+    const leadsThere = ({ dataset, firstElementChild }) =>
+      dataset.path === path || (firstElementChild.ariaExpanded && path.startsWith(dataset.path));
+    const isMissing = () => moreOf(rowsOf(list)) && !rowsOf(list).some(leadsThere);
+    if (!isMissing() || path === list.dataset.prefix || !path.startsWith(list.dataset.prefix))
+      return;
+    const search = `${nav().dataset.options}&${new URLSearchParams({ key: path })}`;
+    const [row] = await fetchRows(list, { search });
+    if (leadsThere(row) && isMissing()) list.lastElementChild.before(row);
+  }
   /** Open the folders around the open key or folder, and scroll to it if it is out of sight. */
   async function revealCurrent() {
     for (let list = tree(); list; ) {
+      await addCurrentRow(list).catch(() => {});
       const item = foldersOf(list).find((folder) => currentPath().startsWith(pathOf(folder)));
       if (!item) break;
       await open(item).catch(() => {});

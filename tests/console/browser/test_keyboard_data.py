@@ -91,6 +91,7 @@ def test_keys_are_browsed_by_keyboard(keys: Keyboard, served_store: Store) -> No
     keys.link("Hex", exact=True)
     expect(page.locator("pre.value")).to_contain_text("00000000  76")
     # The tree is a single tab stop. Arrow keys move within it.
+    expect(page.locator("#tree [aria-current] .nm")).to_have_text("v")
     keys.tree("v")
     keys.press("ArrowLeft", "ArrowLeft", "ArrowLeft", "Enter")  # up to /walk/
     expect(page).to_have_url(re.compile("prefix=/walk/$"))

@@ -36,6 +36,7 @@ MORE = {
     "key": TREE_CALLS_MAX + 2,
     "key_tree": TREE_CALLS_MAX,
     "key_search": TREE_CALLS_MAX,
+    "rewind": CALLS_MAX + 2,
     "leases": PAGE_LEASES + 2,
     "locks": LEASES_MAX + 2,
     **dict.fromkeys(
