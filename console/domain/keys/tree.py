@@ -17,7 +17,7 @@ from kvserver.client.key_ranges import KeyRange, after, prefix_end, prefix_range
 NODES_MAX = 100
 """The maximum number of rows of one level on a page."""
 
-CALLS_MAX = 51
+CALLS_MAX = 31
 """The maximum number of Range calls for one page of a level. A folder needs at most one."""
 
 DEPTH_MAX = 12
@@ -61,10 +61,11 @@ def read_branch(
     *,
     start: bytes | None = None,
     revision: int = 0,
+    nodes_max: int = NODES_MAX,
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Branch:
     """One page of the level below `prefix`, from `start` on. `is_out_of_time` ends it early."""
-    level = _Level(prefix, separator)
+    level = _Level(prefix, separator, nodes_max)
     keys = prefix_range(prefix)
     position: bytes | None = start or keys.start
     limit, calls, total = MANY_KEYS // 4, 0, 0
@@ -85,12 +86,12 @@ def read_branch(
 class _Level:
     """The rows that one call of `read_branch` has found so far."""
 
-    def __init__(self, prefix: bytes, separator: bytes) -> None:
+    def __init__(self, prefix: bytes, separator: bytes, nodes_max: int) -> None:
         self._prefix = prefix
         self._separator = separator
         self._base = len(base_of(prefix, separator))
         self.nodes: list[Node] = []
-        self._nodes_max = NODES_MAX
+        self._nodes_max = nodes_max
         self._open_count: int | None = None
         """The number of keys from the start of the last folder to the end of the level. None unless
         the last row is a folder whose end hasn't been found."""

@@ -10,7 +10,15 @@ from dataclasses import dataclass
 
 from console.cluster_api import ClusterError, Reader
 from console.domain.byte_text import show
-from console.domain.keys.tree import DEPTH_MAX, Branch, Node, base_of, folders_of, read_branch
+from console.domain.keys.tree import (
+    DEPTH_MAX,
+    NODES_MAX,
+    Branch,
+    Node,
+    base_of,
+    folders_of,
+    read_branch,
+)
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import Part
 from console.models import Cluster
@@ -53,6 +61,7 @@ def read_tree(
     start: bytes | None = None,
     pin: int = 0,
     has_parents: bool = True,
+    nodes_max: int = NODES_MAX,
 ) -> Tree:
     """Read the level below `prefix` and its parent folders.
 
@@ -72,6 +81,7 @@ def read_tree(
             prefix,
             view_options.separator,
             start=start,
+            nodes_max=nodes_max,
             revision=view_options.revision or pin,
             is_out_of_time=lambda: time.monotonic() > deadline,
         )

@@ -6,7 +6,7 @@ from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 
 from console.cluster_api import ClusterError
-from console.domain.keys.tree import folder_of
+from console.domain.keys.tree import NODES_MAX, folder_of
 from console.domain.keys.view_options import ViewOptions
 from console.domain.roles import Role
 from console.pages.keys.tree_pane import read_tree
@@ -29,10 +29,19 @@ def tree(request: ConsoleRequest) -> HttpResponse:
         return HttpResponse(str(error), status=400, content_type="text/plain")
     if not request.headers.get("HX-Request"):
         return redirect(list_url(request.cluster, prefix, view_options=view_options))
-    if level and chosen and not start:  # the rows from the one that contains this key
-        start = folder_of(chosen, prefix, view_options.separator) or chosen
+    nodes_max = NODES_MAX
+    if level and chosen:  # only the row that contains this key
+        start, nodes_max = folder_of(chosen, prefix, view_options.separator) or chosen, 1
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    key_tree = read_tree(reader, view_options, prefix, start=start, pin=pin, has_parents=not level)
+    key_tree = read_tree(
+        reader,
+        view_options,
+        prefix,
+        start=start,
+        pin=pin,
+        has_parents=not level,
+        nodes_max=nodes_max,
+    )
     context = {"view_options": view_options, "tree": key_tree, "chosen": chosen, "prefix": prefix}
     if level:
         response = render(request, "keys/_branch.html", {**context, "level": level})

@@ -14,7 +14,7 @@ from console.domain.byte_text import show
 from console.domain.keys.tree import NODES_MAX, Branch, base_of, folder_of, folders_of, read_branch
 from console.domain.records import Key, Part
 from kvserver.client.key_ranges import KeyRange
-from tests.console.support.pages import compact, states
+from tests.console.support.pages import compact, states, texts
 from tests.console.support.store import Store
 
 
@@ -52,7 +52,7 @@ def all_pages(model: Model, prefix: bytes, separator: bytes) -> list[Branch]:
     while True:
         model.calls = 0
         page = read_branch(model, prefix, separator, start=start, revision=7 if start else 0)
-        assert model.calls == page.calls <= 51
+        assert model.calls == page.calls <= 31
         assert len(page.nodes) <= NODES_MAX
         pages.append(page)
         start = page.rest
@@ -179,7 +179,7 @@ def test_every_tree_page_needs_a_bounded_number_of_calls(
     while url:
         calls.clear()
         text = as_viewer.get(url).text
-        assert len(calls) <= 64  # the listing, 51 for a level, 12 for the parent folders
+        assert len(calls) <= 64  # the listing, 31 for a level, 12 for the parent folders
         assert all(call.limit or call.count_only for call in calls)
         seen += rows_on(text)[2:]  # skip the two parent folders
         more = re.search(r'class="others" href="([^"]*)"[^>]*data-more', text)
@@ -259,6 +259,14 @@ def test_tree_branch_loads_with_and_without_scripts(as_viewer, store, prefix) ->
 def test_tree_request_with_invalid_parameters_is_rejected(as_viewer, params) -> None:
     url = reverse("key_tree", args=["one"])
     assert as_viewer.get(url, params, headers={"HX-Request": "true"}).status_code == 400
+
+
+@pytest.mark.parametrize(("key", "row"), [("b/y", "b/ 2"), ("c", "c")])
+def test_row_that_contains_a_key_can_be_read_alone(as_viewer, store, prefix, key, row) -> None:
+    store.put_all({prefix + name: b"v" for name in (b"a", b"b/x", b"b/y", b"c", b"d")})
+    params = {"prefix": show(prefix), "key": show(prefix) + key, "level": 3}
+    page = as_viewer.get(reverse("key_tree", args=["one"]), params, headers={"HX-Request": "true"})
+    assert texts(page, "[data-path]") == [row]
 
 
 def test_key_page_can_load_its_tree(as_viewer, store, prefix) -> None:
