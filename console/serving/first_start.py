@@ -2,6 +2,7 @@
 
 <data-dir>/                 0700
   member/                   the member's own directory
+  logs/                     the output of the members
   console/secret-key        0600, signs sessions
   console/encryption-key    0600, encrypts stored passwords and client keys
   console/console.sqlite3   accounts, connections, audit; no secret in the clear

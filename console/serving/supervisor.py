@@ -14,7 +14,9 @@ import signal
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +30,7 @@ WATCH_SECONDS = 0.2
 RESTART_SECONDS = 1.0
 PR_SET_PDEATHSIG = 1
 PORTS_APART = 10
+LOG_LINES_SHOWN = 10
 
 
 class ChildFailed(Exception):
@@ -36,12 +39,13 @@ class ChildFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class LocalMember:
-    """Directory and ports of one member."""
+    """Directory, ports and log file of one member."""
 
     name: str
     data_dir: Path
     client_port: int
     peer_port: int
+    log: Path
 
     @property
     def client_url(self) -> str:
@@ -52,19 +56,27 @@ class LocalMember:
         return f"http://{HOST}:{self.peer_port}"
 
 
+def log_directory(data_dir: Path) -> Path:
+    return data_dir / "logs"
+
+
 def local_members(
     data_dir: Path, count: int, client_port: int, peer_port: int
 ) -> list[LocalMember]:
     """Return the members to start. A single member uses `data_dir`/member. Several members form a
     separate cluster, with ports ten apart."""
+    logs = log_directory(data_dir)
     if count == 1:
-        return [LocalMember(NAME, data_dir / "member", client_port, peer_port)]
+        return [
+            LocalMember(NAME, data_dir / "member", client_port, peer_port, logs / f"{NAME}.log")
+        ]
     return [
         LocalMember(
             f"{NAME}-{number + 1}",
             data_dir / f"cluster-of-{count}" / f"{NAME}-{number + 1}",
             client_port + PORTS_APART * number,
             peer_port + PORTS_APART * number,
+            logs / f"{NAME}-{number + 1}.log",
         )
         for number in range(count)
     ]
@@ -88,22 +100,46 @@ def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[st
 
 
 class Child:
-    """A process that accepts clients on `port`. `name` is for messages."""
+    """A process that accepts clients on `port`. `name` is for messages. Its output goes to `log`,
+    or else to the terminal; the log of the previous run is kept with the suffix `.1`."""
 
-    def __init__(self, name: str, command: Sequence[str], port: int, host: str = HOST) -> None:
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        port: int,
+        host: str = HOST,
+        log: Path | None = None,
+    ) -> None:
+        self._log = log
         self.name = name
         self._command = list(command)
         self._address = host, port
         self._process: subprocess.Popen[bytes] | None = None
 
     def spawn(self) -> None:
-        self._process = subprocess.Popen(
-            self._command,
-            stdin=subprocess.DEVNULL,
-            # Ctrl-C reaches the parent only, which then ends its children in order.
-            start_new_session=True,
-            preexec_fn=_die_with_parent,
-        )
+        if self._log:
+            self._log.parent.mkdir(exist_ok=True)
+            if self._log.exists():
+                self._log.replace(f"{self._log}.1")
+        with self._log.open("ab") if self._log else nullcontext() as output:
+            self._process = subprocess.Popen(
+                self._command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                # Ctrl-C reaches the parent only, which then ends its children in order.
+                start_new_session=True,
+                preexec_fn=_die_with_parent,
+            )
+
+    def log_tail(self) -> str:
+        """The last lines of the log, to append to a message about a failure."""
+        if self._log is None or not self._log.exists():
+            return ""
+        with self._log.open(errors="replace") as log:
+            lines = "".join(f"    {line}" for line in deque(log, LOG_LINES_SHOWN)).rstrip()
+        return f"\n  The end of {self._log}:\n{lines}" if lines else ""
 
     def wait_ready(self, seconds_max: float) -> None:
         """Wait until the process accepts clients. Raises ChildFailed if it exits or times out
@@ -112,10 +148,14 @@ class Child:
         while not accepts(*self._address):
             code = self.status()
             if code is not None:
-                raise ChildFailed(f"{self.name} ended with status {code} before it was ready")
+                raise ChildFailed(
+                    f"{self.name} ended with status {code} before it was ready{self.log_tail()}"
+                )
             if time.monotonic() > deadline:
                 self.stop()
-                raise ChildFailed(f"{self.name} was not ready within {seconds_max:.0f} s")
+                raise ChildFailed(
+                    f"{self.name} was not ready within {seconds_max:.0f} s{self.log_tail()}"
+                )
             time.sleep(0.05)
 
     def status(self) -> int | None:
@@ -168,7 +208,12 @@ class Supervisor:
         self, cluster: Sequence[LocalMember], console: Child, report: Callable[[str], None]
     ) -> None:
         self._members = [
-            Child(_name(member, cluster), command_line(member, cluster), member.client_port)
+            Child(
+                _name(member, cluster),
+                command_line(member, cluster),
+                member.client_port,
+                log=member.log,
+            )
             for member in cluster
         ]
         self._console = console
@@ -200,8 +245,8 @@ class Supervisor:
                 running.remove(member)
                 ended = f"{member.name} ended by itself with status {member.status()}"
                 if not running:
-                    raise ChildFailed(ended)
-                self._report(f"{ended}; the others go on.")
+                    raise ChildFailed(ended + member.log_tail())
+                self._report(f"{ended}; the others keep running.{member.log_tail()}")
             if self._console.status() is not None:
                 self._report(
                     f"the console ended with status {self._console.status()} and is started again."

@@ -25,6 +25,7 @@ from console.serving.supervisor import (
     LocalMember,
     Supervisor,
     local_members,
+    log_directory,
 )
 
 
@@ -101,14 +102,13 @@ class Command(BaseCommand):
         # lost.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         host, port = options["console_host"], options["console_port"]
-        count = len(cluster)
         command = [
             *(sys.executable, sys.argv[0], "serve", "--no-member"),
             f"--endpoints={','.join(endpoints)}",
             f"--data-dir={settings.DATA_DIR}",
             f"--console-host={host}",
             f"--console-port={port}",
-            f"--supervised-as={'local' if count == 1 else f'local, {count} members'}",
+            "--supervised-as=local",
         ]
         supervisor = Supervisor(cluster, Child("the console", command, port, host), self._report)
         try:
@@ -174,6 +174,8 @@ class Command(BaseCommand):
         self.stdout.write(f"  Console   {address}")
         self.stdout.write(f"  Cluster   {', '.join(endpoints)}")
         self.stdout.write(f"  Data      {settings.DATA_DIR}")
+        if options["supervised_as"]:
+            self.stdout.write(f"  Logs      {log_directory(settings.DATA_DIR)}")
         self.stdout.write("")
         self.stdout.write("  Ctrl-C stops it.")
         self.stdout.flush()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import socket
 import sqlite3
@@ -96,6 +95,8 @@ def test_serve_with_three_members_continues_after_one_fails(tmp_path: Path) -> N
         process.start()
         assert process.password
         assert f"Cluster   {', '.join(urls)}" in process.output()
+        assert '"level"' not in process.output()
+        assert '"level"' in (process.data_dir / "logs" / "keydeck-3.log").read_text()
         names = ["keydeck-1", "keydeck-2", "keydeck-3"]
         # Each publishes its name after its start.
         process.wait_until(lambda: names_at(urls[2]) == names)
@@ -110,7 +111,7 @@ def test_serve_with_three_members_continues_after_one_fails(tmp_path: Path) -> N
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
     with process.database() as database:
         rows = database.execute("select name, endpoints from console_cluster").fetchall()
-    assert rows == [("local, 3 members", "\n".join(urls))]
+    assert rows == [("local", "\n".join(urls))]
 
 
 def names_at(url: str) -> list[str]:
@@ -225,10 +226,13 @@ def test_contradictory_options_are_explained(tmp_path: Path, flags, message: str
 
 
 def test_member_that_fails_to_start_is_reported(tmp_path: Path) -> None:
-    process = ServeProcess(tmp_path / "data", member=[shutil.which("false") or "false"])
+    member = tmp_path / "member.py"
+    member.write_text("raise SystemExit('the disk is missing')")
+    process = ServeProcess(tmp_path / "data", member=[sys.executable, str(member)])
     process.spawn()
     assert process.wait() == 1
     assert "the member ended with status" in process.output()
+    assert "the disk is missing" in process.output()
 
 
 def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
