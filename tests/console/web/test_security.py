@@ -25,6 +25,7 @@ def test_security_policy_only_allows_own_resources(client: Browser, db) -> None:
         "default-src": "'none'",
         "script-src": "'self'",
         "style-src": "'self'",
+        "font-src": "'self'",
         "img-src": "'self' data:",
         "connect-src": "'self'",
         "form-action": "'self'",
