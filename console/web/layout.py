@@ -42,6 +42,7 @@ CLUSTER_PAGES = (
         (
             ("overview", "Overview", "o"),
             ("members", "Members", "e"),
+            ("snapshots", "Backups", "b"),
             ("maintenance", "Maintenance", "m"),
         ),
     ),
@@ -63,6 +64,7 @@ ABOUT_ALL_CLUSTERS = {"clusters", "new_cluster"}
 """Pages without a current cluster."""
 
 NEEDS = {
+    "snapshots": Role.OPERATOR,
     "maintenance": Role.OPERATOR,
     "users": Role.OPERATOR,
     "roles": Role.OPERATOR,

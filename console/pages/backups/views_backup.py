@@ -56,7 +56,7 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         seen = number_of(request.GET.get("seen", "")) if after else 0
     except (ArchiveError, BadAddress) as error:
         return plain(request, CANNOT_OPEN, f"{error}.", 404)
-    context = page_context("maintenance", name) | {
+    context = page_context("snapshots", name) | {
         "file": name,
         "prefix_text": prefix_text,
         "prefix": prefix,
@@ -114,9 +114,9 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     if saved is None:
         text = f"The snapshot holds no key {show(key)}, or has not been opened yet."
         return plain(request, "There is no such key in it", text, 404)
-    context = page_context("maintenance", show(key)) | {"file": name, "key": key, "saved": saved}
+    context = page_context("snapshots", show(key)) | {"file": name, "key": key, "saved": saved}
     operation = f"Looking at the key {show(key)}"
-    with attempt(operation, **page_context("maintenance", "Snapshots")):
+    with attempt(operation, **page_context("snapshots")):
         if request.method == "POST":
             return _put(request, saved, base, name, context)
         return _render_preview(request, saved, context)

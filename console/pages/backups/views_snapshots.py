@@ -50,7 +50,7 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
     archive = snapshot_job.archive()
     member = snapshot_job.source(health)
     etcdctl = etcdctl_for(request.cluster)
-    context = page_context("maintenance", "Snapshots") | {
+    context = page_context("snapshots") | {
         "rows": [
             (row, LEVELS.get(row.state, ""), _file_exists(row), row.file.rpartition("/")[2])
             for row in rows
@@ -192,7 +192,7 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     member = snapshot_job.source(health, request.POST.get("member", ""))
     if member is None:
         return plain(request, "No such member", "It does not answer, or is not there.", 409)
-    with attempt("Downloading a snapshot", **page_context("maintenance", "Snapshots")):
+    with attempt("Downloading a snapshot", **page_context("snapshots")):
         stream = SnapshotStream(request.reader, member)
     name = f"{request.cluster.slug}-{now():%Y%m%dT%H%M%SZ}-rev{stream.revision}.db"
     command = etcdctl_for(request.cluster).at(member.reached_at).line("snapshot save", name)

@@ -87,7 +87,7 @@ def remove_upload(request: ConsoleRequest) -> HttpResponse:
         note(request, "remove upload", path.name, cluster=request.cluster)
         messages.success(request, f"Removed {path.name}.")
         return redirect("snapshots", request.cluster.slug)
-    context = page_context("maintenance", "Remove backup") | {
+    context = page_context("snapshots", "Remove backup") | {
         "file": path.name,
         "size_bytes": path.stat().st_size,
         "ends_at": uploads.ends_at(path.name),

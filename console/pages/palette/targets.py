@@ -7,13 +7,15 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from django.urls import reverse
+from django.urls import resolve, reverse
 
 from console.domain.records import INT64_MAX
 from console.domain.roles import Role
 from console.models import Account, Cluster
+from console.pages.palette.catalog import KEYWORDS, PAGES
+from console.web.access import Who
 from console.web.key_urls import bytes_of, key_url, list_url
-from console.web.layout import sidebar
+from console.web.layout import SECTIONS, sidebar
 from console.web.visits import visited_keys
 
 REVISION = re.compile(r"(?:r|rev|revision)?\s*(\d{1,19})")
@@ -34,6 +36,7 @@ class Target:
     icon: str
     note: str = ""
     is_mono: bool = False
+    keywords: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,47 +62,43 @@ def groups(
 
 
 def _matching(targets: Iterable[Target], words: list[str]) -> tuple[Target, ...]:
-    return tuple(
-        target
-        for target in targets
-        if all(word in f"{target.label} {target.note}".lower() for word in words)
-    )
+    """Return the targets that contain every word, those with all words in their label first."""
+
+    def has_words(text: str) -> bool:
+        return all(word in text.lower() for word in words)
+
+    found = [t for t in targets if has_words(f"{t.label} {t.note} {t.keywords}")]
+    return tuple(sorted(found, key=lambda target: not has_words(target.label)))
 
 
 def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list[Target]:
-    targets = [
-        Target(entry.label, entry.url, entry.name, group.label)
+    """Return the sidebar's entries and the pages that the account may use."""
+    entries = {
+        entry.name: Target(
+            entry.label, entry.url, entry.name, group.label, keywords=KEYWORDS.get(entry.name, "")
+        )
         for group in sidebar(account, cluster, role)
         for entry in group.entries
-    ]
-    if cluster and role and role >= Role.EDITOR and not cluster.is_read_only:
-        slug = [cluster.slug]
-        targets.append(Target("New key", reverse("new_key", args=slug), "plus", "Data"))
-        url = reverse("move_keys", args=slug)
-        targets.append(Target("Move or rename a folder", url, "keys", "Data"))
-        targets.append(Target("Compare and copy", reverse("copy_keys", args=slug), "copy", "Data"))
-        targets.append(Target("New rule", reverse("edit_rule", args=slug), "plus", "Data"))
-        targets.append(Target("Grant lease", reverse("grant_lease", args=slug), "plus", "Data"))
-    if cluster and role:
-        slug = [cluster.slug]
-        targets.append(Target("Rules", reverse("rules", args=slug), "keys", "Data"))
-        targets.append(Target("Locks and elections", reverse("locks", args=slug), "leases", "Data"))
-        if role >= Role.OPERATOR:
-            targets.append(Target("Silence alerts", reverse("silence"), "alerts", "Console"))
-            url = reverse("clients", args=slug)
-            targets.append(Target("Clients", url, "members", "who is connected"))
-    if cluster and role and role >= Role.ADMIN and not cluster.is_read_only:
-        for label, route, note in (
-            ("Give a team access", "team_access", "role, prefix and users"),
-            ("Enable authentication", "enable_auth", "Access"),
-        ):
-            targets.append(Target(label, reverse(route, args=[cluster.slug]), "roles", note))
-    if account.is_admin:
-        targets.append(Target("New connection", reverse("new_cluster"), "plus", "Console"))
-        targets.append(Target("Alert recipients", reverse("recipients"), "alerts", "notifications"))
-        targets.append(Target("Delivery log", reverse("deliveries"), "alerts", "notifications"))
-        targets.append(Target("New account", reverse("new_account"), "plus", "Console"))
-    targets.append(Target("Change password", reverse("password"), "lock", "Console"))
+    }
+    targets = list(entries.values())
+    for page in PAGES:
+        if page.section not in entries:
+            continue
+        is_about_cluster = SECTIONS[page.section][0] != "Console"
+        url = reverse(page.route, args=[cluster.slug] if cluster and is_about_cluster else [])
+        rule = resolve(url).func.access_rule  # type: ignore[attr-defined]
+        needed = rule.who if isinstance(rule.who, Role) else page.role
+        if rule.who is Who.CONSOLE_ADMIN and not account.is_admin:
+            continue
+        if needed is not None and (role is None or role < needed):
+            continue
+        if (rule.writes or page.leads_to_write) and cluster and cluster.is_read_only:
+            continue
+        note = entries[page.section].label
+        targets.append(
+            Target(page.label, url + page.suffix, page.section, note, keywords=page.keywords)
+        )
+    targets.append(Target("Change password", reverse("password"), "lock", "Account"))
     return targets
 
 

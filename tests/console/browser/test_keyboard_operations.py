@@ -337,7 +337,7 @@ def test_snapshot_is_saved_downloaded_opened_and_scheduled_by_keyboard(
     store.put(b"/keyboard/key", b"v")
     wait_until_in_sync(three)
     keys.open("/c/local/maintenance")
-    keys.link("Snapshots")
+    keys.link("Backups")
     keys.button("Save a snapshot now")
     expect_job(page)
     keys.link("All snapshots")

@@ -189,7 +189,7 @@ def test_size_scan_explains_a_large_database(tab: Visit, store) -> None:
 def save_a_snapshot(tab: Visit) -> None:
     page = tab.page
     tab.open(MAINTENANCE_URL)
-    page.get_by_role("link", name="Snapshots").click()
+    page.get_by_role("link", name="Backups").click()
     page.get_by_role("button", name="Save a snapshot now").click()
     expect_job(page)
     page.get_by_role("link", name="All snapshots").click()

@@ -7,7 +7,7 @@ import re
 
 import pytest
 from django.test import Client as Browser
-from django.urls import reverse
+from django.urls import NoReverseMatch, reverse
 
 from console.domain.roles import Role
 from console.models import Account, Cluster
@@ -16,6 +16,7 @@ from console.web.visits import RECENT_MAX, remember, visited_keys
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import compact, links, numbers, text_of
+from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.django_db
@@ -45,6 +46,47 @@ def test_palette_offers_what_the_role_allows(as_editor, as_admin) -> None:
     assert {"Maintenance", "Accounts", "New connection"} <= options(as_admin).keys()
     Cluster.objects.update(is_read_only=True)
     assert "New key" not in options(as_editor)
+
+
+NOT_IN_PALETTE = {
+    # Sign-in, redirects and parts of other pages
+    *("home", "login", "sso_start", "sso_end", "etcd_sign_in", "palette", "palette_keys"),
+    *("cluster_alerts", "key_tree", "key_revisions", "permission_range", "watch_export"),
+    # Pages about one object, which its own page links to
+    *("key", "key_raw", "key_history", "key_access", "edit_key", "delete_key", "rename_key"),
+    *("duplicate_key", "restore_key", "delete_range", "delete_selected", "defragment", "disarm"),
+    *("remove_upload", "browse_snapshot", "snapshot_key", "end_client", "start_member"),
+    *("promote_member", "update_member", "remove_member", "move_leader", "etcd_user"),
+    *("delete_user", "user_password", "user_role", "etcd_role", "delete_role"),
+    *("grant_permission", "revoke_permission"),
+}
+
+
+def test_palette_misses_no_page(as_admin) -> None:
+    offered = set(options(as_admin).values())
+    missing = []
+    for name in ROUTES.keys() - NOT_IN_PALETTE:
+        is_page = "GET" in rule_of(name).methods and not name.endswith("_live")
+        if is_page and not ROUTES[name].pattern.converters:
+            try:
+                url = reverse(name)
+            except NoReverseMatch:
+                url = reverse(name, args=["one"])
+            missing += [name] * (url not in offered)
+    assert missing == []
+
+
+@pytest.mark.parametrize(
+    ("query", "route"),
+    [
+        *((word, "snapshots") for word in ("backup", "snapshot", "restore")),
+        ("defrag", "defragment_all"),
+        ("compact", "compact"),
+        ("compare", "copy_keys"),
+    ],
+)
+def test_palette_finds_actions_by_common_words(as_admin, query, route) -> None:
+    assert next(iter(options(as_admin, query).values())).startswith(reverse(route, args=["one"]))
 
 
 def test_palette_entry_must_match_every_word_of_the_query(as_admin) -> None:

@@ -1,0 +1,84 @@
+"""The pages and actions that the command palette offers in addition to the sidebar's entries."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from console.domain.roles import Role
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """A page below the sidebar entry `section`. It is offered to those whom its view admits.
+    `keywords` are other words that find it, and `suffix` is a query or a fragment. `role` and
+    `leads_to_write` restrict pages whose access rule doesn't."""
+
+    section: str
+    route: str
+    label: str
+    keywords: str = ""
+    suffix: str = ""
+    role: Role | None = None
+    leads_to_write: bool = False
+
+
+KEYWORDS = {
+    "keys": "browse values tree",
+    "history": "timeline changes revert undo blame",
+    "watch": "live events",
+    "leases": "ttl",
+    "overview": "health status dashboard",
+    "members": "nodes promote remove move transfer leader",
+    "snapshots": "snapshots",
+    "maintenance": "clear disarm alarms jobs",
+    "clusters": "connections",
+    "alerts": "notifications",
+}
+"""Other words that find the sidebar's entries."""
+
+PAGES = (
+    Page("keys", "new_key", "New key", "add create put"),
+    Page("keys", "key_search", "Search keys and values", "find grep"),
+    Page("keys", "upload_value", "Upload a file as a value"),
+    Page("keys", "import_keys", "Import keys"),
+    Page("keys", "export_keys", "Export all keys", "download"),
+    Page("keys", "copy_keys", "Compare and copy", "diff promote", leads_to_write=True),
+    Page("keys", "move_keys", "Move or rename a folder", "prefix"),
+    Page("keys", "rewind", "Rewind keys", "restore roll back rollback undo"),
+    Page("keys", "build_txn", "Run a transaction", "txn"),
+    Page("keys", "rules", "Rules", "schema validation limits"),
+    Page("keys", "edit_rule", "New rule", "add create schema", leads_to_write=True),
+    Page("history", "history", "Deleted keys", "restore undelete", "?show=deleted"),
+    Page("leases", "grant_lease", "Grant lease", "ttl"),
+    Page("leases", "locks", "Locks and elections", "mutex"),
+    Page("users", "new_user", "New user", "add create"),
+    Page("users", "enable_auth", "Enable authentication"),
+    Page("users", "disable_auth", "Disable authentication"),
+    Page("roles", "new_role", "New role", "add create"),
+    Page("roles", "team_access", "Give a team access", "prefix grant"),
+    Page("permissions", "permissions_who", "Who can access a key"),
+    Page("permissions", "permissions_txn", "Check a transaction's permissions", "txn"),
+    Page("permissions", "findings", "Review access", "security findings"),
+    Page("overview", "over_time", "Health over time", "charts metrics graphs latency"),
+    Page("members", "add_member", "Add a member", "new node learner"),
+    Page("members", "replace_member", "Replace a member", "node"),
+    Page("members", "clients", "Clients", "connections connected"),
+    Page("members", "busiest_keys", "Busiest keys", "hot top"),
+    Page("members", "recovery", "Recovery", "quorum disaster restore"),
+    Page("snapshots", "snapshots", "Save a snapshot", "take create download"),
+    Page("snapshots", "snapshots", "Schedule backups", "snapshots", "#schedule-title"),
+    Page("snapshots", "snapshots", "Restore from a backup", "snapshots", "#saved-title"),
+    Page("snapshots", "snapshots", "Upload a backup", "snapshots", "#upload-title"),
+    Page("maintenance", "free_space", "Free up space", "nospace quota disk"),
+    Page("maintenance", "compact", "Compact history", "compaction"),
+    Page("maintenance", "defragment_all", "Defragment all members", "defragmentation"),
+    Page("maintenance", "sizes", "Storage by prefix", "size disk usage"),
+    Page("maintenance", "hashes", "Compare members", "hashes corruption consistency"),
+    Page("maintenance", "compare_key", "Compare a key across members"),
+    Page("clusters", "new_cluster", "New connection", "add connect"),
+    Page("alerts", "silence", "Silence alerts", "mute", role=Role.OPERATOR),
+    Page("alerts", "recipients", "Alert recipients", "notifications webhook email slack"),
+    Page("alerts", "deliveries", "Delivery log", "notifications"),
+    Page("audit", "audit_export", "Export the audit log", "download"),
+    Page("accounts", "new_account", "New account", "add create"),
+)
