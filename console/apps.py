@@ -17,11 +17,9 @@ class ConsoleConfig(AppConfig):
 
 
 def reject_outdated_database(using: str, **kwargs: Any) -> None:
-    """Reject a database whose `0001_initial` was an earlier, smaller migration of the same name.
+    """Reject a database that was created by an older, incomplete version of `0001_initial`.
 
-    Django would consider it up to date. The migrations that it lacks no longer exist; the last of
-    them created the table of visited keys.
-    """
+    Django would consider that database up to date although tables are missing."""
     connection = connections[using]
     tables = connection.introspection.table_names()
     if "console_account" in tables and "console_visitedkey" not in tables:

@@ -30,7 +30,7 @@ REFUSALS = {
     "UNAUTHENTICATED",
     "RESOURCE_EXHAUSTED",
 }
-"""Codes with which the cluster rejects a request, as opposed to failures."""
+"""The gRPC codes that the audit log records as a refusal instead of a failure."""
 
 
 @contextmanager
@@ -99,7 +99,6 @@ def note(
 
 
 def etcdctl_for(cluster: Cluster) -> Etcdctl:
-    """Return the builder of etcdctl commands for this connection."""
     return Etcdctl(tuple(cluster.endpoint_list), cluster.user_name)
 
 

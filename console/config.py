@@ -9,12 +9,12 @@ from urllib.parse import unquote, urlsplit
 
 
 def flag(name: str) -> bool:
-    """Whether the variable is on. It is off if it is missing, empty, 0, no, false or off."""
+    """Whether an environment variable is set to anything but "", 0, no, false or off."""
     return os.environ.get(name, "").strip().lower() not in {"", "0", "no", "false", "off"}
 
 
 def listed(name: str, default: str) -> list[str]:
-    """A comma-separated variable as a list without empty words."""
+    """Split a comma-separated environment variable into a list, without empty items."""
     return [word.strip() for word in os.environ.get(name, default).split(",") if word.strip()]
 
 
@@ -22,7 +22,7 @@ Network = IPv4Network | IPv6Network
 
 
 def networks(name: str) -> list[Network]:
-    """A comma-separated variable of IP addresses and networks."""
+    """Parse an environment variable with comma-separated IP addresses and networks."""
     try:
         return [ip_network(word, strict=False) for word in listed(name, "")]
     except ValueError as error:
@@ -30,8 +30,8 @@ def networks(name: str) -> list[Network]:
 
 
 def client_address(peer: str, forwarded_for: str, proxies: list[Network]) -> str:
-    """The client's address: `peer`, or behind trusted proxies the last address in X-Forwarded-For
-    that isn't a proxy. Earlier ones can be forged."""
+    """Return the client's IP address. If `peer` is a trusted proxy, that is the last address in
+    X-Forwarded-For that isn't a trusted proxy; earlier addresses can be forged."""
     found = peer
     for word in reversed([*forwarded_for.split(","), peer]):
         try:

@@ -35,7 +35,7 @@ def decrypt(stored: str) -> str:
 
 
 def create_key(path: Path) -> None:
-    """Write a fresh key, readable by its owner only, unless there is one already."""
+    """Write a new encryption key to `path`, readable only by its owner, unless the file exists."""
     write_secret(path, Fernet.generate_key().decode())
 
 

@@ -30,7 +30,7 @@ class Account(AbstractBaseUser):
     is_active = models.BooleanField(default=True)
     must_change_password = models.BooleanField(default=False)
     identity = models.CharField(max_length=400, blank=True, default="", db_index=True)
-    """Issuer and subject of a single sign-on; empty for an account with a password."""
+    """The OpenID Connect issuer and subject of the account; empty if it uses a password."""
     created_at = models.DateTimeField(auto_now_add=True)
 
     objects: ClassVar[AccountManager] = AccountManager()
@@ -103,8 +103,8 @@ class Cluster(models.Model):
         ordering: ClassVar = ["name"]
 
     credentials: PersonalCredentials | None = None
-    """The user's own credentials, if the connection requires them. Not a database field: set when
-    access is granted (access.py, live.py)."""
+    """The signed-in person's etcd credentials, if the connection requires them. They aren't stored
+    in the database; access.py and live.py set them for each request."""
 
     def __str__(self) -> str:
         return self.name
@@ -172,11 +172,10 @@ class LoginFailure(models.Model):
 
 
 class Job(models.Model):
-    """A long operation that continues when its page is closed (jobs/worker.py).
+    """A background operation on a cluster, such as a defragmentation (jobs/worker.py).
 
-    A cluster runs at most one job per lane at a time. `steps` has one entry per member or stage;
-    IDs in it are hexadecimal text, never JSON numbers.
-    """
+    A cluster runs only one job with the same `lane` at a time. `steps` has one entry per member or
+    stage, with IDs as hexadecimal text."""
 
     class State(models.TextChoices):
         RUNNING = "running", "running"
@@ -213,7 +212,7 @@ class Job(models.Model):
     steps = models.JSONField(default=list)
     threshold_percent = models.PositiveSmallIntegerField(default=0)
     result = models.JSONField(default=dict)
-    """Numbers that a kind of job stores in addition to its steps."""
+    """The job's parameters and results. The content depends on the kind of job."""
     abort_asked = models.BooleanField(default=False)
     detail = models.TextField(blank=True, default="")
     started_at = models.DateTimeField(auto_now_add=True)
@@ -242,7 +241,7 @@ class JobBatch(models.Model):
     state = models.CharField(max_length=10)
     revision = models.BigIntegerField(default=0)
     conflicts = models.JSONField(default=list)
-    """Byte text of the first keys that had changed."""
+    """The first few keys, as escaped text, whose concurrent change made the transaction fail."""
     conflicts_more = models.PositiveIntegerField(default=0)
     detail = models.TextField(blank=True, default="")
 
@@ -254,7 +253,7 @@ class JobBatch(models.Model):
 
 
 class PrefixSize(models.Model):
-    """The result of a size scan below one prefix. Bytes are the sizes of records."""
+    """The measured database usage of one key prefix. Byte counts include record overhead."""
 
     job = models.ForeignKey(Job, on_delete=models.CASCADE, related_name="sizes")
     prefix = models.BinaryField()
@@ -293,7 +292,7 @@ class Snapshot(models.Model):
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="snapshots")
     file = models.CharField(max_length=200)
-    """Relative to the snapshot directory."""
+    """The path of the snapshot file, relative to the snapshot directory."""
     state = models.CharField(max_length=10, choices=State.choices, default=State.WRITING)
     is_scheduled = models.BooleanField(default=False)
     account_name = models.CharField(max_length=150)
@@ -329,7 +328,7 @@ class Sample(models.Model):
     applied_lag = models.BigIntegerField(default=0)
     round_trip_ms = models.FloatField(default=0)
     fsync_ms = models.FloatField(null=True)
-    """The 99th percentile since the previous sample, as are the next two fields."""
+    """The 99th percentile of the member's fsync latency since the previous sample."""
     commit_ms = models.FloatField(null=True)
     apply_ms = models.FloatField(null=True)
 
@@ -369,7 +368,7 @@ class NotificationTarget(models.Model):
 
     name = models.CharField(max_length=80)
     address_encrypted = models.TextField()
-    """A URL of the library apprise, which may contain passwords."""
+    """The destination as an Apprise URL, encrypted because it may contain passwords."""
     level_min = models.PositiveSmallIntegerField(choices=LevelMin.choices)
     base_url = models.CharField(max_length=200)
     """The address of the console, for links in messages."""

@@ -27,7 +27,6 @@ TYPE_OF = {kind: number for number, kind in KIND_OF.items()}
 
 
 def is_enabled(reader: Reader) -> bool:
-    """Whether the cluster requires authentication."""
     try:
         return bool(reader._read(lambda s: s.auth.AuthStatus, rpc_pb2.AuthStatusRequest()).enabled)
     except Denied:
@@ -120,7 +119,7 @@ def try_empty_password(writer: Writer, name: str) -> str:
 
 
 def get_or_none(get: Any, reader: Reader, name: str) -> Any:
-    """The result of `get`, or None if there is no such user or role."""
+    """Read the user or role `name` with the function `get`; None if it doesn't exist."""
     try:
         return get(reader, name)
     except ClusterError as error:

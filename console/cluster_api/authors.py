@@ -15,10 +15,10 @@ from kvserver.proto import changes_pb2
 
 CALL_SECONDS = 1.0
 OTHERS_SECONDS = 0.1
-"""How long to wait for the other members after the first response."""
+"""How long to wait for more members after the first has returned authors of revisions."""
 REVISIONS_MAX = 1000
 RETRY_SECONDS = 300.0
-"""The delay before the next request after all members have refused one."""
+"""How long no authors of revisions are requested after all members have refused."""
 REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 
 
@@ -33,7 +33,7 @@ class RecordedAuthor:
 
 
 _refused_until: dict[tuple[int, datetime], float] = {}
-"""The time of the next request, by the connection's ID and the time of its last change."""
+"""When authors may be requested again, by the connection's ID and modification time."""
 _lock = threading.Lock()
 
 

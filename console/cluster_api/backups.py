@@ -30,7 +30,8 @@ def read(path: str) -> Iterator[list[BackupEntry]]:
 
 
 def key_at(path: str, revision_key: bytes) -> Key | None:
-    """Read one version of a key, with its value, from a snapshot file."""
+    """Read the version of a key that a snapshot file stores under the database key
+    `revision_key`."""
     record = backup_record(path, revision_key)
     return conversion.key(record.kv, has_value=True) if record else None
 

@@ -62,8 +62,8 @@ class Certificates:
         return address, end, (end - datetime.now(UTC)).days
 
     def _refresh(self, address: str) -> None:
-        """Read the expiry time again. If the address doesn't respond, the previous result is
-        kept."""
+        """Read the expiry time of the certificate at `address`. On failure, keep the cached
+        time."""
         with suppress(ValueError):
             if end := certificate_end(Endpoint.parse(address), CONNECT_SECONDS_MAX):
                 with self._lock:

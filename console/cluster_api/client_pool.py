@@ -52,7 +52,7 @@ class ClientPool:
             return entry
 
     def forget(self, cluster: Cluster) -> None:
-        """Drop the client that has this person's password. A call in progress can finish."""
+        """Drop the client that uses `cluster.credentials`. A call in progress can finish."""
         with self._lock:
             self._clients.pop((cluster.pk, cluster.credentials), None)
 

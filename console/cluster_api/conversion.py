@@ -18,8 +18,8 @@ def key(kv: kv_pb2.KeyValue, *, has_value: bool) -> Key:
 
 
 def event(message: kv_pb2.Event) -> Event:
-    """Convert a watch event. That of a deletion only has the key and the revision
-    (spec/watch.md V2)."""
+    """Convert a watch event to a record. A deletion has only key and revision (spec/watch.md
+    V2)."""
     is_delete = message.type == kv_pb2.Event.DELETE
     return Event(
         revision=message.kv.mod_revision,

@@ -1,9 +1,7 @@
-"""A cache of a cluster's users and roles, which etcd returns one per call.
+"""A cache of a cluster's users and roles, because etcd returns only one of them per call.
 
-Results are cached until the auth revision of AuthStatus changes (spec/auth.md §2), so a page needs
-few calls. Those of a large cluster are read in parts: each page makes up to CALLS_MAX calls and
-shows how many are left.
-"""
+Results are cached until the auth revision changes (spec/auth.md §2). Each page request makes up to
+CALLS_MAX calls and shows how many users and roles are still unread."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ KEPT_SECONDS = 60.0
 """How long results are cached if the cluster has no auth revision (before 3.5)."""
 
 DIRECTORIES_MAX = 32
-"""Number of cached connections; the one used longest ago is dropped."""
+"""The number of connections whose users and roles are cached, most recently used first."""
 
 
 @dataclass(slots=True)
@@ -93,8 +91,7 @@ class DirectoryCache:
 
 
 def _is_stale(known: _CachedDirectory, now: float) -> bool:
-    """Whether an entry is too old. Without an auth revision, only a recent, incomplete entry is
-    reused."""
+    """Whether the cached users and roles of a connection must be read again."""
     has_revision = known.revision[0] is not None
     return not has_revision and (known.is_complete or now - known.began_at > KEPT_SECONDS)
 
@@ -102,8 +99,7 @@ def _is_stale(known: _CachedDirectory, now: float) -> bool:
 def _fill(
     known: dict[str, Kind], names: Iterable[str], calls_max: int, read: Callable[[str], Kind]
 ) -> int:
-    """Read missing entries with at most `calls_max` calls; returns the number of remaining
-    calls."""
+    """Read the `names` missing from `known`, at most `calls_max`; return the unused calls."""
     for name in names:
         if calls_max <= 0:
             break

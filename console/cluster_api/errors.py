@@ -33,7 +33,7 @@ class Compacted(ClusterError):
 
 
 class Denied(ClusterError):
-    """The connection's etcd user may not do this, or could not sign in."""
+    """The connection's etcd user lacks permission for the request, or could not sign in."""
 
 
 class TooLarge(ClusterError):

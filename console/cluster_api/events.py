@@ -1,4 +1,4 @@
-"""History, read by replaying a watch, with limits for time, number and size."""
+"""Reads past events by replaying a watch, with limits on time, event count and bytes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ BYTES_MAX = 32 * 1024 * 1024
 
 
 class Scan:
-    """Reads the history of a range once, the oldest event first. `covered` is valid after the
-    iteration."""
+    """An iterable over the past events of a key range, oldest first. It can be used only once."""
 
     def __init__(
         self,
@@ -73,11 +72,9 @@ class Scan:
 
 
 def compact_revision(client: Client, keys: KeyRange, newest: int) -> int:
-    """The cluster's compact revision, determined with a range that the user may read; 0 if there is
-    none.
+    """Return the revision of the cluster's last compaction, or 0 if there was none.
 
-    There is no call for it, but a watch from the first revision is cancelled with that information.
-    """
+    etcd reports it only by cancelling a watch from revision 1, so `keys` must be readable."""
     replay = Replay(
         client,
         keys.start,

@@ -74,8 +74,8 @@ class CompactedGap:
 
 @dataclass(frozen=True, slots=True)
 class EventBatch:
-    """The events since the last call: the newest ones, oldest first, and their total number.
-    `reached`: the next revision of each range after these events."""
+    """The newest events since the last `Feed.take`, oldest first, and the count of all events.
+    `reached` has the next revision to read for each watched range."""
 
     events: tuple[Event, ...]
     left_out: EventCounts
@@ -157,8 +157,7 @@ class Feed:
             part.compacted, part.next_revision = gap.last, gap.last + 1
 
     def _keep(self, event: Any) -> None:
-        """Buffer an event. It is only converted when it is shown, because up to ten thousand arrive
-        per second."""
+        """Buffer an event as raw protobuf, because converting thousands per second is too slow."""
         self.arrived += 1
         self._total.add(event)
         self._kept.append(event)
@@ -170,7 +169,7 @@ class Feed:
 
 
 class Part:
-    """One range of a feed, followed in its own thread. Only that thread writes the attributes."""
+    """One key range of a `Feed`, watched by its own thread. Only that thread sets attributes."""
 
     def __init__(self, feed: Feed, keys: KeyRange, follow: ResumableWatch) -> None:
         self._feed = feed
@@ -210,7 +209,7 @@ def feed_of(
     deletes: bool,
     **wanted: Any,
 ) -> Feed:
-    """Create a feed of disjoint ranges, each with a start revision."""
+    """Create a live watch of disjoint key ranges, each with its own start revision."""
     feed = Feed(**wanted)
     for keys, start in starts:
         request = rpc_pb2.WatchCreateRequest(key=keys.start, range_end=keys.range_end, prev_kv=True)

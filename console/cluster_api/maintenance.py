@@ -99,8 +99,7 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
 
 
 def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
-    """Return every member's HashKV at the newest revision that all of them have, and that
-    revision."""
+    """Return each member's HashKV at the newest revision common to all, and that revision."""
     members = [row.member for row in health.rows]
     revision = min((m.status.revision for m in members if m.status), default=0)
     return hashes(reader, members, revision), revision

@@ -69,8 +69,8 @@ def recent_access(reader: Reader) -> OwnAccess:
 
 
 def write_limits(reader: Reader, span: Span, *, whole: bool = True) -> dict[str, Any]:
-    """Return the template context that disables editing if the connection's user may not write all
-    of `span`. With `whole=False`, permission for a part of it is enough."""
+    """Return the template context that disables editing if the connection's etcd user may not write
+    the key range `span`. With `whole=False`, permission for a part of it is enough."""
     if not connection_user(reader.cluster):
         return {}
     try:
@@ -90,8 +90,8 @@ COUNT_SECONDS_MAX = 2.0
 
 
 def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]]:
-    """Starting points of the key browser for a connection that may not read all of `keys`: the
-    union of its user's ranges, each with its number of keys if there is time."""
+    """Return the parts of the range `keys` that the connection's etcd user may read, as starting
+    points for the key browser. Each comes with its key count, or None if unknown."""
     try:
         access = own_access(reader)
     except ClusterError:

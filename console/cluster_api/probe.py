@@ -1,8 +1,6 @@
-"""Tries a connection before it is saved: requests the Status of every endpoint, then reads as its
-user.
+"""Tests a cluster connection before it is saved, with a temporary client.
 
-The client is only used for this test.
-"""
+The test requests the Status of every endpoint, then reads a key as the connection's etcd user."""
 
 from __future__ import annotations
 
@@ -35,13 +33,11 @@ HINTS = (
     ("Socket closed", "The connection was cut: TLS where plain text was tried, or the reverse."),
     ("DNS", "The host name is not known here."),
 )
-"""Probable causes of connection errors, by a part of the error's text."""
+"""Probable causes of connection errors, looked up by a substring of the error message."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The result of probing one endpoint."""
-
     endpoint: str
     is_good: bool
     description: str

@@ -114,14 +114,15 @@ class Reader:
         return int(self._range(request).count)
 
     def key(self, key: bytes, revision: int = 0) -> tuple[Key | None, int]:
-        """The key as of `revision` (0: newest) and the store's newest revision."""
+        """Return the key as of `revision` (0: newest) or None, and the cluster's newest
+        revision."""
         answer = self._range(rpc_pb2.RangeRequest(key=key, revision=revision))
         found = conversion.key(answer.kvs[0], has_value=True) if answer.kvs else None
         return found, answer.header.revision
 
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]:
-        """Read several keys at one revision in a read-only transaction (spec/kv.md T6). It is split
-        if the response is too large."""
+        """Read several keys at one revision in a read-only transaction (spec/kv.md T6). If the
+        response is too large, several smaller transactions are used."""
         reads = [
             rpc_pb2.RequestOp(
                 request_range=rpc_pb2.RangeRequest(
@@ -141,8 +142,8 @@ class Reader:
         return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
 
     def newest_revision(self, keys: KeyRange) -> int:
-        """Return the store's newest revision. It reads from `keys`, which the connection must be
-        allowed to read; the header of MemberList has no revision."""
+        """Return the cluster's newest revision, by reading the range `keys`, which must be
+        permitted."""
         request = rpc_pb2.RangeRequest(key=keys.start, count_only=True)
         return int(self._range(request).header.revision)
 
@@ -158,7 +159,8 @@ class Reader:
         return Scan(self._client, keys, start=start, until=until, seconds=seconds)
 
     def retained(self, keys: KeyRange) -> tuple[int, int]:
-        """The newest revision and the compact revision."""
+        """Return the newest revision and the last compaction's revision. `keys` must be
+        readable."""
         newest = self.newest_revision(keys)
         return newest, self.compacted(keys, newest)
 
@@ -168,8 +170,8 @@ class Reader:
     def feed(
         self, starts: Iterable[tuple[KeyRange, int]], *, puts: bool, deletes: bool, **wanted: Any
     ) -> Feed:
-        """Create a live watch of ranges, each with a start revision. `wanted` is passed to `Feed`.
-        The caller starts and closes it."""
+        """Create a live watch of the key ranges in `starts`, each with its start revision. The
+        caller starts and closes the watch."""
         return feed_of(self._client, starts, puts=puts, deletes=deletes, **wanted)
 
     def lease_time(self, lease: int, *, has_keys: bool = False) -> LeaseTime:

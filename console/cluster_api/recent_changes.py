@@ -22,8 +22,8 @@ SEARCH_SECONDS = 0.7
 
 @dataclass(frozen=True, slots=True)
 class RecentChanges:
-    """The recent changes of a range. `events`: all changes from revision `start` on, newest first.
-    `older`: keys that changed last before that, newest first; empty if the events fill the page."""
+    """The recent changes of a key range, newest first. `events` has all changes from revision
+    `start` on. If they don't fill the page, `older` adds keys last changed before `start`."""
 
     events: tuple[Event, ...]
     start: int

@@ -17,7 +17,7 @@ from kvserver.rules.checker import CheckAborted, RuleChecker
 from kvserver.rules.rule import Rule, check_rule, parse_rule
 
 CHECK_SECONDS_MAX = 5.0
-"""The time limit for checking rules; the remaining ones are left out."""
+"""The time limit for validating a key's prefix rules. Unchecked rules aren't shown."""
 
 _checker = RuleChecker()
 atexit.register(_checker.stop)
@@ -25,7 +25,7 @@ atexit.register(_checker.stop)
 
 @dataclass(frozen=True, slots=True)
 class PrefixRule:
-    """A prefix rule as pages show it. `limits` describes its requirements."""
+    """A rule that restricts the values under a key prefix. `limits` describes it in words."""
 
     key: bytes
     limits: str
@@ -34,7 +34,7 @@ class PrefixRule:
 
 
 def rules_for(reader: Reader, key: bytes) -> list[PrefixRule]:
-    """The valid rules for a key. Empty if they can't be read, because a page works without them."""
+    """Return the valid prefix rules that restrict a key's value; empty if they can't be read."""
     if key.startswith(RULES_PREFIX):  # rules don't apply to rules
         return []
     try:
@@ -57,7 +57,7 @@ def rules_for(reader: Reader, key: bytes) -> list[PrefixRule]:
 
 @lru_cache(RULES_MAX)
 def _compiles(value: bytes) -> bool:
-    """Whether members accept the rule's schema. A child process with a time limit compiles it."""
+    """Whether the schema in a prefix rule is valid. It is compiled in a child process."""
     try:
         _checker.run_blocking(check_rule, "", value)
     except (RequestError, CheckAborted):

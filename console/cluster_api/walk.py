@@ -17,11 +17,10 @@ PAGE_BYTES_TARGET = 4 * 1024 * 1024
 
 
 class Walk:
-    """Yields pages of keys with values. `total` is the number of all keys as of the newest page.
+    """Yields all keys of the cluster with their values, in pages. `total` is the number of keys.
 
-    If the revision is compacted meanwhile, it continues at the newest one: the pages then aren't a
-    consistent view, and `restarts` is greater than 0.
-    """
+    If the revision being read is compacted, reading continues at the newest revision and `restarts`
+    is incremented. The pages are then not a consistent view."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader

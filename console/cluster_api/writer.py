@@ -17,7 +17,7 @@ WRITE_SECONDS = 8.0
 
 
 class Writer(Reader):
-    """A reader that may also write. Every write of a key is one guarded txn."""
+    """A `Reader` that can also write. A key is written only if its mod_revision is as expected."""
 
     def put(
         self,
@@ -46,8 +46,8 @@ class Writer(Reader):
         return LeaseTime(answer.ID, answer.TTL, answer.TTL)
 
     def keep_lease_alive(self, lease: int) -> LeaseTime:
-        """Renew a lease once. If it has expired, the server returns 0 seconds (spec/lease.md K3),
-        which is converted to -1."""
+        """Renew a lease once and return its TTL, or -1 seconds if it has expired (spec/lease.md
+        K3)."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
         with cluster_errors():
             answer = self._client.write_once(

@@ -15,10 +15,11 @@ from kvserver.client.key_ranges import KeyRange
 from kvserver.client.txn import COMPARE_FIELDS, Delete, Guard, Operation, Put, Txn
 
 VALUE_BYTES_MAX = 4096
-"""Longer values are replaced by their size."""
+"""The longest value that a displayed command includes. Longer ones are shown as a size."""
 
 Body = dict[str, Any]
-"""The content of a request. Bytes are bytes; 64-bit numbers are strings, as in the JSON gateway."""
+"""The fields of a JSON gateway request, with 64-bit numbers as strings and bytes not yet
+encoded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,7 @@ class Command(str):
     endpoint: str
     user: str
     without_values: str
-    """The text with sizes in place of values, for records that outlive the value itself."""
+    """The command text with sizes in place of values, so that it is safe to store."""
 
     def __new__(
         cls,
@@ -128,7 +129,7 @@ def watch_call(keys: KeyRange, revision: int) -> Call:
 
 
 def _set_fields(**fields: bytes | int) -> Body:
-    """The fields that don't have their default value."""
+    """Return the given request fields, except those that have their default value."""
     return {
         name: str(value) if type(value) is int else value for name, value in fields.items() if value
     }

@@ -168,7 +168,7 @@ class Etcdctl:
         return self.txn(Txn((unchanged(key, base),), (Delete(key),)))
 
     def txn(self, txn: Txn) -> Command:
-        """Compares that etcdctl doesn't support are left out; a comment says so."""
+        """Build a txn command. Compares that etcdctl can't express are replaced by a comment."""
         texts = (self._txn(txn, value) for value in (_value, _size))
         text, without_values = texts
         return self._command(text, [txn_call(txn)], without_values)

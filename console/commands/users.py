@@ -35,7 +35,7 @@ def revoke_permission(ctl: Etcdctl, name: str, permission: Permission) -> Comman
 
 
 def _range(permission: Permission) -> tuple[list[bytes], dict[str, Flag], Body]:
-    """The operands and flags for etcdctl, and the fields for the gateway."""
+    """Express a permission's key range as etcdctl operands, etcdctl flags and JSON fields."""
     key, end = permission.key, permission.range_end
     fields: Body = {"key": key} | ({"range_end": end} if end else {})
     shape = shape_of(key, end)

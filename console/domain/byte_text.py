@@ -17,7 +17,7 @@ ESCAPE = re.compile(r"\\(?:x([0-9a-fA-F]{2})|(\\))|(\\)")
 
 
 def range_words(start: bytes, end: bytes | None) -> str:
-    """A range in plain words. `end` is None for everything from `start` on."""
+    """Describe a key range in words. An `end` of None means all keys from `start` on."""
     if end is None:
         return "all keys" if start in (b"", b"\0") else f"from {show(start)} on"
     if end == start + b"\0":

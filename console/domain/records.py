@@ -52,8 +52,8 @@ class Listing:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The first keys of a range. `count` is the number of keys in all of it (spec/kv.md R4),
-    `newest` the store's newest revision, which need not be the one that was read."""
+    """The result of a Range call with a limit. `count` is the number of keys in the whole range
+    (spec/kv.md R4). `newest` is the cluster's newest revision, even if an older one was read."""
 
     keys: tuple[Key, ...]
     count: int
@@ -62,7 +62,7 @@ class Part:
 
 
 ReadPart = Callable[[KeyRange, int, int], Part]
-"""Reads the first keys of a range, given a limit and a revision."""
+"""A function that reads the first keys of a range, given a limit and a revision."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +86,7 @@ class LeaseTime:
 
 @dataclass(frozen=True, slots=True)
 class LeaseList:
-    """A page of leases. `total` counts all leases, `unseen` those of this page that may not be
-    read."""
+    """A page of leases. `total` counts all leases; `unseen` counts those hidden by permissions."""
 
     leases: tuple[LeaseTime, ...]
     total: int
@@ -97,8 +96,8 @@ class LeaseList:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The outcome of a guarded write. On a conflict nothing was written and `found` is what the
-    key holds now, None when it does not exist."""
+    """The outcome of a write that requires an unchanged key. After a conflict, nothing was written
+    and `found` is the current key, or None if the key doesn't exist."""
 
     is_done: bool
     revision: int
@@ -130,9 +129,10 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Events, oldest first, and the range of revisions that was read: `first` to `read_to`; `until`
-    was requested. `compacted` is the compact revision if it was encountered, else 0. The oldest
-    `left_out` events didn't fit."""
+    """The events of the revisions `first` to `read_to`, oldest first.
+
+    `until` is the last requested revision. `compacted` is the compact revision if reading hit it,
+    else 0. `left_out` counts the oldest events that exceeded the size limit."""
 
     events: tuple[Event, ...]
     first: int
@@ -144,7 +144,7 @@ class History:
 
 
 def read_parts(read: Callable[[KeyRange], Part], keys: KeyRange) -> Iterator[tuple[Key, ...]]:
-    """All keys of a range, one part at a time. `read` returns the first keys of a range."""
+    """Yield all keys of a range in batches. `read` returns the first keys of a given range."""
     while True:
         part = read(keys)
         yield part.keys

@@ -1,1 +1,1 @@
-"""Long operations: rows in the database that threads process."""
+"""Background jobs. Each is a row in the console's database and runs in its own thread."""

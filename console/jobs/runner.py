@@ -57,7 +57,7 @@ def _thread(job: Job) -> None:
 def execute(
     pk: int, dependencies: Any = None, credentials: PersonalCredentials | None = None
 ) -> None:
-    """Run the job now, in this thread."""
+    """Run the job with the primary key `pk` in the calling thread."""
     job = Job.objects.select_related("cluster", "account").get(pk=pk)
     job.cluster.credentials = credentials
     WORKERS[job.kind](job, dependencies).run()

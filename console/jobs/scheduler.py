@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 def scheduler() -> Ticker:
-    """Saves scheduled snapshots and deletes expired files."""
+    """Return the periodic task that starts scheduled snapshots and deletes expired uploads."""
 
     def run_tasks() -> None:
         start_due_snapshots()
@@ -37,7 +37,7 @@ def scheduler() -> Ticker:
 
 
 def remove_expired_uploads(at: datetime | None = None) -> int:
-    """Deletes expired uploads; returns their number."""
+    """Delete the uploaded backups that have expired by the time `at`; return their number."""
     snapshots, removed = archive(), 0
     for path in uploads.expired(snapshots.directory, at or now()):
         backup_index.drop(path)

@@ -29,7 +29,7 @@ SILENT_SECONDS_MAX = 30.0
 """The time without a heartbeat after which a running job counts as interrupted."""
 
 PROGRESS_SECONDS = 0.5
-"""Interval in which a counting step stores its progress."""
+"""How often a running job saves its progress counter to the database."""
 
 LANES = {
     Job.Kind.SIZES: Job.Lane.SCAN,
@@ -40,10 +40,10 @@ LANES = {
     Job.Kind.IMPORT: Job.Lane.KEYS,
     Job.Kind.REWIND: Job.Lane.KEYS,
 }
-"""The lane of each kind of job. Other kinds use the lane `MEMBERS`."""
+"""The lane of each job kind (default `MEMBERS`). A cluster runs one job per lane at a time."""
 
 READS_ONLY = frozenset({Job.Kind.SIZES, Job.Kind.SNAPSHOT, Job.Kind.OPEN, Job.Kind.COMPARE})
-"""Kinds that change nothing on the cluster: a read-only connection allows them."""
+"""The job kinds that don't change the cluster, and so are allowed on read-only connections."""
 
 log = logging.getLogger(__name__)
 
@@ -52,8 +52,7 @@ Step = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """Replaces the request in audit rows, because the request has ended when the steps are carried
-    out."""
+    """Who started a job. Audit rows use it in place of the HTTP request, which has ended."""
 
     user: Account | None
     cluster: Cluster
@@ -65,7 +64,7 @@ class Actor:
 
 
 class Stopped(Exception):
-    """Ends a job early. `detail` is shown on its page."""
+    """Raised to end a job early. `detail` is shown on the job's page."""
 
     def __init__(self, detail: str, state: str = Job.State.STOPPED) -> None:
         super().__init__(detail)
@@ -73,7 +72,7 @@ class Stopped(Exception):
 
 
 class Busy(Exception):
-    """Another job runs in this lane of the cluster."""
+    """A job can't start because a conflicting job is running on the same cluster."""
 
 
 def create(request: Any, kind: str, steps: list[Step], **fields: Any) -> Job:
@@ -104,7 +103,7 @@ def create_for(
 
 
 def stage(name: str, identity: str) -> Step:
-    """Create a waiting step with a progress counter."""
+    """Create a pending job step with a progress counter."""
     return {
         "id": identity,
         "member": name,
@@ -180,7 +179,7 @@ class Worker:
         raise NotImplementedError
 
     def check_allowed(self) -> None:
-        """Raise `Stopped` after an abort, a lost role, or a change to a read-only connection."""
+        """Raise `Stopped` if the job was aborted or its account may no longer run it."""
         fresh = Job.objects.select_related("cluster", "account").get(pk=self.job.pk)
         if fresh.abort_asked:
             raise Stopped(self.aborted_text, Job.State.ABORTED)
@@ -195,7 +194,8 @@ class Worker:
         self.save()
 
     def count(self, step: Step, done: int) -> None:
-        """Store the progress from time to time. Raises `Stopped`."""
+        """Set a step's progress to `done`, saving it periodically. Raises `Stopped` after an
+        abort."""
         step["done"] = done
         if time.monotonic() - self._saved_at >= PROGRESS_SECONDS:
             self.save()

@@ -31,7 +31,7 @@ class Change:
     at: datetime
     author: str = ""
     is_older: bool = False
-    """Whether the change happened before `at`, the time of the console's first sample."""
+    """Whether the change predates all health samples. `at` is then the first sample's time."""
 
     @property
     def is_today(self) -> bool:
@@ -43,8 +43,8 @@ class Change:
 
 
 class Timeline:
-    """The revisions that one cluster had at the ends of the samples, in memory: 90 days of samples
-    take half a megabyte. Thread-safe."""
+    """A thread-safe in-memory map from a cluster's revisions to times, built from the console's
+    periodic health samples."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -54,7 +54,7 @@ class Timeline:
         self._read_at = float("-inf")
 
     def read(self, cluster: Cluster) -> None:
-        """Add the samples since the last call."""
+        """Load the cluster's health samples that were recorded since the last call."""
         with self._lock:
             if time.monotonic() - self._read_at < REFRESH_SECONDS:
                 return
@@ -77,7 +77,8 @@ class Timeline:
             self._ends.append(end)
 
     def change(self, revision: int) -> Change:
-        """Estimate a revision's time as the end of the first sample that contains it."""
+        """Estimate when a revision was written, from the first health sample that had reached
+        it."""
         with self._lock:
             index = bisect_left(self._revisions, revision)
             if index == len(self._revisions):

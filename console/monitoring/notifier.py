@@ -23,12 +23,12 @@ from kvserver.client.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
 CHECKS_MIN = 3
-"""A problem is reported when this number of checks in a row have found it."""
+"""The number of consecutive health checks that must find a problem before it is reported."""
 
 log = logging.getLogger(__name__)
 
 Send = Callable[[str, str, str], bool]
-"""Sends (address, title, text) and returns whether the message was accepted."""
+"""A function that sends a notification (address, title, text) and returns whether it succeeded."""
 
 
 def send(address: str, title: str, text: str) -> bool:
@@ -57,8 +57,8 @@ class Notifier:
                 self._pool.submit(self._notify, cluster, verdict, targets)
 
     def _should_report(self, cluster: Cluster, verdict: Verdict) -> bool:
-        """Whether a lasting change must be reported. With several consoles, it is true for only
-        one."""
+        """Whether a problem, or its end, has lasted long enough and no console has reported it
+        yet."""
         problem = verdict.title if verdict.severity is not Severity.OK else ""
         before, count = self._seen.get(cluster.pk, ("", 0))
         count = count + 1 if problem == before else 1

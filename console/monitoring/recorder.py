@@ -27,7 +27,7 @@ CLUSTERS_AT_ONCE = 8
 
 
 class SamplingTask:
-    """Samples all clusters, and reduces old samples now and then."""
+    """The periodic task that records the health of all clusters and downsamples old records."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(CLUSTERS_AT_ONCE, thread_name_prefix="sample")
@@ -47,8 +47,7 @@ def recorder() -> Ticker:
 
 
 def record_all(pool: ThreadPoolExecutor) -> None:
-    """One sample of every cluster, taken in parallel, so that one that is down doesn't delay the
-    others."""
+    """Record a health sample of every cluster, in parallel so that none delays the others."""
     second = int(time()) // SAMPLE_SECONDS * SAMPLE_SECONDS
     clusters = list(Cluster.objects.filter(asks_sign_in=False))
     found = pool.map(_read_health, clusters)

@@ -69,8 +69,8 @@ class Sampler:
             return slot.snapshot
 
     def within(self, cluster: Cluster, seconds: float) -> Snapshot | None:
-        """The members' state now, or None if that takes longer than this time. The request
-        continues, so a later call gets the result sooner."""
+        """Poll the cluster's members, or return None if that takes longer than `seconds`. The poll
+        then continues in the background for a later call."""
         try:
             return _pool.submit(self.snapshot, cluster).result(seconds)
         except TimeoutError:
@@ -100,8 +100,8 @@ class Sampler:
             raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
 
     def check_quorum(self, cluster: Cluster) -> None:
-        """Raises NoLeader if a quorum was missing at the last sample and still is. Costs nothing
-        while the cluster is healthy."""
+        """Raise NoLeader if the cluster has no quorum. Polls again only if the last poll found
+        none."""
         last = self.latest(cluster)
         if last is not None and last.health.is_quorum_lost:
             now = self.within(cluster, LEADER_SECONDS)

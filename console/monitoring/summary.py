@@ -29,7 +29,7 @@ UNKNOWN = Verdict(Severity.WARN, "Unknown", "The members haven't been asked yet.
 
 @dataclass(frozen=True, slots=True)
 class Writes:
-    """Revisions per second: the newest rate, and a line over the last hour for SVG."""
+    """A cluster's write rate in revisions per second: the newest value and a one-hour SVG line."""
 
     rate: float | None
     line: str

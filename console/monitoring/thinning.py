@@ -16,16 +16,16 @@ COARSE_SECONDS = 300
 FINE_KEPT_SECONDS = 24 * 3600
 COARSE_KEPT_SECONDS = 90 * 24 * 3600
 SLOTS_PER_TRANSACTION = 200
-"""The number of five-minute slots per transaction, which keeps database locks short."""
+"""How many five-minute periods are downsampled per transaction, to keep locks short."""
 MAXIMA = (
     *("name", "db_size_bytes", "db_in_use_bytes", "db_quota_bytes", "revision", "applied_lag"),
     *("round_trip_ms", "fsync_ms", "commit_ms", "apply_ms"),
 )
-"""The fields of `Sample` of which a slot keeps the largest value."""
+"""The fields of `Sample` that are downsampled by taking their maximum."""
 
 
 def thin(now: int) -> int:
-    """Thin out and delete old samples; returns the number of deleted ten-second rows."""
+    """Downsample old health samples and delete expired ones; return the ten-second rows removed."""
     Sample.objects.filter(second__lt=now - COARSE_KEPT_SECONDS).delete()
     deleted = 0
     before = (now - FINE_KEPT_SECONDS) // COARSE_SECONDS * COARSE_SECONDS
@@ -60,8 +60,9 @@ def _thin_span(first: int, until: int) -> int:
 
 
 def by_slot(samples: QuerySet[Sample], slot_seconds: int) -> Iterable[Mapping[str, Any]]:
-    """Aggregate samples by member and slot, oldest first. Each row has the `MAXIMA`, the `count` of
-    samples, and in how many the member was `up` and `led` the cluster."""
+    """Aggregate health samples by member and period of `slot_seconds`, oldest first. Each row has
+    the `MAXIMA` fields and three sample counts: all (`count`), responding (`up`), leading
+    (`led`)."""
     return (
         samples.annotate(slot=F("second") / slot_seconds)
         .values("cluster", "slot", "member")

@@ -25,8 +25,8 @@ class NoRevisionAtTime(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RevisionAtTime:
-    """The range of revisions, from `revision` to `latest`, that the store may have had at the time
-    `requested`. `seen_at` is the end of the last sample before that time."""
+    """The bounds, `revision` to `latest`, of a cluster's revision at the time `requested`.
+    `seen_at` is the time of the last health sample before `requested`."""
 
     requested: datetime
     revision: int
@@ -81,8 +81,7 @@ def revision_at_time(
 
 
 def _ended_by(cluster: Cluster, second: int) -> Sample | None:
-    """The newest sample that ended by `second`. A thinned sample has the highest revision of its
-    interval, which may have been reached at the very end."""
+    """Return the newest health sample whose whole interval ended by the Unix time `second`."""
     found = None
     for grain in set(_samples(cluster).values_list("grain_seconds", flat=True).distinct()):
         ended = _samples(cluster).filter(grain_seconds=grain, second__lte=second - grain)

@@ -30,7 +30,7 @@ BODY_BYTES_MAX = 80 * MIB
 
 UPLOADS = "/maintenance/snapshots/upload"
 FORM_BYTES = 64 * 1024
-"""Size of a form in addition to the uploaded file."""
+"""The bytes allowed for an upload form's other fields, on top of the file size limit."""
 
 UPLOADS_AT_ONCE = 2
 """The limit for all request bodies together, as a number of uploads of the maximum size."""
@@ -61,8 +61,6 @@ def bytes_max(path: str, session_key: str | None) -> int:
 
 
 class Discarded(io.RawIOBase):
-    """A file object that discards everything written to it."""
-
     def write(self, data: Any) -> int:
         return len(data)
 
@@ -71,7 +69,7 @@ class Discarded(io.RawIOBase):
 
 
 class BodyRequest(WebRequest):
-    """A request whose body is a file."""
+    """An HTTP request whose body is kept in a file instead of in memory."""
 
     all_held_bytes = 0
     """The size of the bodies of all requests that are not finished."""

@@ -16,7 +16,7 @@ CA, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
 
 
 def read_certificates() -> None:
-    """Store the files' content at the connection if it has changed. Raises OSError."""
+    """Copy changed certificate files into the stored cluster connection. Raises OSError."""
     directory = settings.CLUSTER_CERTIFICATES
     if not directory:
         return

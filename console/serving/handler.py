@@ -1,4 +1,4 @@
-"""Django's handler, reading a body from the file it already is in (bodies.py)."""
+"""Django's ASGI handler, changed to read request bodies from their files (bodies.py)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SCOPE_KEY = "keydeck.body"
 
 
 class _Received:
-    """The messages of a request, and the file its body is in."""
+    """An ASGI `receive` callable that also carries the file with the request's body."""
 
     def __init__(self, receive: Any, file: Any) -> None:
         self._receive = receive

@@ -1,10 +1,8 @@
-"""daphne with three additions: it waits for slow readers, closes the connection of failed
-responses, and keeps no body in memory (bodies.py).
+"""The daphne web server with three additions. Importing this module installs daphne's reactor.
 
-Without the first, a response to a slow reader is buffered completely, even a snapshot of gigabytes.
-Without the second, a response whose view failed in the middle never ends, and the browser waits.
-Importing this module installs daphne's reactor.
-"""
+- It waits for slow clients, so that a large download isn't buffered in memory.
+- It closes the connection if a view fails during its response, so the browser stops waiting.
+- It keeps request bodies in files (bodies.py)."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ class FlowControl:
         self._open.set()
 
     def stopProducing(self) -> None:
-        """The connection is closed: wake up the sender."""
+        """Wake up the blocked sender. Twisted calls this when the connection is closed."""
         self._open.set()
 
     async def wait(self) -> None:

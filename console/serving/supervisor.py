@@ -36,7 +36,7 @@ class ChildFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class LocalMember:
-    """Directory and ports of one member."""
+    """The data directory and ports of a member that `manage.py serve` starts."""
 
     name: str
     data_dir: Path
@@ -88,7 +88,7 @@ def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[st
 
 
 class Child:
-    """A process that accepts clients on `port`. `name` is for messages."""
+    """A child process that accepts clients on `port`. `name` identifies it in messages."""
 
     def __init__(self, name: str, command: Sequence[str], port: int, host: str = HOST) -> None:
         self.name = name
@@ -142,8 +142,8 @@ class Child:
 
 
 def start_compiler() -> subprocess.Popen[bytes] | None:
-    """Compile the server's busiest modules in the background; members use them from their next
-    start. Does nothing if KEYDECK_COMPILED or KEYDECK_MEMBER_COMMAND is set."""
+    """Start compiling the server's hot modules with mypyc, for the members' next start. Does
+    nothing if KEYDECK_COMPILED or KEYDECK_MEMBER_COMMAND is set."""
     if os.environ.get("KEYDECK_COMPILED") or os.environ.get("KEYDECK_MEMBER_COMMAND"):
         return None
 
@@ -176,7 +176,8 @@ class Supervisor:
         self._compiler: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Return when all processes accept clients. Raises ChildFailed."""
+        """Start the members and the console, and wait until they accept clients. Raises
+        ChildFailed."""
         for member in self._members:
             member.spawn()
         for member in self._members:

@@ -30,7 +30,7 @@ from console.models import Account, Cluster
 
 
 class Who(Enum):
-    """Rules that are not about a cluster."""
+    """The access levels of views that don't belong to a cluster."""
 
     ANYONE = "anyone"
     SIGNED_IN = "signed in"
@@ -39,8 +39,7 @@ class Who(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Who may open a view. `writes`: its POST changes the cluster, which a read-only connection
-    forbids."""
+    """Who may open a view. `writes` means that a POST to the view changes the cluster."""
 
     who: Who | Role
     methods: tuple[str, ...] = ("GET", "HEAD")
@@ -50,7 +49,7 @@ class Rule:
 
 
 class ReadOnly(PermissionDenied):
-    """A write to a connection marked read-only."""
+    """Raised for an attempt to write through a cluster connection that is marked read-only."""
 
 
 class ConsoleRequest(HttpRequest):
@@ -80,7 +79,7 @@ def allow(
     before_password_change: bool = False,
     before_etcd_sign_in: bool = False,
 ) -> Callable[[View], View]:
-    """Declare and enforce a view's rule. Without methods it answers GET only."""
+    """Return a decorator that enforces who may open a view. By default only GET is allowed."""
     verbs = tuple(dict.fromkeys(v for m in methods or ("GET",) for v in _with_head(m)))
     rule = Rule(who, verbs, writes, before_password_change, before_etcd_sign_in)
 
@@ -127,8 +126,8 @@ def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpRespo
 def enter_cluster(
     request: HttpRequest, account: Account, rule: Rule, slug: str
 ) -> HttpResponse | None:
-    """Find the cluster and check the role on it. A cluster that the account may not see is treated
-    as missing."""
+    """Find the cluster `slug` and check the account's role on it against `rule`. A cluster that the
+    account may not see is treated as missing."""
     assert isinstance(rule.who, Role)
     cluster = Cluster.objects.filter(slug=slug).first()
     role = account.role_on(cluster) if cluster else None

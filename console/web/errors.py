@@ -70,7 +70,7 @@ class FailedAttempt(Exception):
 
 @contextmanager
 def attempt(tried: str, **context: Any) -> Iterator[None]:
-    """End the view with the page of `cluster_error` if the body raises a `ClusterError`."""
+    """Turn a `ClusterError` in the `with` block into an error page. `tried` names the action."""
     try:
         yield
     except ClusterError as error:
@@ -105,7 +105,7 @@ def cluster_error(
 
 
 def _stale_url(request: HttpRequest) -> str:
-    """The URL of this key page with serializable reads; empty for other pages."""
+    """Return the current key page's URL with serializable reads; "" on pages not about keys."""
     match = request.resolver_match
     if request.method != "GET" or match is None or match.url_name not in {"keys", "key"}:
         return ""
@@ -144,7 +144,7 @@ class ErrorPagesMiddleware(MiddlewareMixin):
 
 
 def _tried(request: HttpRequest) -> str:
-    """Describe the request, for errors of views that don't use `attempt`."""
+    """Describe what the request tried to do, as the default wording for its error page."""
     doing = "Opening" if request.method in {"GET", "HEAD"} else "Sending a form to"
     return f"{doing} {request.path}"
 

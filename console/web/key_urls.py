@@ -74,11 +74,8 @@ def query_url(path: str, **params: object) -> str:
 
 
 def path_parts(key: bytes, separator: bytes = SEPARATOR) -> list[tuple[bytes, bytes | None]]:
-    """The key, split after each separator: (part, the prefix that ends with it, or None for the
-    last part).
-
-    Folders are only a view: the joined parts are the key.
-    """
+    """Split a key after each separator, for breadcrumbs. Return (segment, key prefix up to and
+    including the segment) pairs; the last segment has None as its prefix."""
     parts: list[tuple[bytes, bytes | None]] = []
     start = 0
     while separator and -1 < (at := key.find(separator, start)) < len(key) - len(separator):

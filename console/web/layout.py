@@ -46,7 +46,7 @@ CLUSTER_PAGES = (
         ),
     ),
 )
-"""Groups of the sidebar. An entry is a route, its label, and the letter after the shortcut `g`."""
+"""The sidebar's groups of pages. Each page is (URL name, label, keyboard shortcut after `g`)."""
 CONSOLE_PAGES = (
     ("clusters", "Clusters", "c"),
     ("notifications", "Notifications", "n"),
@@ -60,7 +60,7 @@ SECTIONS = {
 }
 
 ABOUT_ALL_CLUSTERS = {"clusters", "new_cluster"}
-"""Pages without a current cluster."""
+"""The pages that don't belong to one particular cluster."""
 
 NEEDS = {
     "maintenance": Role.OPERATOR,
@@ -86,7 +86,7 @@ class Group:
 
 
 def context(request: HttpRequest) -> dict[str, Any]:
-    """Template context processor."""
+    """Add the data of the page layout to every template (a Django context processor)."""
     theme = request.COOKIES.get(THEME_COOKIE, "system")
     match = request.resolver_match
     page: dict[str, Any] = {
@@ -126,8 +126,8 @@ def page_context(section: str, title: str = "", *crumbs: str) -> dict[str, Any]:
 
 
 def editing(cluster: Cluster | None, role: Role | None) -> dict[str, Any]:
-    """Whether keys may be changed, or the reason why not. Pages about a range that the connection's
-    user may not write have their own message (cluster_api/own_access.py)."""
+    """Return the template context that says whether the console role and the connection allow
+    editing keys, and if not, why. etcd's permissions are checked in cluster_api/own_access.py."""
     why = ""
     if cluster is None or role is None or role < Role.EDITOR:
         why = "This needs the role editor"
@@ -172,7 +172,7 @@ def is_dialog(request: HttpRequest) -> bool:
 
 
 def pager(request: HttpRequest, skip: int, size: int, total: int, **query: str) -> dict[str, Any]:
-    """The numbers of the first and last row of a page, and links that keep `query`."""
+    """Return the template context for pagination: the row numbers shown and the page links."""
     kept = {name: value for name, value in query.items() if value}
     end = skip + size
     return {

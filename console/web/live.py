@@ -33,7 +33,7 @@ RECHECK_SECONDS = 10.0
 
 
 class LiveConsumer(AsyncWebsocketConsumer):
-    """A part of a page about one cluster that is updated. A subclass sends the updates in `run`."""
+    """The base class of WebSockets that update a cluster's page. Subclasses implement `run`."""
 
     needs: ClassVar[Role] = Role.VIEWER
     cluster: Cluster
@@ -86,7 +86,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         return self.scope["cookies"].get(settings.SESSION_COOKIE_NAME)
 
     async def _check_access(self) -> int | None:
-        """The code with which to close the connection, or None if the session is still valid."""
+        """Return a WebSocket close code if the session has lost access, or None if it is valid."""
         slug = self.scope["url_route"]["kwargs"]["cluster"]
         refusal, cluster = await database_sync_to_async(admit)(self.session_key, slug, self.needs)
         if cluster is not None:
@@ -101,7 +101,8 @@ class NoSuchSocket(AsyncWebsocketConsumer):
 
 
 def admit(session_key: str | None, slug: str, needs: Role) -> tuple[int | None, Cluster | None]:
-    """Check the session again. Returns the cluster, or the code with which to close the socket."""
+    """Check that a session has the role `needs` on the cluster `slug`. Return (None, cluster), or
+    (WebSocket close code, None)."""
     account = account_of(session_key)
     if account is None or account.must_change_password:
         return CLOSE_SIGN_IN, None
@@ -143,5 +144,5 @@ def is_trusted_origin(scope: dict[str, Any]) -> bool:
 
 
 def _name(netloc: str) -> str:
-    """The host without its port, as ALLOWED_HOSTS writes it."""
+    """Strip the port from `netloc`, for comparison with ALLOWED_HOSTS."""
     return netloc.rsplit(":", 1)[0] if not netloc.endswith("]") and ":" in netloc else netloc

@@ -57,7 +57,7 @@ class SecurityHeadersMiddleware:
 
 
 class CompressionMiddleware(GZipMiddleware):
-    """Compresses pages, styles and scripts; downloads keep their length."""
+    """Compresses pages, styles and scripts, but not downloads."""
 
     def process_response(
         self, request: HttpRequest, response: HttpResponseBase
@@ -69,8 +69,8 @@ class CompressionMiddleware(GZipMiddleware):
 
 
 class StaticFilesMiddleware(WhiteNoiseMiddleware):
-    """Serves static files with WhiteNoise, reading each file at once. Under ASGI, Django would do
-    the same with a file iterator, but log a warning."""
+    """Serves static files with WhiteNoise. Each file is read whole, because Django logs a warning
+    for file iterators under ASGI."""
 
     @staticmethod
     def serve(static_file: Any, request: HttpRequest) -> HttpResponse:
@@ -89,7 +89,7 @@ class StaticFilesMiddleware(WhiteNoiseMiddleware):
 
 
 class AccessMiddleware(MiddlewareMixin):
-    """Denies access by default: a view without a rule is a mistake."""
+    """Rejects requests to views that declare no access rule with `@allow`."""
 
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any

@@ -9,7 +9,7 @@ PATH_CHARACTERS_MAX = 4000
 
 
 def next_path(request: HttpRequest) -> str:
-    """The path in `next`, from the form or the URL; "" when it is not an absolute path here.
+    """Return the request's `next` parameter if it is an absolute path on this site, else "".
 
     Without its leading slash `redirect` would take it for the name of a view.
     """

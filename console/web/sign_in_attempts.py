@@ -22,7 +22,7 @@ class TooManyAttempts(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """An attempt that counts as a failure until it is settled."""
+    """A sign-in attempt. It counts as failed until `succeeded` or `withdraw` is called."""
 
     row: LoginFailure
 
@@ -38,9 +38,8 @@ class Attempt:
 def begin(username: str, source: str, *, is_known: bool = False) -> Attempt:
     """Count an attempt to sign in as `username`. Raises TooManyAttempts.
 
-    `source` is a network address, or the identity of a browser or an account. Failures from
-    elsewhere do not count against a source that is known to belong to the account's owner.
-    """
+    `source` is a network address, or identifies a browser or an account. `is_known` means that the
+    source belongs to the account's owner, so failures from other sources don't delay it."""
     _check(LoginFailure.objects.all(), username, source, is_known)
     now = timezone.now()
     LoginFailure.objects.filter(at__lt=now - timedelta(seconds=throttle.WINDOW_SECONDS)).delete()

@@ -78,13 +78,13 @@ def summary(value: bytes) -> Summary:
 
 @register.filter
 def known_of(changes: Mapping[int, Change], revision: int) -> Change | None:
-    """The time and author of a revision (console/monitoring/authors.py)."""
+    """Look up a revision's time and author in `changes`; None if they are unknown."""
     return changes.get(revision)
 
 
 @register.filter
 def lines_of(diffs: Mapping[int, Mapping[bytes, Any]], event: Event) -> Any:
-    """The changed lines of an event (console/pages/history/views_range.py)."""
+    """Look up the changed lines of an event's value in `diffs`."""
     return diffs.get(event.revision, {}).get(event.key)
 
 
@@ -172,13 +172,13 @@ def per_second(rate: float) -> str:
 
 @register.simple_tag
 def cluster_state(cluster: Cluster) -> Verdict:
-    """The last known verdict of a cluster, without polling its members."""
+    """Return the last known health summary of a cluster, without polling its members."""
     return verdict_of(sampler.latest(cluster))
 
 
 @register.simple_tag
 def leader_tenure_suffix(cluster: Cluster, health: Health) -> str:
-    """How long the leader has been leading, after a space; empty if that is unknown."""
+    """Return a space and how long the leader has led, such as " for 6 d"; "" if unknown."""
     return f" {leader_tenure(cluster, health)}".rstrip()
 
 
@@ -190,7 +190,7 @@ def utc(second: int) -> str:
 
 @register.simple_tag
 def reached_when(cluster: Cluster, revision: int) -> str:
-    """Describe when the store reached a revision; empty if no sample contains it."""
+    """Describe when the cluster reached a revision; "" if the health samples don't tell."""
     found = when(cluster, revision)
     if found is None:
         return ""
@@ -210,7 +210,7 @@ def milliseconds(seconds: float | None) -> str:
 
 
 VIEW_OPTION_PAGES = {"key", "key_raw", "key_history"}
-"""Pages about a key whose links keep the view options."""
+"""The key pages whose links keep the chosen separator, revision and read consistency."""
 
 
 @register.simple_tag(takes_context=True)
@@ -273,7 +273,7 @@ def under(keys: KeyRange) -> SafeString | str:
 
 @register.simple_tag
 def given(guard: Guard) -> str:
-    """The operand of a compare."""
+    """Format the value that a transaction's compare tests against."""
     if isinstance(guard.given, bytes):
         return show(guard.given)
     return f"{guard.given:x}" if guard.target == "lease" else str(guard.given)
@@ -286,5 +286,5 @@ def words(text: str) -> list[str]:
 
 @register.filter
 def undo_url(tags: str) -> str:
-    """The undo URL in a message's tags."""
+    """Extract the URL of the Undo button from the tags of a Django message."""
     return next((t.removeprefix("undo:") for t in tags.split(" ") if t.startswith("undo:")), "")

@@ -20,11 +20,10 @@ WAIT_SECONDS_MAX = 300.0
 def wait_seconds(
     failures: Sequence[float], now: float, free_attempts: int = FREE_ATTEMPTS
 ) -> float:
-    """Return the seconds until the next attempt is allowed. `failures` are times, in any order.
+    """Return the seconds until the next sign-in attempt is allowed, given the times of `failures`.
 
-    The first `free_attempts` in the window cost nothing; each further one doubles the wait, counted
-    from the latest failure.
-    """
+    The first `free_attempts` recent failures cause no delay. Each further failure doubles the
+    delay, which starts at the latest failure."""
     recent = [at for at in failures if now - at < WINDOW_SECONDS]
     over = len(recent) - free_attempts
     if over < 0:

@@ -53,7 +53,7 @@ class Archive:
             )
 
     def write(self, file: str, chunks: Iterable[bytes]) -> Path:
-        """Write `<file>.part` and sync it."""
+        """Write `chunks` to the temporary file `<file>.part`, sync it and return its path."""
         part = self.path(file + PART)
         try:
             part.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

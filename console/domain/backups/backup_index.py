@@ -48,8 +48,8 @@ class Facts:
 
 
 def index_path(snapshot: Path) -> Path:
-    """The path of a snapshot's index. It contains the file's size and modification time, so a
-    changed file gets a new index."""
+    """Return the path of a snapshot's key index. The name includes the snapshot's size and
+    modification time, so a changed snapshot gets a new index."""
     found = snapshot.stat()
     name = f"{snapshot.name}.{found.st_size}-{found.st_mtime_ns}.sqlite3"
     return snapshot.parent / DIRECTORY / name
@@ -100,7 +100,7 @@ def _row(entry: Entry) -> tuple[object, ...]:
 
 
 def drop(snapshot: Path) -> None:
-    """Delete the indexes of all files with this name."""
+    """Delete all key indexes of a snapshot file, including those of its earlier versions."""
     for old in (snapshot.parent / DIRECTORY).glob(f"{escape(snapshot.name)}.*.sqlite3"):
         old.unlink(missing_ok=True)
 

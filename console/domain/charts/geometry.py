@@ -13,7 +13,7 @@ from console.domain.charts.series import Line, Point, Span
 
 WIDTH, HEIGHT = 600.0, 120.0
 LINES_MAX = 5
-"""Number of members with separate lines in a chart; more can't be distinguished."""
+"""The maximum number of members that get their own line in a chart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ def x_of(second: int, span: Span) -> float:
 
 
 def path_of(points: Sequence[Point], span: Span, y: Callable[[float], float]) -> str:
-    """An SVG path with gaps. A single point is drawn as a short line."""
+    """Return the SVG path of a chart line, with gaps for missing values. `y` scales a value."""
     pieces: list[str] = []
     run: list[tuple[float, float]] = []
 
@@ -127,8 +127,8 @@ def path_of(points: Sequence[Point], span: Span, y: Callable[[float], float]) ->
 
 
 def scale(top: float, *, is_binary: bool = False) -> tuple[float, float]:
-    """Return the step and the maximum of a value axis with two to five steps. A step is 1, 2 or 5
-    times a power of ten; `is_binary` scales it by a power of 1024."""
+    """Return the tick interval and the maximum of a value axis that reaches at least `top`. The
+    interval is 1, 2 or 5 times a power of ten, and with `is_binary` times a power of 1024."""
     unit = 1.0
     if is_binary:
         while top / unit >= 1024:

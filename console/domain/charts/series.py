@@ -17,9 +17,9 @@ Point = tuple[int, float | None]
 
 LEADER_CHANGES_MAX = 4
 LEADER_CHANGES_SECONDS = 15 * 60
-"""The window in which leader changes are counted."""
+"""The period over which leader changes are counted to detect an unstable leader."""
 GROWTH_WINDOW_SECONDS = 4 * 3600
-"""How far the forecast of the size looks back, and how far it extrapolates."""
+"""The period of past samples that the database size forecast uses, and how far it looks ahead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class SlotSample:
     applied_lag: int
     round_trip_ms: float
     fsync_ms: float | None = None
-    """The 99th percentile; None if nothing was written or the member doesn't report it."""
+    """The 99th percentile of fsync latency; None if there were no writes or it isn't reported."""
     commit_ms: float | None = None
     apply_ms: float | None = None
     was_down: bool = False
@@ -46,8 +46,7 @@ class SlotSample:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """The range of a chart: slots of `slot_seconds` from `first` to `until`, both multiples of
-    it."""
+    """A chart's time range from `first` to `until`, divided into slots of `slot_seconds`."""
 
     first: int
     until: int
@@ -60,7 +59,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A series with its name."""
+    """A named time series: one line of a chart."""
 
     name: str
     points: tuple[Point, ...]
@@ -77,7 +76,7 @@ class Line:
 def by_member(
     samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float | None]
 ) -> list[Line]:
-    """Return one line per member, sorted by name."""
+    """Return one chart line per member, sorted by name. `pick` selects a sample's value."""
     found: dict[str, dict[int, float]] = defaultdict(dict)
     names: dict[str, str] = {}
     for sample in samples:
@@ -94,7 +93,7 @@ def by_member(
 def over_members(
     name: str, samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float]
 ) -> Line:
-    """Return a line with the maximum over all members in each slot."""
+    """Return a chart line with the largest `pick(sample)` of all members in each time slot."""
     worst: dict[int, float] = {}
     for sample in samples:
         if sample.is_up:
@@ -103,14 +102,14 @@ def over_members(
 
 
 def free_percent(sample: SlotSample) -> float:
-    """The share of free pages in the file."""
+    """Return the percentage of a member's database file that is free space."""
     return (
         100 * max(0, sample.db_size_bytes - sample.db_in_use_bytes) / max(1, sample.db_size_bytes)
     )
 
 
 def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
-    """Return a line with the number of members that responded to every poll of a slot."""
+    """Return a chart line: for each time slot, how many members responded to every poll."""
     found: dict[int, int] = defaultdict(int)
     for sample in samples:
         found[sample.second] += sample.is_up and not sample.was_down
@@ -148,7 +147,8 @@ def predicted(line: Line, seconds_on: int) -> float | None:
 
 
 def trend_findings(size: Line, quota_bytes: int, change_ages: Iterable[int]) -> Iterator[Finding]:
-    """Problems that one observation can't show. `change_ages`: seconds since each leader change."""
+    """Yield warnings about database growth and frequent leader changes. `change_ages` has the
+    seconds since each leader change."""
     if 0 < quota_bytes < (predicted(size, GROWTH_WINDOW_SECONDS) or 0):
         text = "At the growth of the last hours the database reaches its quota within 4 hours."
         yield Finding("database-growing", Severity.WARN, "Database growing", text)

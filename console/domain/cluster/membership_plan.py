@@ -32,13 +32,12 @@ class Quorum:
 
     @property
     def survives(self) -> int:
-        """Number of further failures after which there is still a quorum; -1 if there is none
-        now."""
+        """Return how many more voters can fail without losing the quorum; -1 if it is lost."""
         return self.up - self.needed if self.up >= self.needed else -1
 
     @property
     def next_failure(self) -> str:
-        """The effect of the next failure of a voter."""
+        """Describe in words what happens to the cluster if one more voter fails."""
         if self.survives < 0:
             return "too few voters are known to run"
         if self.voters == 1:
@@ -54,7 +53,7 @@ def _more(count: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A precondition of a change. One that is not `is_required` is advice."""
+    """A precondition of a membership change. Unless `is_required`, it is only advice."""
 
     name: str
     is_met: bool
@@ -66,7 +65,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A change: the quorum before and after, the checks, and the consequences."""
+    """The preview of a membership change: quorum before and after, checks and consequences."""
 
     before: Quorum
     after: Quorum

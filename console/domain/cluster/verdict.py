@@ -18,14 +18,14 @@ LINKS = {
     "fragmented": FREE_SPACE,
     "database-growing": FREE_SPACE,
 }
-"""The text of the link and the URL name, by the finding's ID. Others link to the members."""
+"""The link text and URL name for each finding ID. The default is the members page."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The most serious finding about a cluster. `title` is the short form for menus. `page` is the
-    URL name of the page that helps, `repair` the text of the link to it, and `member` the
-    hexadecimal ID of the member that it is about."""
+    """The most serious health finding about a cluster. `title` is its short form for menus. `page`
+    and `repair` are the URL name and link text of the page that helps. `member` is the affected
+    member's hexadecimal ID."""
 
     severity: Severity
     title: str

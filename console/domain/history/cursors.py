@@ -17,7 +17,7 @@ CURSORS_MAX = 64
 
 
 class InvalidPosition(ValueError):
-    """The browser has sent an invalid position."""
+    """The watch position that a reconnecting browser has sent is malformed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +30,8 @@ class Cursor:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """The state that a browser sends when it reconnects. `since`: its first revision. `counted`:
-    the numbers of creates, puts and deletes that it has shown."""
+    """A browser's progress in a watch, which it sends when it reconnects. `since` is the watch's
+    first revision. `counted` has the numbers of creates, puts and deletes shown."""
 
     cursors: tuple[Cursor, ...]
     since: int = 0
@@ -43,7 +43,7 @@ class Position:
 
     @property
     def last(self) -> int:
-        """The last revision that any range has reached."""
+        """Return the highest revision that any of the watched key ranges has reached."""
         return max((cursor.revision for cursor in self.cursors), default=1) - 1
 
 
@@ -68,8 +68,8 @@ def overlap(first: KeyRange, second: KeyRange) -> bool:
 def starts(
     ranges: Sequence[KeyRange], seen: Iterable[Cursor], fresh: Iterable[Cursor]
 ) -> list[Cursor]:
-    """Return the revision at which each range is watched: the lowest of the overlapping cursors in
-    `seen`, or else in `fresh`. Use `was_seen` to drop repeated events."""
+    """Return the start revision for watching each key range. It is the lowest revision of the
+    cursors in `seen` that overlap the range; if none overlaps, `fresh` is used instead."""
     seen, fresh = tuple(seen), tuple(fresh)
     found = []
     for keys in ranges:

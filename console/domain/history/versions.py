@@ -9,7 +9,7 @@ from console.domain.records import History, Key
 
 BAR_WIDTH = 1000
 COMPACTED_WIDTH = 120
-"""The fixed width of the part of the bar that represents compacted revisions."""
+"""The width of the section for compacted revisions in the history page's timeline bar."""
 TICKS_MAX = 400
 
 
@@ -46,8 +46,8 @@ def versions(history: History, baseline: Key | None, *, is_newest_known: bool) -
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """The retained history: revisions from `first` to `newest`, and the positions of changes on a
-    bar with the width BAR_WIDTH."""
+    """The uncompacted revisions, `first` to `newest`, as a timeline bar with a mark for each
+    change."""
 
     compacted: int
     newest: int

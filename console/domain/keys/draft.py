@@ -22,11 +22,12 @@ class Draft:
     value_text: str = ""
     base: int = 0
     held_lease: int = 0
-    """The key's lease when the edit began. It is kept unless another choice is made."""
+    """The key's lease when the edit began. The key keeps it unless the user chooses otherwise."""
     detaches: bool = False
     attaches: bool = False
     lease_text: str = ""
-    """The ID of the lease to attach, in hex. For an existing key it is only used if `attaches`."""
+    """The hexadecimal ID of the lease to attach. An existing key gets it only if `attaches` is
+    set."""
     duration_text: str = ""
     """The duration of a lease that is granted for a new key."""
 
@@ -75,7 +76,7 @@ class Draft:
         return Put(self.key, self.value, self.lease, self.keeps_lease)
 
     def errors(self) -> dict[str, str]:
-        """Errors by field."""
+        """Return the validation error of each invalid form field, by field name."""
         found: dict[str, str] = {}
         if not self.key_text:
             found["key"] = "A key has at least one byte."
@@ -99,7 +100,7 @@ def _number(text: str) -> int:
 
 
 def lease_error(text: str) -> str:
-    """The error for a lease ID, or nothing if it is valid."""
+    """Return the error message for an invalid lease ID, or "" if the ID is valid."""
     with suppress(ValueError):
         if 0 < int(text, 16) <= INT64_MAX:
             return ""

@@ -14,7 +14,7 @@ from kvserver.client.key_ranges import KeyRange, after
 KEYS_PER_CALL, CALLS_PER_STEP = 1000, 20
 VALUES_PER_CALL, VALUE_CALLS_PER_STEP = 100, 40
 BYTES_PER_STEP = 64 * 1024 * 1024
-"""The total size of values after which a step ends."""
+"""The total size of values that one step of a key search may read."""
 
 MATCHES_PER_STEP = 200
 EXCERPT_BYTES = 48
@@ -71,8 +71,8 @@ class Match:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The result of one search step. It examined `scanned` of the `left` keys that remained at its
-    start. The next step starts after `last_key`, which is None at the end."""
+    """The result of searching one batch of keys: `scanned` of the `left` remaining keys were read.
+    The next step starts after `last_key`, which is None when the search is complete."""
 
     matches: tuple[Match, ...]
     scanned: int
@@ -91,7 +91,7 @@ def scan(
     revision: int = 0,
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Step:
-    """One step of a search, which starts after `last_key`."""
+    """Search the next batch of keys after `last_key` for `needle`, up to a size or time limit."""
     limit = VALUES_PER_CALL if needle.in_values else KEYS_PER_CALL
     calls_max = VALUE_CALLS_PER_STEP if needle.in_values else CALLS_PER_STEP
     matches: list[Match] = []

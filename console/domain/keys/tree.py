@@ -15,10 +15,10 @@ from console.domain.records import Key, Part, ReadPart
 from kvserver.client.key_ranges import KeyRange, after, prefix_end, prefix_range
 
 NODES_MAX = 100
-"""The maximum number of rows of one level on a page."""
+"""The maximum number of keys and subfolders of one folder that are listed at once."""
 
 CALLS_MAX = 51
-"""The maximum number of Range calls for one page of a level. A folder needs at most one."""
+"""The maximum number of Range calls for listing a folder. Each subfolder needs at most one."""
 
 DEPTH_MAX = 12
 """The maximum number of parent folders that are shown with their key counts."""
@@ -41,7 +41,8 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Branch:
-    """A page of one level. `rest` is where the next page starts, None at the end."""
+    """One page of a folder's keys and subfolders. The next page starts at `rest` (None: no
+    more)."""
 
     prefix: bytes
     nodes: tuple[Node, ...]
@@ -60,7 +61,7 @@ def read_branch(
     revision: int = 0,
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Branch:
-    """One page of the level below `prefix`, from `start` on. `is_out_of_time` ends it early."""
+    """Read one page of the keys and subfolders directly below `prefix`, from the key `start` on."""
     level = _Level(prefix, separator)
     keys = prefix_range(prefix)
     position: bytes | None = start or keys.start
@@ -98,12 +99,13 @@ class _Level:
         return len(self.nodes) < self._nodes_max or self._open_count is not None
 
     def add_no_more(self) -> None:
-        """Stop adding rows. The next response is only used to count the keys of the last folder."""
+        """Stop adding tree rows. The next Range response only completes the last folder's key
+        count."""
         self._nodes_max = len(self.nodes)
 
     def take(self, part: Part, position: bytes) -> tuple[bytes | None, bool]:
-        """Add the rows for a response. Returns the key at which to continue (None at the end), and
-        whether that skips the rest of a folder."""
+        """Add the tree rows for a Range response. Return the key at which to continue reading (None
+        at the end), and whether that key skips the rest of a folder."""
         for number, key in enumerate(part.keys):
             left = part.count - number
             folder = folder_of(key.key, self._prefix, self._separator)
@@ -131,7 +133,7 @@ class _Level:
         return (after(part.keys[-1].key), False) if part.has_more else (None, False)
 
     def _close(self, left: int) -> None:
-        """Set the key count of the last folder, given that `left` keys of the level follow it."""
+        """Set the key count of the last listed subfolder, given that `left` keys come after it."""
         if self._open_count is None:
             return
         last = self.nodes[-1]
@@ -153,7 +155,8 @@ def folder_of(key: bytes, prefix: bytes, separator: bytes) -> bytes | None:
 
 
 def folders_of(path: bytes, separator: bytes) -> list[bytes]:
-    """The folders that contain a key or prefix, outermost first, including itself if it is one."""
+    """Return the folders that contain `path`, outermost first, including `path` if it is a
+    folder."""
     found: list[bytes] = []
     while separator:
         folder = folder_of(path, found[-1] if found else b"", separator)
@@ -164,6 +167,6 @@ def folders_of(path: bytes, separator: bytes) -> list[bytes]:
 
 
 def base_of(prefix: bytes, separator: bytes) -> bytes:
-    """The folder that names below `prefix` are relative to."""
+    """Return `prefix` up to its last separator: the folder that listed names are relative to."""
     folders = folders_of(prefix, separator)
     return folders[-1] if folders else b""

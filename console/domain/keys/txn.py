@@ -14,8 +14,8 @@ SIGNS = ("=", "!=", ">", "<")
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of one operation. For a get, `keys` has the first of `count` matching keys; for a
-    delete, `count` is the number of deleted keys."""
+    """The result of one operation of a transaction. `count` is the number of keys that matched or
+    were deleted. For a get, `keys` has the first matching keys."""
 
     operation: Operation
     keys: tuple[Key, ...] = ()

@@ -75,7 +75,7 @@ class TxnForm:
         )
 
     def txn(self) -> Txn:
-        """The parsed transaction; invalid rows get an error and are left out."""
+        """Parse the form into a transaction. Invalid rows get an error message and are left out."""
         guards = [_read(row, _guard) for row in _filled_rows(self.compares)]
         then, otherwise = (
             [_read(row, _operation) for row in _filled_rows(rows)]

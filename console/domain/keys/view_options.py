@@ -47,14 +47,14 @@ class ViewOptions:
 
     @property
     def consistency(self) -> str:
-        """The value of etcdctl's flag; empty for the default."""
+        """Return the value for etcdctl's `--consistency` flag; empty for the default."""
         return "s" if self.is_serializable else ""
 
     def at(self, revision: int) -> ViewOptions:
         return replace(self, revision=revision)
 
     def params(self) -> dict[str, Any]:
-        """URL parameters, without defaults."""
+        """Return the options as URL parameters, omitting those with default values."""
         found: dict[str, Any] = {}
         if self.separator != SEPARATOR:
             found["sep"] = self.separator_text

@@ -28,7 +28,7 @@ class MemberAnswer:
 
     @property
     def state(self) -> tuple[object, ...]:
-        """The values that must be equal on two members."""
+        """Return the key's fields that must be equal on members with consistent data."""
         key = self.key
         if key is None:
             return ("absent",)
@@ -48,14 +48,13 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class ComparedReading:
-    """A member's reading, and how it differs from the others."""
+    """One member's responses for a key, and how they differ from the other members' responses."""
 
     reading: Reading
     differs: bool
     is_old: bool
     behind: int
-    """The number of revisions by which its serializable response lags behind the newest
-    response."""
+    """By how many revisions this member's serializable read lags behind the newest member's."""
 
 
 def compare_readings(readings: Sequence[Reading]) -> list[ComparedReading]:

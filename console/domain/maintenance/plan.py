@@ -46,8 +46,8 @@ def in_order(rows: Sequence[MemberHealth]) -> list[MemberHealth]:
 
 
 def is_due(row: MemberHealth, threshold_percent: int) -> bool:
-    """Whether a member is worth defragmenting. One that has run out of space always is: until its
-    next write, etcd doesn't report what a compaction has freed."""
+    """Whether a member's database has enough free space to be worth defragmenting. A member that is
+    out of space always qualifies, because etcd reports freed space only after a write."""
     status = row.member.status
     if status is None:
         return False
@@ -61,8 +61,7 @@ def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
 
 
 def successor(health: Health, leader: Member) -> Member | None:
-    """The best new leader while the current one is defragmented: a healthy voter with the smallest
-    lag."""
+    """Choose who leads while `leader` is defragmented: the healthy voter with the least lag."""
     candidates = [
         row
         for row in health.rows
@@ -75,7 +74,7 @@ def successor(health: Health, leader: Member) -> Member | None:
 
 
 def blockers(health: Health) -> tuple[str, ...]:
-    """Reasons against stopping one member now; none if the cluster is healthy."""
+    """Return the reasons why no member should be defragmented now; empty for a healthy cluster."""
     reasons = [] if health.leader else ["there is no leader"]
     for row in health.rows:
         if row.member.status is None:
@@ -95,7 +94,7 @@ def stops_writes(health: Health, member: Member) -> bool:
 
 
 def proposed_revision(newest: int, compacted: int) -> int:
-    """The proposed compact revision: the newest KEEP_REVISIONS stay, or half of a short history."""
+    """Propose a revision to compact at, which keeps KEEP_REVISIONS or half of a shorter history."""
     if newest - compacted > KEEP_REVISIONS:
         return newest - KEEP_REVISIONS
     return max(1, compacted + max(1, (newest - compacted) // 2)) if newest > compacted else 0

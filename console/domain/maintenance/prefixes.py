@@ -13,13 +13,13 @@ from typing import Generic, TypeVar
 SEPARATOR = b"/"
 DEPTH_MAX = 4
 GROUPS_MAX = 2_000
-"""The maximum number of groups. Beyond it, the depth is reduced by one."""
+"""The maximum number of prefix groups. Beyond it, keys are grouped by shorter prefixes."""
 
 Sum = TypeVar("Sum")
 
 
 def group_of(key: bytes, depth: int) -> bytes:
-    """The group of a key at this depth."""
+    """Return a key's prefix up to its `depth`-th path segment that ends with a slash."""
     end = 0
     segments = 0
     # A leading separator doesn't end a segment.
@@ -32,8 +32,8 @@ def group_of(key: bytes, depth: int) -> bytes:
 
 
 class Groups(Generic[Sum]):
-    """A sum for each group of keys. The depth is reduced if there are too many groups. `merge(into,
-    other)` adds one sum to another."""
+    """Statistics summed by key prefix. If there are too many prefixes, shorter ones are used.
+    `merge(into, other)` adds one sum to another."""
 
     def __init__(
         self,
@@ -49,8 +49,7 @@ class Groups(Generic[Sum]):
         self.sums: dict[bytes, Sum] = {}
 
     def of(self, key: bytes) -> Sum:
-        """Return the sum of the key's group. Don't keep the result, because groups may be merged
-        later."""
+        """Return the sum for the key's prefix. Don't keep it: prefixes may be merged later."""
         group = group_of(key, self.depth)
         found = self.sums.get(group)
         if found is None:
@@ -65,7 +64,7 @@ class Groups(Generic[Sum]):
 def rolled_up(
     sums: dict[bytes, Sum], depth: int, new: Callable[[], Sum], merge: Callable[[Sum, Sum], None]
 ) -> dict[bytes, Sum]:
-    """Merge the sums into groups of a smaller depth."""
+    """Merge sums by key prefix into sums for shorter prefixes, of `depth` path segments."""
     coarse: dict[bytes, Sum] = {}
     for group, group_sum in sums.items():
         merge(coarse.setdefault(group_of(group, depth), new()), group_sum)
@@ -75,5 +74,5 @@ def rolled_up(
 def largest(
     sums: dict[bytes, Sum], by: Callable[[Sum], int], count: int
 ) -> list[tuple[bytes, Sum]]:
-    """The `count` largest groups, the largest first, ties by name."""
+    """Return the `count` (prefix, sum) pairs with the largest `by(sum)`, the largest first."""
     return sorted(sums.items(), key=lambda pair: (-by(pair[1]), pair[0]))[:count]

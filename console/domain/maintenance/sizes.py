@@ -1,8 +1,7 @@
-"""Explains the size of a database: sums by prefix, and findings.
+"""Explains the size of a database: sums by key prefix, and findings.
 
-Live keys come from a walk over the keyspace, history from a replay of the retained window. Bytes
-are what records take in the file (reclaim.py), so that both halves compare with the file's size.
-"""
+Live keys are measured by reading all keys, and old versions by replaying the uncompacted history.
+Sizes are those of the records in the file (reclaim.py), so they compare with the file's size."""
 
 from __future__ import annotations
 
@@ -16,13 +15,13 @@ from console.domain.records import Event, Key
 from kvserver.client.diagnosis import check_database
 
 HISTORY_SHARE = 0.3
-"""The share of history in all records above which a compaction is recommended."""
+"""Compaction is recommended if old versions take more than this share of all stored data."""
 CHURN_MIN = 10
 """The number of old versions per live key from which a prefix is reported as rewritten often."""
 UNTOUCHED_SHARE = 0.3
 FORECAST_SPAN_MIN = timedelta(hours=1)
 RECORDS_MIN = 100
-"""The minimum number of records or keys for a finding."""
+"""The minimum number of records or keys from which a size problem is reported."""
 
 
 @dataclass(slots=True)
@@ -64,7 +63,7 @@ class PrefixUsage:
         self.untouched_keys += key.version == 1 and not key.lease
 
     def change(self, event: Event) -> None:
-        """Count an event: the record that it replaced and, for a deletion, the tombstone."""
+        """Add the old version that an event replaced, and any tombstone, to the history size."""
         self.writes += 1
         if event.prev is not None:
             self.old_versions += 1
@@ -82,7 +81,7 @@ def total(usages: Iterable[PrefixUsage]) -> PrefixUsage:
 
 
 LARGEST_PERCENT_MIN = 30
-"""A prefix with a larger share of the data is named first."""
+"""The percentage of all data from which the largest key prefix is pointed out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +121,7 @@ def findings(
 
 
 def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
-    """The prefix that takes most of the records, if one stands out."""
+    """Return a finding about the key prefix with the most data, if its share is large."""
     overall = total(usage for _, usage in groups)
     if len(groups) < 2 or not overall.all_bytes:
         return []
@@ -193,7 +192,7 @@ class Forecast:
 
     bytes_a_day: int
     seconds: float
-    """The time between the two sizes."""
+    """The time between the first and the last measurement of the database size."""
     days_left: int | None
     """The days until the quota is reached; None if the database doesn't grow or has no quota."""
 
@@ -214,7 +213,7 @@ def forecast(points: Sequence[tuple[datetime, int]], quota_bytes: int) -> Foreca
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A part of a bar with the width 1000."""
+    """One segment of a stacked bar chart whose total width is 1000."""
 
     kind: str
     x: int

@@ -1,1 +1,1 @@
-"""Plans for imports and rewinds."""
+"""Plans for importing keys, and for rewinding keys to an earlier revision."""

@@ -1,4 +1,4 @@
-"""The results of guarded batches.
+"""The results of writing an import or a rewind in batches, one transaction each.
 
 A batch with a conflict is skipped and reported; the others continue. A failed call ends the job,
 because the next call would probably fail too.

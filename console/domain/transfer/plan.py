@@ -17,8 +17,8 @@ VALUE_BYTES_MAX = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class SampledKey:
-    """One key in the sample of a plan. `change` is None if it isn't known yet: a rewind only reads
-    values when it writes them."""
+    """One example key in the preview of an import or a rewind. `change` is None if the key's values
+    haven't been read yet."""
 
     key: bytes
     kind: str
@@ -34,7 +34,7 @@ class Plan:
     counts: Counter[str] = field(default_factory=Counter)
     sample: list[SampledKey] = field(default_factory=list)
     with_lease: int = 0
-    """The number of entries in the file that have a lease."""
+    """The number of entries in the imported file that have a lease."""
 
     @property
     def changes(self) -> int:
@@ -47,7 +47,7 @@ class Plan:
 
     @property
     def first_batch(self) -> list[Change]:
-        """The changes of the sample, up to the first one that isn't known."""
+        """Return the changes of the example keys, up to the first key whose values weren't read."""
         known: list[Change] = []
         for sampled in self.sample:
             if sampled.change is None:

@@ -43,7 +43,7 @@ class Difference:
 
 
 def walk(read: ReadPart, keys: KeyRange, revision: int) -> Iterator[Key]:
-    """Every key of a range at a revision, in order."""
+    """Yield every key of a range as of `revision`, in key order."""
     return chain.from_iterable(read_parts(lambda rest: read(rest, KEYS_PER_CALL, revision), keys))
 
 
@@ -65,7 +65,7 @@ def differences(old: Iterator[Key], now: Iterator[Key]) -> Iterator[Difference |
 
 
 class Values(Protocol):
-    """The interface for reading the cluster (cluster_api/reader.py)."""
+    """The read methods that a rewind needs. `Reader` in cluster_api/reader.py provides them."""
 
     def part(self, keys: KeyRange, limit: int, revision: int) -> Part: ...
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]: ...

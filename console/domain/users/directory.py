@@ -69,8 +69,7 @@ class EtcdUser:
 
 @dataclass(frozen=True, slots=True)
 class Directory:
-    """Users and roles of a cluster. `users_left_out`, `roles_left_out`: how many more there are
-    than were read."""
+    """A cluster's users and roles. `users_left_out` and `roles_left_out` count the unread ones."""
 
     users: tuple[EtcdUser, ...]
     roles: tuple[EtcdRole, ...]
@@ -109,8 +108,8 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A part of the requested range and the grant that allows it, or None. `near`: grants that
-    overlap but have the other permission."""
+    """A part of a requested key range, and the grant that allows access to it, or None. `near`
+    lists overlapping grants of the wrong type, such as read instead of write."""
 
     span: Span
     grant: Grant | None
@@ -119,7 +118,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Whether one permission applies to a whole span, part by part."""
+    """Whether a user may read (or write) a whole key range, with the grant for each part of it."""
 
     right: str
     span: Span
@@ -142,12 +141,12 @@ class Decision:
 
     @property
     def deciding(self) -> tuple[Grant, ...]:
-        """The distinct grants that allow a part of the span."""
+        """Return the distinct grants that allow access to some part of the key range."""
         return tuple(dict.fromkeys(piece.grant for piece in self.pieces if piece.grant))
 
 
 def decide(roles: Sequence[EtcdRole], right: str, span: Span) -> Decision:
-    """Whether these roles have the permission on the whole of `span`."""
+    """Decide whether `roles` give `right` (read or write) on the whole key range `span`."""
     if any(role.is_root for role in roles):
         return Decision(right, span, True, is_root=True)
     grants = [Grant(role.name, permission) for role in roles for permission in role.permissions]
@@ -165,8 +164,7 @@ def _near(span: Span, others: Sequence[Grant]) -> tuple[Grant, ...]:
 
 
 def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
-    """Divide `span` into consecutive pieces. Each has the grant that extends farthest from its
-    start, or None."""
+    """Split the key range `span` into consecutive pieces, each covered by one grant or by none."""
     at = span.start
     while not (rest := Span(at, span.end)).is_empty:
         best = _farthest(at, grants)
@@ -205,7 +203,7 @@ def _farthest(at: bytes, grants: Iterable[Grant]) -> Grant | None:
 
 
 def readable(roles: Sequence[EtcdRole]) -> tuple[Span, ...]:
-    """Everything these roles may read, as the smallest number of spans."""
+    """Return the key ranges that `roles` may read, merged where they touch or overlap."""
     if any(role.is_root for role in roles):
         return (Span(b"", None),)
     return union(
@@ -218,7 +216,7 @@ def readable(roles: Sequence[EtcdRole]) -> tuple[Span, ...]:
 
 @dataclass(frozen=True, slots=True)
 class RangeAccess:
-    """The permissions of one user or role on a range. `reads` and `writes` are decisions."""
+    """Whether one user or role may read and write a key range, and through which grants."""
 
     name: str
     reads: Decision

@@ -69,7 +69,7 @@ def before_disabling(identity: Identity) -> list[Check]:
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """The user names by the access that remains with authentication: full, limited or none."""
+    """User names, grouped by their access once authentication is enabled: full, limited or none."""
 
     admins: tuple[str, ...]
     limited: tuple[str, ...]

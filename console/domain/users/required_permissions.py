@@ -18,8 +18,7 @@ LINES_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """A permission that a request needs on one span. `why` names the part of the request that needs
-    it."""
+    """A permission that a request needs on a key range. `why` names the operation that needs it."""
 
     right: str
     span: Span
@@ -40,11 +39,11 @@ VERBS = {
     "delete": Verb("delete", WRITE, "a delete"),
     "attach": Verb("attach a lease to", WRITE, "a put"),
 }
-"""The operations to choose from, in order."""
+"""The operations that the permission tester offers, in menu order."""
 
 
 WATCH_CHECKED_WHOLE = {(3, 5): 33, (3, 6): 14, (3, 7): 1}
-"""The first patch release of each minor version that checks the whole range of an open-ended
+"""For each etcd minor version, the first patch that checks permissions on all of an open-ended
 watch."""
 
 

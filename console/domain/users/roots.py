@@ -14,7 +14,7 @@ from console.domain.users.spans import Span, earlier
 from kvserver.client.key_ranges import FROM_NUL, after, prefix_end
 
 PIECES_MAX = 32
-"""Maximum number of parts; more wouldn't be useful."""
+"""The maximum number of prefixes and keys into which a readable range is split for browsing."""
 
 ROOTS_MAX = 100
 
@@ -30,7 +30,7 @@ class Root:
 
 
 def roots_of(spans: Iterable[Span], within: Span) -> tuple[Root, ...]:
-    """The parts of `spans` within `within`, as starting points."""
+    """Return the key browser's starting points for the parts of `spans` inside `within`."""
     shared = (
         Span(max(permitted.start, within.start), earlier(permitted.end, within.end))
         for permitted in spans

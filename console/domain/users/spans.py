@@ -38,7 +38,7 @@ class Span:
 
 
 def span_of(key: bytes, range_end: bytes) -> Span:
-    """The meaning of `key` and `range_end`: one key, everything from a key on, or a range."""
+    """Convert etcd's `key` and `range_end` to a `Span`, a half-open interval of keys."""
     if not range_end:
         return Span(key, after(key))
     return Span(key, None if range_end == FROM_NUL else range_end)
@@ -78,11 +78,12 @@ SHAPES = {
     "range": "from this key up to another",
     "all": "every key",
 }
-"""The shapes of ranges, in the order of the form."""
+"""The ways to enter a key range in a form, such as one key or a prefix, in menu order."""
 
 
 def bounds(shape: str, key: bytes, end: bytes = b"") -> tuple[bytes, bytes]:
-    """The `key` and `range_end` of a shape; raises ValueError for missing input."""
+    """Convert a form's range to etcd's `key` and `range_end`. `shape` is one of SHAPES. Raises
+    ValueError for missing input."""
     if shape not in SHAPES:
         raise ValueError("choose what the range is")
     if shape == "all" or (not key and shape in {"prefix", "from"}):
@@ -101,7 +102,7 @@ def bounds(shape: str, key: bytes, end: bytes = b"") -> tuple[bytes, bytes]:
 
 
 def shape_of(key: bytes, range_end: bytes) -> str:
-    """The most likely shape for these bounds."""
+    """Return the entry of SHAPES, such as one key or a prefix, that best describes a key range."""
     if not range_end:
         return "key"
     if range_end == FROM_NUL:
@@ -110,7 +111,7 @@ def shape_of(key: bytes, range_end: bytes) -> str:
 
 
 def shape_fields(span: Span) -> dict[str, bytes | str]:
-    """The values of a form's `shape`, `key` and `end` for this span."""
+    """Return the form fields `shape`, `key` and `end` that describe a key range."""
     key, range_end = request_range(span)
     shape = shape_of(key, range_end)
     fields: dict[str, bytes | str] = {"shape": shape}

@@ -30,7 +30,7 @@ HIGHLIGHT_BYTES_MAX = 256 * 1024
 SHOWN_BYTES_MAX = 512 * 1024
 HEX_BYTES_MAX = 64 * 1024
 SECRET_VALUES = "secret"
-"""The decoder that shows the values of a Secret: using it is noted in the audit log."""
+"""The decoder that reveals the values of a Kubernetes Secret. Each use is audited."""
 HIDDEN_VALUE = "••••••••"
 YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
@@ -78,7 +78,7 @@ def editable_text(value: bytes) -> str | None:
 
 
 def submitted_bytes(text: str) -> bytes:
-    """The text of a text area without the CRLF that browsers send for line ends."""
+    """Encode a submitted text area as bytes, converting the browser's CRLF line ends to LF."""
     return text.replace("\r\n", "\n").replace("\r", "\n").encode()
 
 
@@ -152,7 +152,7 @@ def decode_json(value: bytes) -> Decoded:
 
 
 class _Digits(str):
-    """A JSON number with its original digits."""
+    """A JSON number kept as text, so that formatting doesn't change its digits."""
 
 
 class _Pairs(list[tuple[str, object]]):

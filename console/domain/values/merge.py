@@ -8,11 +8,9 @@ LINES_MAX = 5_000
 
 
 def merge(base: str, theirs: str, yours: str) -> str | None:
-    """The text with both changes of `base`. None if they concern the same or adjacent lines; then a
-    person has to decide.
+    """Merge two edits of the text `base`. Return None if they change the same or adjacent lines.
 
-    If both have made the same change, it is in the result once.
-    """
+    A change that both edits make is applied once."""
     lines = base.splitlines(keepends=True)
     if max(len(lines), theirs.count("\n"), yours.count("\n")) > LINES_MAX:
         return None

@@ -39,8 +39,7 @@ def message_text(data: bytes) -> str:
 
 
 def _lines(data: bytes, depth: int, left: list[int]) -> Iterator[str]:
-    """Yield the lines of a message. `left[0]` is the number of lines that all levels may still
-    add."""
+    """Yield a protobuf message as text lines. `left[0]` is the remaining budget of lines."""
     pad = "  " * depth
     for number, wire_type, value in parse_fields(data, FIELDS_MAX):
         if left[0] <= 0:

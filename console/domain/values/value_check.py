@@ -36,7 +36,7 @@ def check(format: str, text: str) -> Problem | None:
 
 
 def format_of(key: bytes, before: bytes | None) -> str:
-    """The format that a value of this key has: json, yaml, toml or nothing."""
+    """Return "json", "yaml", "toml" or "", from the key's extension or its old value `before`."""
     ending = key.rsplit(b".", 1)[-1].lower() if b"." in key else b""
     if ending in CHECKS:
         return "yaml" if ending == b"yml" else ending.decode()

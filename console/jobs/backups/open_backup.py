@@ -27,8 +27,8 @@ def stages(file: str) -> list[Step]:
 
 
 def file_of(cluster: Cluster, name: str) -> Path:
-    """A snapshot in the cluster's own directory, by its file name. Raises ArchiveError if there is
-    none, also for names that contain a path."""
+    """Return the path of the cluster's snapshot file `name`. Raises ArchiveError if the file
+    doesn't exist or `name` contains a directory."""
     snapshots: Archive = archive()
     if not name or "/" in name or name.startswith("."):
         raise ArchiveError(f"{name[:80]!r} names no snapshot of this cluster")

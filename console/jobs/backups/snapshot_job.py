@@ -58,8 +58,8 @@ def archive() -> Archive:
 
 
 def source(health: Health, wanted: str = "") -> Member | None:
-    """The member to read from: the requested one, else a healthy follower, else any that answers.
-    Learners come last, because those before 3.4.28 refuse (spec/maintenance.md N6)."""
+    """Choose the member to take a snapshot from: `wanted`, else a healthy follower, else any.
+    Learners come last, because before etcd 3.4.28 they refuse (spec/maintenance.md N6)."""
     rows = [row for row in health.rows if row.member.status and row.member.reached_at]
     if wanted:
         return next((row.member for row in rows if row.member.hex_id == wanted), None)
@@ -183,8 +183,8 @@ def _error_text(error: Exception) -> str:
 
 
 def discard_unfinished(cluster: Cluster | None = None) -> None:
-    """Delete the files of interrupted snapshots and mark their rows as failed. No snapshot may be
-    in progress: the caller holds the lane, or the console is starting."""
+    """Delete the files of interrupted snapshots and mark their rows as failed. The caller must
+    ensure that no snapshot of the cluster is being saved."""
     rows = Snapshot.objects.filter(state=Snapshot.State.WRITING)
     for row in rows.filter(cluster=cluster) if cluster else rows:
         archive().discard(row.file)
@@ -224,7 +224,7 @@ def apply_retention(cluster: Cluster, actor: Any) -> int:
 
 
 def retry_sooner(cluster: Cluster) -> None:
-    """Move the next scheduled snapshot forward after a failure."""
+    """Schedule the next snapshot earlier than usual, because the last one has failed."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     if schedule and schedule.next_at:
         soon = now() + timedelta(minutes=min(schedule.every_minutes, RETRY_MINUTES))

@@ -47,7 +47,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
 
 
 def steps_of(members: list[Member]) -> list[Step]:
-    """Create a waiting step for each member."""
+    """Create a pending job step for the defragmentation of each member."""
     return [
         {
             "id": member.hex_id,
@@ -114,8 +114,7 @@ class Defragmentation(Worker):
         self.save()
 
     def _successor(self, health: Health, row: MemberHealth) -> Member | None:
-        """The member that takes over the leadership before the leader is defragmented; None if it
-        isn't the leader."""
+        """Choose a new leader if the member `row`, which is defragmented next, leads; else None."""
         if not self._is_rolling or not row.is_leader or self._has_moved:
             return None
         if not is_due(row, self.job.threshold_percent):
@@ -123,8 +122,7 @@ class Defragmentation(Worker):
         return successor(health, row.member)
 
     def _transfer_leadership(self, step: Step, leader: Member, target: Member) -> None:
-        """Transfer the leadership, once per job. If the member becomes the leader again, it is
-        defragmented as the leader."""
+        """Move the leadership to `target` before `leader` is defragmented, at most once per job."""
         self._has_moved = True
         description = f"{leader.label} to {target.label}"
         step["state"], step["detail"] = "blocked", f"hands the leadership over to {target.label}"
@@ -144,7 +142,7 @@ class Defragmentation(Worker):
             ) from None
 
     def _run_step(self, step: Step, row: MemberHealth) -> None:
-        """Defragment one member."""
+        """Defragment the member `row` and record the result in the job's `step`."""
         member = row.member
         if member.status is None:
             step["state"], step["detail"] = "failed", member.failure or "no answer"

@@ -51,8 +51,8 @@ def free_space_dependencies(cluster: Cluster) -> FreeSpaceDependencies:
         maintenance.disarm(writer, alarm.kind, alarm.member_id)
 
     def test_write() -> None:
-        """Grants a lease, which counts against the quota like a key, but creates neither a key nor
-        a revision."""
+        """Test that writes are accepted by granting a lease, which creates no key and no
+        revision."""
         writer.revoke_lease(writer.grant_lease(TEST_LEASE_SECONDS).id)
 
     return FreeSpaceDependencies(
@@ -100,7 +100,8 @@ class FreeSpace(Defragmentation):
         return self._result()
 
     def _timed(self, name: str, act: Callable[[], str]) -> None:
-        """Run one stage. `act` returns its result, or raises `Stopped`."""
+        """Run the job's stage `name` by calling `act`, which returns a result or raises
+        `Stopped`."""
         step = self._step(name)
         self.begin(step)
         began = time.monotonic()
@@ -159,7 +160,7 @@ class FreeSpace(Defragmentation):
 
 
 def _still_full(health: Health) -> int:
-    """The fullest member's share of its quota in percent if NOSPACE would be raised again."""
+    """Return the highest quota usage in percent if it would raise NOSPACE again, else 0."""
     known = [row.member.status for row in health.rows if row.member.status]
     shares = [
         status.db_size_bytes / status.db_quota_bytes

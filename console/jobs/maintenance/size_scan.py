@@ -22,8 +22,7 @@ KEYS_MAX = 5_000_000
 EVENTS_MAX = 5_000_000
 BLOCK_SECONDS = 5.0
 PAUSE_SHARE = 0.25
-"""The pause after each page, as a share of the time that the page took. It limits the load on the
-members."""
+"""The pause after reading a page of keys, relative to the read's duration. It limits the load."""
 SCANS_KEPT = 5
 
 
@@ -34,7 +33,7 @@ class Dependencies:
     read_health: Callable[[], Health]
     walk: Callable[[], Walk]
     window: Callable[[], tuple[int, int]]
-    """The newest revision and the compact revision."""
+    """A function that returns the cluster's newest revision and its compact revision."""
     replay: Callable[[int, int], tuple[Iterable[Event], Callable[[], History]]]
     leases: Callable[[], int]
     pause: Callable[[float], None] = time.sleep
@@ -174,7 +173,7 @@ FIELDS = tuple(asdict(PrefixUsage()))
 
 
 def usage_by_prefix(job: Job, depth: int) -> dict[bytes, PrefixUsage]:
-    """Return the stored results of a size scan, grouped by prefixes of this depth."""
+    """Return the database usage that `job` measured, by key prefixes of `depth` segments."""
     fine: dict[bytes, PrefixUsage] = {}
     for row in PrefixSize.objects.filter(job=job):
         values: dict[str, Any] = {name: getattr(row, name) for name in FIELDS}

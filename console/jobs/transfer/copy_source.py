@@ -16,7 +16,7 @@ PAGE = 200
 
 
 def keys_under(reader: Reader, prefix: bytes, revision: int) -> Iterator[Key]:
-    """Keys with values, all as of one revision; 0 is the newest. Raises `ClusterError`."""
+    """Yield the keys and values under `prefix` at `revision` (0: newest). Raises `ClusterError`."""
     keys = prefix_range(prefix)
     revision = revision or reader.newest_revision(keys)
     for part in read_parts(lambda rest: reader.part(rest, PAGE, revision, has_values=True), keys):

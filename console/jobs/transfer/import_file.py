@@ -30,8 +30,7 @@ LOOKED_UP_AT_ONCE = 100
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """An uploaded file and its options: whether only new keys are written, whether keys are
-    attached to the leases in the file, and the prefix under which other keys are deleted."""
+    """An uploaded file of keys, and the options for importing it."""
 
     token: str
     kind: str
@@ -39,7 +38,8 @@ class Source:
     only_new: bool = False
     takes_leases: bool = False
     deletes_under: str | None = None
-    """The prefix under which keys that aren't in the file are deleted, as byte text."""
+    """The key prefix, as escaped text, under which the import deletes keys missing from the
+    file."""
 
     @property
     def path(self) -> Path:
@@ -83,7 +83,7 @@ def first_entry(source: Source) -> Entry:
 
 
 def lines(source: Source) -> int:
-    """The number of entries, for display; 0 if it isn't known before reading."""
+    """Return the number of entries in an import file, or 0 if that needs parsing the file."""
     if source.kind != "ndjson":
         return 0
     with source.path.open("rb") as file:
@@ -93,8 +93,8 @@ def lines(source: Source) -> int:
 def compared(
     reader: Reader, source: Source, base: int
 ) -> Iterator[tuple[Entry, Key | None, Change | None]]:
-    """Yield each entry with the key at revision `base` and the change to make, if any. Raises
-    `KeyFileError`."""
+    """Compare an import file with the cluster at revision `base`. Yield (file entry, existing key
+    or None, needed change or None). Raises `KeyFileError`."""
     alive: dict[int, bool] = {}
     seen: set[bytes] = set()
     with source.path.open("rb") as file:

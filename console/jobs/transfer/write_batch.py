@@ -1,4 +1,4 @@
-"""Carries out plans: one batch at a time, each with a row in the audit log."""
+"""Writes the changes of an import or a rewind in batches, each with an audit log row."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from console.models import Cluster
 from kvserver.client.batches import Change, txn_of
 
 COMMAND_OPS_MAX = 8
-"""Maximum number of operations in the equivalent command of a batch."""
+"""The maximum number of operations shown in the etcdctl command for a batch of writes."""
 
 
 def write_batch(
@@ -34,8 +34,8 @@ def write_batch(
 
 
 def command_of(cluster: Cluster, batch: list[Change], count: int) -> Command:
-    """Return the command that writes a batch, shortened if it is long. `count` is the total number
-    of changes, of which `batch` may be only the first."""
+    """Return the etcdctl command that writes `batch`, shortened if it is long. `count` is the
+    number of changes in all batches."""
     tool = etcdctl_for(cluster)
     if len(batch) == count <= COMMAND_OPS_MAX:
         return tool.txn(txn_of(batch))

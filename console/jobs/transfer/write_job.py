@@ -32,8 +32,7 @@ READS_TRIED = 4
 
 
 class _RetryingReader(Writer):
-    """Repeats failed reads, because a busy member should not end a job. Writes are sent once, as
-    always."""
+    """A reader that retries failed reads, so that a briefly busy member doesn't end a job."""
 
     def _read(self, method: Any, request: Any) -> Any:
         for _ in range(READS_TRIED - 1):
@@ -96,12 +95,12 @@ class CompareJob(_KeysJob):
 
 
 def kept_plan(job: Job) -> Plan:
-    """The plan that a finished comparison has made."""
+    """Return the import or rewind plan that a finished `CompareJob` has stored."""
     return Plan.from_json(json.loads(decrypt(job.result["plan"])))
 
 
 def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int, Plan]]:
-    """Compares the entries of a file, and reports the progress."""
+    """Compare an import file with the cluster; yield (entries compared, plan so far)."""
     plan = Plan(base)
     yield 0, plan
     for number, (entry, now, change) in enumerate(import_file.compared(reader, source, base), 1):
@@ -114,7 +113,7 @@ def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int
 
 
 def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int, Plan]]:
-    """Compares the keys of a range, and reports the progress."""
+    """Compare a key range with its earlier revision; yield (keys compared, plan so far)."""
     plan = Plan(base)
     yield 0, plan
     for number, difference in enumerate(rewind.differences(reader.part, base), 1):

@@ -17,7 +17,7 @@ AGE_SECONDS_MAX = 365 * 24 * 3600
 
 
 def identity(request: HttpRequest, username: str) -> str:
-    """Return the key for throttling this browser's sign-in attempts, or "" if it is unknown."""
+    """Return the browser's ID from its cookie, or "" if `username` has never signed in with it."""
     token = request.get_signed_cookie(
         _cookie(username), default="", salt=username, max_age=AGE_SECONDS_MAX
     )

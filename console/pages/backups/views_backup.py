@@ -45,7 +45,7 @@ CANNOT_OPEN = "This snapshot cannot be opened"
 
 @allow(Role.OPERATOR, "GET", "POST")
 def browse(request: ConsoleRequest) -> HttpResponse:
-    """List the keys of the snapshot `file`, one page at a time. POST starts a job to index it."""
+    """List the keys of the snapshot in the query parameter `file`. POST starts indexing it."""
     name = request.POST.get("file") or request.GET.get("file", "")
     try:
         path = file_of(request.cluster, name)
@@ -102,8 +102,8 @@ def _key_url(request: ConsoleRequest, file: str, key: bytes) -> str:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def snapshot_key(request: WriteRequest) -> HttpResponse:
-    """Compare a key in the snapshot `file` with its current value. POST restores the key if its
-    mod_revision is still `base`."""
+    """Compare a key in a snapshot with its current value. POST restores the key, unless it has
+    changed since the comparison."""
     name = request.GET.get("file", "")
     try:
         path, key = file_of(request.cluster, name), key_of(request)

@@ -29,7 +29,7 @@ SPANS = {
     "7d": ("7 days", 7 * 86400, 3600),
     "90d": ("90 days", 90 * 86400, 12 * 3600),
 }
-"""The label, duration and slot length (in seconds) of each time span: 120 to 180 slots."""
+"""The time ranges that charts offer: label, duration in seconds, and seconds per data point."""
 DEFAULT_SPAN = "1h"
 MARKS_MAX = 60
 CHANGES_SHOWN = 8

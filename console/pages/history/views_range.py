@@ -88,7 +88,7 @@ def _changes(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
 
 
 def _diffs(events: Iterable[Event]) -> dict[int, dict[bytes, ChangedLines]]:
-    """The changed lines in the newest events, by revision and key."""
+    """Return the changed lines of the newest events' values, by revision and key."""
     diffs: defaultdict[int, dict[bytes, ChangedLines]] = defaultdict(dict)
     for event in islice(events, DIFFS_MAX):
         diff = describe(event, DIFF_BYTES_MAX)

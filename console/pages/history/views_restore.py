@@ -21,7 +21,7 @@ from kvserver.client.txn import Put
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def restore_key(request: WriteRequest) -> HttpResponse:
-    """Show the diff, then write the old value and offer an undo."""
+    """Preview the restore of a key's old version; on POST, write it and offer an undo."""
     name, revision = key_of(request), number_of(request.GET.get("rev", ""))
     base = number_of(request.POST.get("base", ""))
     page = key_context(name) | {"tab": "history", "revision": revision}
@@ -58,7 +58,7 @@ def _render_preview(
 
 
 def _may_attach(lease: LeaseTime | None, current: Key | None) -> bool:
-    """Whether to offer the old version's lease: it still exists and isn't the key's lease now."""
+    """Whether an old version's `lease` can be restored: it exists and isn't the current one."""
     return bool(
         lease and lease.remaining_seconds >= 0 and (not current or current.lease != lease.id)
     )

@@ -24,7 +24,7 @@ REVISION_FIELDS = {"keys": "rev", "key": "rev", "keys/search": "rev", "history":
 
 @allow(Role.VIEWER)
 def at_time(request: ConsoleRequest) -> HttpResponse:
-    """Redirect to the URL `page` at the revision that was current at `time` (UTC by default)."""
+    """Redirect to a page at the revision of a past time. Query parameters: `page` and `time`."""
     try:
         parts = urlsplit(request.GET.get("page", ""))
     except ValueError:

@@ -44,7 +44,7 @@ class Tree:
 
 
 def tree_url(cluster: Cluster, view_options: ViewOptions, folder: bytes, key: bytes = b"") -> str:
-    """Return the URL of the tree, for pages that load it after their main content."""
+    """Return the URL of the key tree's HTML fragment, which pages load after their content."""
     chosen = {"key": show(key)} if key else {}
     return page_url(cluster, "key_tree", prefix=show(folder), **chosen, **view_options.params())
 
@@ -57,7 +57,7 @@ def read_tree(
     start: bytes | None = None,
     pin: int = 0,
 ) -> Tree:
-    """Read the level below `prefix` and its parent folders.
+    """Read the key tree at `prefix`: its parent folders, and its children from the key `start` on.
 
     This takes at most tree.CALLS_MAX + DEPTH_MAX requests, regardless of the number of keys.
     """

@@ -99,7 +99,8 @@ def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -
 
 
 def copy_txn(source: Key, new: bytes, base: int, lease: int, *, is_rename: bool) -> Txn:
-    """Return a transaction that copies or renames a key if it is unchanged and `new` is unused."""
+    """Return a transaction that copies or renames the key `source` to `new`. It fails if `new`
+    exists or if the mod_revision of `source` is no longer `base`."""
     assert source.value is not None
     then: list[Put | Delete] = [Put(new, source.value, lease)]
     if is_rename:

@@ -91,7 +91,7 @@ def _decoder_named(decoders: list[Decoder], name: str) -> Decoder:
 
 @allow(Role.VIEWER)
 def raw(request: ConsoleRequest) -> HttpResponse:
-    """Send the value as a download. It is untrusted data, so it is never shown inline."""
+    """Send a key's value as a download. It is untrusted data, so it is never shown inline."""
     name, view_options = key_of(request), ViewOptions.from_query(request.GET)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     found, _ = reader.key(name, view_options.revision)

@@ -21,7 +21,7 @@ from kvserver.client.txn import Put
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def upload_value(request: WriteRequest) -> HttpResponse:
-    """Stores the value of a new key, or of a key that still has the revision `base`."""
+    """Store an uploaded file as a key's value, unless the key was changed concurrently."""
     params = request.POST if request.method == "POST" else request.GET
     page: dict[str, Any] = {
         **page_context("keys", "Upload a value"),

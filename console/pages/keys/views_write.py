@@ -193,7 +193,7 @@ def _key_at(request: ConsoleRequest, key: bytes, revision: int) -> Key | None:
 
 
 def _merged(original: Key | None, theirs: Key | None, yours: str) -> str | None:
-    """Merge both edits. Return None if they change the same lines or a value is not text."""
+    """Merge two edits of a value. Return None if they conflict or a value is not text."""
     sides = [
         editable_text(version.value or b"") if version else None for version in (original, theirs)
     ]
@@ -203,7 +203,7 @@ def _merged(original: Key | None, theirs: Key | None, yours: str) -> str | None:
 
 
 def _text(key: Key | None) -> str:
-    """The value as text, only for display."""
+    """Return a key's value as text, only for display."""
     return visible((key.value or b"").decode(errors="replace")) if key else ""
 
 
@@ -246,11 +246,10 @@ def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any])
 
 @allow(Role.EDITOR, "POST", writes=True)
 def undo_put(request: WriteRequest) -> HttpResponse:
-    """Undo the last write of this key, if it hasn't changed since.
+    """Undo the last write of a key, unless the key has changed since.
 
-    `mod` is the required mod_revision (0: deleted), `to` the revision to restore (0: the key didn't
-    exist, so it is deleted).
-    """
+    The form field `mod` is the expected mod_revision (0: the key was deleted). The field `to` is
+    the revision to restore (0: delete the key)."""
     name = key_of(request)
     mod, to = number_of(request.GET.get("mod", "")), number_of(request.GET.get("to", ""))
     page = key_context(name)

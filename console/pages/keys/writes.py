@@ -42,7 +42,7 @@ def remove_key(request: WriteRequest, action: str, key: bytes, *, base: int) -> 
 
 
 def note_result(row: AuditRow, is_done: bool, revision: int) -> None:
-    """Record whether the guards of a transaction held."""
+    """Record in an audit row whether a transaction was applied or met a conflict."""
     row.outcome = Outcome.DONE if is_done else Outcome.CONFLICT
     row.revision_after = revision
 

@@ -81,7 +81,7 @@ def _keys_of(request: ConsoleRequest, number: int) -> tuple[dict[str, Any], Leas
 
 
 def _digest(lease: LeaseTime) -> str:
-    """Return a hash of the attached keys, to detect changes between preview and confirmation."""
+    """Hash a lease's attached keys, to detect changes between preview and confirmation."""
     encoded = b"".join(len(key).to_bytes(4, "big") + key for key in lease.keys)
     return hashlib.sha256(encoded).hexdigest()[:32]
 

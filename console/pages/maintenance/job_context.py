@@ -37,7 +37,7 @@ RESULTS: dict[str, tuple[str, str]] = {
     Job.Kind.IMPORT: ("", ""),
     Job.Kind.REWIND: ("", ""),
 }
-"""The link text and URL name of the result page, for each kind of job that has stages."""
+"""The link text and URL name of the page that shows a job's result, by job kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ def steps_of(job: Job) -> list[Step]:
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A part of "Free up space": one stage, or the defragmentation of all members."""
+    """A displayed phase of the "Free up space" job, such as compaction or defragmentation."""
 
     title: str
     state: str

@@ -32,7 +32,7 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR)
 def live(request: ConsoleRequest) -> HttpResponse:
-    """Render only the live region, for polling."""
+    """Render the part of the maintenance page that the browser refreshes by polling."""
     return render(request, "maintenance/_live.html", live_context(request))
 
 
@@ -63,8 +63,7 @@ def _database(member_row: MemberRow, alarms: tuple[Alarm, ...]) -> dict[str, Any
 
 
 def _alarm_context(alarm: Alarm) -> dict[str, Any]:
-    """Return an alarm with its meaning and remedy. Only NOSPACE and CORRUPT can be disarmed
-    here."""
+    """Return the template context for an alarm. Only NOSPACE and CORRUPT can be disarmed."""
     return {
         "alarm": alarm,
         "meaning": MEANINGS.get(alarm.kind, ""),

@@ -27,7 +27,7 @@ from kvserver.client.diagnosis import Alarm, Health
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def disarm(request: WriteRequest) -> HttpResponse:
-    """Check and disarm the alarm of type `kind` on the member with the hexadecimal ID `member`."""
+    """Show whether an alarm's cause persists; on POST, disarm the alarm."""
     params = request.POST if request.method == "POST" else request.GET
     kind_and_member = (params.get("kind", ""), params.get("member", ""))
     health = sampler.snapshot(request.cluster).health

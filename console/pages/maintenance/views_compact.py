@@ -34,14 +34,14 @@ LOST_SHOWN = 12
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """The result of replaying the history up to the revision."""
+    """An estimate of what a compaction would free, from replaying the history."""
 
     reclaim: Reclaim
     covered: History
 
     @property
     def share_percent(self) -> int:
-        """The percentage of the history up to the revision that the preview has read."""
+        """Return the percentage of the revisions to be compacted that the preview has read."""
         span = self.covered.until - self.covered.first + 1
         return 100 * max(0, self.covered.read_to - self.covered.first + 1) // max(1, span)
 
@@ -83,8 +83,8 @@ def compact(request: WriteRequest) -> HttpResponse:
 
 
 def _revision(text: str, newest: int, compacted: int, errors: dict[str, str]) -> int:
-    """Parse the revision, or propose one if `text` is empty. Return 0 if it is invalid or there is
-    nothing to compact."""
+    """Parse the revision to compact at, or propose one if `text` is empty. Return 0 if `text` is
+    invalid or there is nothing to compact."""
     if not text:
         return proposed_revision(newest, compacted) if newest > max(compacted, 1) else 0
     is_number = text.isascii() and text.isdigit() and len(text) < 19

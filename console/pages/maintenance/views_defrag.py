@@ -29,7 +29,7 @@ from kvserver.client.diagnosis import Health, MemberHealth
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def defragment(request: WriteRequest) -> HttpResponse:
-    """Defragment the member with the hexadecimal ID `member`, after a confirmation."""
+    """Show the plan for defragmenting one member; on POST, start the job."""
     health = sampler.snapshot(request.cluster).health
     member_id = request.POST.get("member") or request.GET.get("member", "")
     row = next((r for r in health.rows if member_id and r.member.hex_id == member_id), None)

@@ -36,7 +36,7 @@ class Choice:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def free_space(request: WriteRequest) -> HttpResponse:
-    """Show the plan for freeing space, or start the job on POST. `keep` names a `Choice`."""
+    """Show the plan for freeing space in a full database; on POST, start the job."""
     with attempt("Reading the retained revisions", **page_context("maintenance", TITLE)):
         sampler.check_leader(request.cluster)
         newest, compacted = request.reader.retained(EVERYTHING)

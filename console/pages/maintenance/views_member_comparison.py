@@ -36,7 +36,7 @@ def hashes(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR)
 def compare_key(request: ConsoleRequest) -> HttpResponse:
-    """Compare the key `key` across all members. Without `key`, show only the form."""
+    """Compare one key across all members. If the URL names no key, show only the form."""
     text = request.GET.get("key", "")
     context: dict[str, Any] = page_context("maintenance", "Compare a key across members") | {
         "key_text": text

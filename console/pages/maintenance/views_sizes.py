@@ -1,4 +1,4 @@
-"""Explains the size of a database with the newest size scan, and suggests what to do."""
+"""Explains the size of a database from its latest measurement, and suggests what to do."""
 
 from __future__ import annotations
 
@@ -43,10 +43,9 @@ SORTS = {
 
 @allow(Role.OPERATOR, "GET", "POST")
 def sizes(request: ConsoleRequest) -> HttpResponse:
-    """Show the newest size scan, grouped by prefixes of `depth` and ordered by `sort`.
+    """Show the latest measurement of database usage by key prefix.
 
-    POST starts a scan. It only reads, so read-only connections allow it.
-    """
+    POST starts a new measurement. It only reads, so read-only connections allow it."""
     if request.method == "POST":
         return _start(request)
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES)
@@ -117,10 +116,10 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
 
 
 def _forecast(request: ConsoleRequest, files: list[FileSizes]) -> Forecast | None:
-    """Forecast when the smallest quota of all members is reached.
+    """Forecast when the database reaches the smallest quota of all members.
 
-    Use the console's samples or, if they cover too little time, the sizes from earlier scans.
-    """
+    Uses the console's health samples or, if they cover too little time, earlier size
+    measurements."""
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES).order_by("id")
     scanned_sizes = [
         (job.started_at, max(member["in_use"] for member in job.result["members"]))

@@ -35,8 +35,8 @@ def row_of(request: ConsoleRequest, health: Health) -> MemberHealth | None:
 
 
 def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Adds the cluster's health and the member's row to the arguments of a view of one member.
-    Responds with an error if there is no such member."""
+    """Decorate a view so that it also gets the cluster's health and the requested member. If there
+    is no such member, an error page is returned instead."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:

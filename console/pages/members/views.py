@@ -32,7 +32,7 @@ def members(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def members_live(request: ConsoleRequest) -> HttpResponse:
-    """Render only the live region, for polling."""
+    """Render the part of the members page that the browser refreshes by polling."""
     return render(request, "members/_live.html", live_context(request))
 
 

@@ -97,7 +97,7 @@ def _key_row(busy: BusyKey) -> dict[str, Any]:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def end_client(request: WriteRequest) -> HttpResponse:
-    """End the connection of `address`, or with `watch` only that watch, such as 3/0."""
+    """Close a client's connection, or cancel one of its watches if the request names one."""
     address, watch = request.GET.get("address", ""), request.GET.get("watch", "")
     stream_id, _, watch_id = watch.partition("/")
     if not address or (watch and not (stream_id.isdecimal() and watch_id.isdecimal())):

@@ -1,5 +1,4 @@
-"""The recovery guide after a loss of quorum: which members to restart, or how to do without
-them."""
+"""The guide for a lost quorum: restart the failed members, or build a new cluster."""
 
 from __future__ import annotations
 

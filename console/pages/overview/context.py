@@ -41,7 +41,8 @@ class MemberRow:
 
     @property
     def _scale(self) -> int:
-        """The size of a full bar in bytes: the quota if it is known, otherwise the file size."""
+        """Return the bytes that a full database size bar stands for: the quota, else the file
+        size."""
         return self.shown.db_quota_bytes or self.shown.db_size_bytes
 
 
@@ -78,7 +79,7 @@ def member_row(row: MemberHealth, snapshot: Snapshot) -> MemberRow:
 
 
 def fragments(context: dict[str, Any]) -> dict[str, str]:
-    """Render the live region as htmx out-of-band fragments, keyed by element ID."""
+    """Render the overview's changing parts as htmx out-of-band fragments, by element ID."""
     html_by_id: dict[str, str] = {
         "verdict": render_to_string("overview/_verdict.html", context | {"oob": True}),
         "health-sentence": render_to_string("overview/_sentence.html", context | {"oob": True}),

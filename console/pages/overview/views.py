@@ -38,6 +38,6 @@ def overview(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def live(request: ConsoleRequest) -> HttpResponse:
-    """Render only the live region, for polling when there is no WebSocket."""
+    """Render the overview's changing parts, for browsers that poll instead of using a WebSocket."""
     context = live_context(request.cluster, sampler.snapshot(request.cluster))
     return render(request, "overview/_live.html", context)

@@ -34,7 +34,7 @@ def busy(request: ConsoleRequest) -> HttpResponse:
 
 
 def planned(request: ConsoleRequest, text: str) -> Job | None:
-    """Return the finished comparison job with the ID `text`, or None."""
+    """Return the finished job with the ID `text` that planned an import or a rewind, or None."""
     if not (text.isascii() and text.isdigit() and len(text) < 18):
         return None
     done = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.COMPARE, state=Job.State.DONE)

@@ -50,7 +50,7 @@ SESSION_KEY = "import"
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def import_keys(request: WriteRequest) -> HttpResponse:
-    """Upload a file, preview its changes and start the import. `plan` is a comparison job's ID."""
+    """Handle the import page: upload a file of keys, preview its changes, start the import."""
     page: dict[str, Any] = {
         **keys_context("Import keys", "Import"),
         "cancel_url": list_url(request.cluster, b""),
@@ -135,7 +135,7 @@ def _compare(request: ConsoleRequest, source: Source) -> Plan:
 
 
 def _stored_plan(request: ConsoleRequest) -> tuple[Source, Plan]:
-    """Return the session's pending file and the plan that its comparison job has produced."""
+    """Return the session's uploaded file and the import plan that a job has computed for it."""
     pending = _pending_import(request)
     job = planned(request, request.GET.get("plan") or request.POST.get("plan", ""))
     if job is None or job.pk != pending["job"]:
@@ -164,7 +164,7 @@ def _show(
 
 
 def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]:
-    """Return the plan's sample entries, each with its diff. Only the first few have one."""
+    """Pair each example key of an import plan with its diff; None after the first few keys."""
     detailed = [entry for entry in plan.sample[:DIFFS_SAMPLED] if entry.change]
     current_keys = (
         request.reader.keys_at([entry.key for entry in detailed], plan.base) if detailed else []
@@ -227,7 +227,7 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
 
 
 def _clusters(request: ConsoleRequest) -> list[Cluster]:
-    """The clusters whose keys this account may read, this one first."""
+    """Return the clusters whose keys the account may read, the current cluster first."""
     readable = [
         cluster for cluster in Cluster.objects.all() if request.user.role_on(cluster) is not None
     ]

@@ -23,14 +23,14 @@ def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
 @allow(Role.EDITOR)
 def key_job_live(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Render only the live region, for polling."""
+    """Render the progress of an import or a rewind, for browsers that poll."""
     return render(request, "transfer/_job.html", job_context(job_of(request, job)))
 
 
 @allow(Role.EDITOR, "POST")
 def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Stops after the current batch; what is written stays. Allowed on read-only connections,
-    because it writes nothing."""
+    """Stop an import or a rewind after its current batch. Keys already written stay. Read-only
+    connections allow this too."""
     found = job_of(request, job)
     was_running = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
     if was_running:

@@ -32,7 +32,7 @@ from console.web.key_urls import BadAddress, list_url, number_of
 from kvserver.client.batches import OPS_MAX, Change
 
 DETAILS_SHOWN = 5
-"""Number of keys in the sample whose changes are shown in detail."""
+"""The number of keys whose changes the preview of a rewind shows in detail."""
 AT_ONCE_KEYS_MAX = 5_000
 """Maximum number of keys that are compared during the request. A job compares larger ranges."""
 KEYS_MAX = 1_000_000
@@ -44,7 +44,7 @@ CurrentAndOld = list[Key | None]
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def rewind(request: WriteRequest) -> HttpResponse:
-    """Preview or start a rewind of a range to revision `to`. `plan` is a comparison job's ID."""
+    """Preview the restore of a key range to an earlier revision; on POST, start it."""
     page = keys_context("Rewind")
     keys, fields, prefix = range_of(request)
     to = number_of(request.POST.get("to") or request.GET.get("to", ""))
@@ -129,7 +129,7 @@ def _show(
 def _read_versions(
     reader: Reader, keys: list[bytes], base: int, to: int
 ) -> dict[bytes, CurrentAndOld]:
-    """The current and the earlier value of each key."""
+    """Read each key at the current revision `base` and at the earlier revision `to`."""
     current, old = (reader.keys_at(keys, at) if keys else [] for at in (base, to))
     return {key: pair for key, *pair in zip(keys, current, old, strict=True)}
 

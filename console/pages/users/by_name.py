@@ -22,7 +22,7 @@ from console.web.errors import form_again
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """The texts that differ between users and roles. `empty` says that a new one has no grants."""
+    """The page texts that differ between users and roles."""
 
     noun: str
     empty: str

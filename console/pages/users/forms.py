@@ -44,7 +44,7 @@ def users_context(request: ConsoleRequest, section: str, *titles: str) -> dict[s
 
 
 def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Show error pages for a user or role that doesn't exist, or that may not be read."""
+    """Decorate a view to show an error page if a user or role is missing or may not be read."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
@@ -111,7 +111,7 @@ def new_password(request: ConsoleRequest, errors: dict[str, str]) -> str:
 
 
 def permission_of(fields: Any, errors: dict[str, str]) -> Permission | None:
-    """The permission that `kind`, `shape`, `key` and `end` describe; None if they are invalid."""
+    """Parse a permission from form fields. If they are invalid, add to `errors` and return None."""
     kind = fields.get("kind", "")
     if kind not in KINDS:
         errors["kind"] = "Choose what it allows."
@@ -149,7 +149,7 @@ def bounds_text(permission: Permission) -> str:
 
 
 def touching(request: ConsoleRequest, span: Span) -> dict[str, Any]:
-    """Users and roles that may read or write at least a part of the range."""
+    """Return the template context with the users and roles that can access any key in `span`."""
     directory = directory_of(request)
     users, roles = principals_with_access(directory, span)
     return {

@@ -29,7 +29,7 @@ def interval(span: Span) -> str:
 
 @register.filter
 def oddity(permission: Permission) -> str:
-    """A warning about unusual bounds, if there is one."""
+    """Return a warning if a permission's key range is probably a mistake, else ""."""
     warning = unusual_range(permission)
     return warning[2] if warning else ""
 

@@ -42,7 +42,7 @@ PAGE_ROLES = 100
 @allow(Role.OPERATOR)
 @with_error_pages
 def roles(request: ConsoleRequest) -> HttpResponse:
-    """List the roles whose name contains `q`."""
+    """List the roles, filtered by the search text in the query parameter `q`."""
     names = auth.role_names(request.reader)
     query = request.GET.get("q", "").strip()
     matching = [name for name in names if query.lower() in show(name.encode()).lower()]
@@ -75,7 +75,7 @@ def _holders(request: ConsoleRequest, role: str) -> dict[str, object]:
 
 
 def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """Like `_holders`, but `holders` is None unless all users have been loaded."""
+    """Return the template context with a role's users (`holders`); None unless all are known."""
     context = _holders(request, role)
     directory = context["directory"]
     is_complete = isinstance(directory, Directory) and not directory.users_left_out
@@ -238,7 +238,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
 @allow(Role.OPERATOR)
 @with_error_pages
 def permission_range(request: ConsoleRequest) -> HttpResponse:
-    """Render the bounds of the range that the user is typing."""
+    """Render the exact key range of the permission that the user is typing, as a live preview."""
     errors: dict[str, str] = {}
     key_and_end = range_of(request.GET, errors)
     context = {

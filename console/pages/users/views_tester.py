@@ -107,7 +107,8 @@ def _requirements(
 
 
 def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
-    """Return the member versions that check only the first key of an open-ended watch."""
+    """Return the members' versions that check permission only for an open-ended watch's first
+    key."""
     if verb != "watch" or span.end is not None:
         return []
     rows = sampler.snapshot(request.cluster).health.rows

@@ -160,8 +160,8 @@ def user_password(request: WriteRequest) -> HttpResponse:
 
 
 def _store_password(request: ConsoleRequest, password: str) -> None:
-    """Store the new password of the connection's or the user's own etcd user, because the console
-    would lose access without it."""
+    """Save the changed password of the etcd user that the console signs in as, so that the console
+    keeps its access."""
     cluster: Cluster = request.cluster
     if cluster.asks_sign_in:
         clients.forget(cluster)

@@ -23,7 +23,7 @@ from console.pages.watch.scope import Pairs, Scope, label
 
 DIFF_BYTES_MAX = 8 * 1024
 DIFF_BYTES_PER_FRAME = 32 * 1024
-"""Total size of the values that are diffed in one frame. Further diffs are on a separate page."""
+"""The total size of the values that are shown as diffs in one WebSocket message."""
 
 KEY_BYTES_MAX = 2 * 1024
 
@@ -37,8 +37,7 @@ class Row:
 
     @property
     def is_long(self) -> bool:
-        """Whether the key is too long for links and labels in the list, because the size of a
-        message is limited."""
+        """Whether the event's key is too long to be repeated in the row's links and labels."""
         return len(self.event.key) > KEY_BYTES_MAX
 
     @property
@@ -57,7 +56,7 @@ class Chip:
 
 @dataclass(frozen=True, slots=True)
 class ListedRange:
-    """A watched range in the page's list. `without_url` is the same watch without this range."""
+    """A watched key range as displayed. `without_url` links to the watch without this range."""
 
     label: str
     without_url: str | None
@@ -75,7 +74,7 @@ def rows_of(events: Iterable[Event]) -> list[Row]:
 
 
 def rows_html(cluster: Cluster, batch: EventBatch) -> str:
-    """The rows to insert at the top of the list."""
+    """Render a batch of watch events as HTML rows for the top of the event list."""
     context = {
         "cluster": cluster,
         "rows": rows_of(batch.events),
@@ -94,8 +93,8 @@ def chips_html(feed: Feed) -> str:
 
 
 def chips_of(parts: Sequence[tuple[Any, Connection]]) -> list[Chip]:
-    """Return one badge if all ranges have the same state. Otherwise return a count of the live
-    ranges and one badge for each other range."""
+    """Return status badges for the watched key ranges: one badge if all have the same state, else
+    one for the connected ranges and one for each other range."""
     states = {_chip_state(connection) for _, connection in parts}
     if len(states) == 1:
         return [Chip(*states.pop())]

@@ -86,7 +86,7 @@ def pairs_of(keys: KeyRange) -> Pairs:
 
 
 def label(keys: KeyRange) -> str:
-    """A short name for a range."""
+    """Return a short display name for a key range."""
     if keys == EVERYTHING:
         return "every key"
     if keys == prefix_range(keys.start):
@@ -117,7 +117,7 @@ def scope_of(query: QueryDict) -> Scope:
 
 
 class _ParameterParser:
-    """Reads parameters and collects their errors."""
+    """Parses the query parameters of a watch URL and collects their errors."""
 
     def __init__(self) -> None:
         self.errors: list[str] = []

@@ -41,8 +41,8 @@ class RangeHistory:
 
 @allow(Role.VIEWER)
 def watch(request: ConsoleRequest) -> HttpResponse:
-    """Shows events of the past. The WebSocket continues after the last revision that this page has
-    read, so that no event is missing."""
+    """Render the watch page with recent events. Its WebSocket then continues at the next revision,
+    so that no event is missed."""
     scope = scope_of(request.GET)
     page: dict[str, Any] = {
         **page_context("watch"),
