@@ -1,5 +1,4 @@
-"""Reads snapshot files of Keydeck and etcd. The package doesn't import this module, so that clients
-which open no files don't load it."""
+"""Reads snapshot files of Keydeck and etcd. `kvserver.client` doesn't import it by default."""
 
 from __future__ import annotations
 
@@ -57,7 +56,7 @@ def backup_records(path: str) -> Iterator[list[BackupRecord]]:
 
 
 def backup_record(path: str, revision_key: bytes) -> BackupRecord | None:
-    """The record at a position that `backup_records` returned."""
+    """Return the record that the snapshot file stores under `revision_key`, or None."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         data = _key_bucket(file.image).get(revision_key)
     return None if data is None else _record(revision_key, data)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
 OPS_MAX = 128
-"""The limit on operations in each part of a transaction: --max-txn-ops' default (spec/kv.md T2)."""
+"""The maximum operations per transaction: the default of --max-txn-ops (spec/kv.md T2)."""
 BYTES_MAX = 1_000_000
 """The size limit of a batch: well below the default of --max-request-bytes (spec/kv.md L1)."""
 

@@ -34,11 +34,10 @@ monotonic = SystemClock().monotonic
 
 SIGN_IN_SECONDS_MAX = 3.0
 HEDGE_SECONDS = 0.5
-"""The delay before a read is also sent to the next endpoint. Nearly all responses are faster, and
-users don't notice it."""
+"""How long a read waits for one endpoint before it is also sent to the next."""
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 FAILED_ENDPOINT_SECONDS = 5.0
-"""How long a failed endpoint is tried last."""
+"""For how long after a failure an endpoint is tried only after all others."""
 FAILED_PROBE_SECONDS = 1.0
 """The timeout for probing an endpoint that has recently failed, if there are several."""
 
@@ -116,8 +115,8 @@ class Client:
         raise failure
 
     def _with_token(self, call: Callable[[Metadata], Any]) -> Any:
-        """Repeat the call once with a new token if the member has rejected the old one. That is
-        safe for writes too, because the member has executed nothing."""
+        """Run `call`, and repeat it once with a new auth token if the member rejects the old one.
+        That is safe for writes too, because a rejected request wasn't executed."""
         try:
             return call(self.metadata())
         except CallFailed as error:
@@ -215,8 +214,7 @@ class Client:
         return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
 
     def forget_token(self) -> None:
-        """Discard the token, so that the next call logs in again. A restarted member doesn't know
-        earlier simple tokens."""
+        """Discard the auth token, so that the next call logs in again."""
         self._token = None
 
     def reachable_endpoints(self) -> Iterator[Endpoint]:
@@ -233,8 +231,8 @@ class Client:
         return probe_succeeded(self._probe(endpoint))
 
     def _hedged_read(self, start_call: StartCall, *, probes_idle: bool = True) -> HedgedRead:
-        """Create a hedged read that tries the last working endpoint first and recently failed ones
-        last. If all have failed, all are tried at once."""
+        """Create a read that tries further endpoints while earlier ones are slow or fail. The last
+        working endpoint comes first, and recently failed ones come last."""
         endpoints = self._ordered_endpoints()
         return HedgedRead(
             endpoints,
@@ -260,11 +258,10 @@ class Client:
         self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
 
     def _probe(self, endpoint: Endpoint) -> Any:
-        """Start a reachability check: a Status request, which is cheap and changes nothing.
+        """Start a Status call to check whether `endpoint` is reachable, and return its future.
 
-        (gRPC's own ready future polls from a thread, which raises an error if the channel is closed
-        meanwhile.)
-        """
+        gRPC's `channel_ready_future` isn't used, because it fails if the channel is closed
+        meanwhile."""
         timeout = self.config.connect_seconds
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
             timeout = min(timeout, FAILED_PROBE_SECONDS)
@@ -284,8 +281,8 @@ class Client:
         )
 
     def metadata(self, *, signs_in: bool = True) -> Metadata:
-        """Return the metadata for a call, which contains the token. With `signs_in`, a missing
-        token is requested, which needs a quorum."""
+        """Return the gRPC metadata with the auth token. If there is no token yet and `signs_in` is
+        set, log in first, which needs a quorum."""
         if self.config.token:
             return (("token", self.config.token),)
         if not self.config.user:
@@ -296,8 +293,7 @@ class Client:
         return (("token", token),) if token else ()
 
     def _authenticate(self) -> str | None:
-        """Get a token from any member; all members accept it. Raises `CallFailed`, in which case
-        the call that needs the token hasn't been sent."""
+        """Log in at any member and return the auth token. Raises `CallFailed`."""
         request = rpc_pb2.AuthenticateRequest(
             name=self.config.user or "", password=self.config.password or ""
         )
@@ -327,7 +323,7 @@ class Client:
 
 
 def _cancel_slow(calls: list[Any], seconds: float, others_seconds: float) -> None:
-    """Wait `seconds` for the first call to end and `others_seconds` for the rest."""
+    """Wait `seconds` for the first call to end, `others_seconds` for the rest, then cancel all."""
     ended: SimpleQueue[Any] = SimpleQueue()
     for call in calls:
         call.add_done_callback(ended.put)
@@ -341,8 +337,8 @@ def _cancel_slow(calls: list[Any], seconds: float, others_seconds: float) -> Non
 
 
 def is_token_expired(failure: CallFailed) -> bool:
-    """Whether the token is no longer valid: a member that restarted has forgotten it, or it was
-    signed before the last change of users and roles (spec/auth.md §2, §8)."""
+    """Whether a call failed because its auth token is no longer valid, for example after a member's
+    restart or a change of users or roles (spec/auth.md §2, §8)."""
     is_old = failure.message.endswith("revision of auth store is old")
     return is_old or failure.code is Code.UNAUTHENTICATED
 

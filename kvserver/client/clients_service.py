@@ -21,8 +21,8 @@ MOST_INFORMATIVE = (
 def list_clients(
     client: Client, seconds: float, address: str = ""
 ) -> list[clients_pb2.ConnectedClient]:
-    """The clients of all endpoints, those with most traffic first; with `address` only that one,
-    with its watches. Raises `CallFailed`: UNIMPLEMENTED if no member is Keydeck's."""
+    """List the clients connected to all endpoints, busiest first. With `address`, return only that
+    client and its watches. Raises `CallFailed`, with UNIMPLEMENTED for etcd."""
     request = clients_pb2.ClientsRequest(address=address)
     responses = _call_all(client, lambda stubs: stubs.clients.List, request, seconds)
     # Two endpoints may lead to one member.

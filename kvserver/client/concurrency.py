@@ -21,7 +21,7 @@ CALL_SECONDS = 10.0
 
 
 class SessionExpired(Exception):
-    """The session's lease has expired, so its claim is lost."""
+    """The session's lease has expired, so its lock or its place in the queue is lost."""
 
 
 class Session:
@@ -33,7 +33,7 @@ class Session:
         self.client = client
         self.lease: int = granted.ID
         self.ended = threading.Event()
-        """Set when the lease has expired or was closed."""
+        """An event that is set when the lease has expired or the session was closed."""
         self._ttl_seconds: int = granted.TTL
         threading.Thread(target=self._renew, daemon=True).start()
 
@@ -79,7 +79,7 @@ class Claim:
         self._revision: int = response.header.revision
 
     def wait(self) -> rpc_pb2.RangeResponse:
-        """Block until the claim is the oldest one; returns its key. Raises SessionExpired."""
+        """Block until the lock or election is won; return the owner key. Raises SessionExpired."""
         client = self._session.client
         older = rpc_pb2.RangeRequest(
             key=self._prefix,

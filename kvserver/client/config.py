@@ -50,7 +50,7 @@ class Endpoint:
 
     @property
     def target(self) -> str:
-        """The name gRPC dials."""
+        """Return the endpoint as a gRPC channel target."""
         if self.is_socket:
             return f"unix:{self.host}"
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -74,7 +74,7 @@ class ClientConfig:
     user: str | None = None
     password: str | None = None
     token: str | None = None
-    """A token to send with every call instead of signing in, such as an externally issued JWT."""
+    """An auth token to send with every call instead of signing in, such as an external JWT."""
     connect_seconds: float = 2.0
     """Maximum time for an endpoint to answer the first call."""
     receive_bytes_max: int = 32 * 1024 * 1024

@@ -21,9 +21,9 @@ from kvserver.platform.clock import utc
 ELECTION_SECONDS_MAX = 3.0
 """How long a cluster may be without a leader before that counts as an outage."""
 APPLIED_LAG_MAX = 1_000
-"""The limit on entries that a member has committed but not applied."""
+"""How many committed Raft entries a member may have unapplied before that is reported."""
 RAFT_LAG_MAX = 5_000
-"""The limit on entries that a member's commit index may be behind another member's."""
+"""How far a member's Raft commit index may trail the others before that is reported."""
 QUOTA_SHARE_MAX = 0.8
 FREE_SHARE_MAX = 0.5
 FREE_BYTES_MIN = 100_000_000
@@ -59,7 +59,7 @@ class Severity(IntEnum):
 
 
 class State(StrEnum):
-    """The state of one member. Each value completes "The member is …" or names a problem."""
+    """The health state of one member. The values are display texts."""
 
     HEALTHY = "healthy"
     BEHIND = "behind"
@@ -81,7 +81,7 @@ CRITICAL_STATES = {State.NO_LEADER, State.NOSPACE, State.CORRUPT, State.DOWN}
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check. Programs rely on `id`; the texts may change."""
+    """The result of one cluster health check. Programs rely on `id`; the texts may change."""
 
     id: str
     severity: Severity
@@ -129,7 +129,7 @@ class MemberHealth:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The result of `diagnose`."""
+    """A cluster's diagnosed health: the state of each member, and the findings."""
 
     findings: tuple[Finding, ...]
     """All findings, the most serious first."""
@@ -145,7 +145,7 @@ class Health:
     survives: int
     """How many more voters may fail before writes stop; -1 if the quorum or the size is unknown."""
     has_member_list: bool
-    """If not, `rows` are only the endpoints, and their number says nothing about the cluster."""
+    """Whether the member list is known. If not, `rows` has one entry per configured endpoint."""
 
     @property
     def quorum(self) -> int:

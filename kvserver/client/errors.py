@@ -17,8 +17,8 @@ LEADER_CHANGED = "etcdserver: leader changed"
 """The error of a read that was in progress when the leader changed. It succeeds when it is
 repeated."""
 DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster"})
-"""Messages of errors that occur before anything is proposed, although their code is one of
-TRANSIENT_CODES (spec/cluster.md §3.6)."""
+"""Error messages that prove a write wasn't applied, although their gRPC code is in TRANSIENT_CODES
+(spec/cluster.md §3.6)."""
 
 
 class CallFailed(Exception):

@@ -36,7 +36,7 @@ monotonic = SystemClock().monotonic
 class _Attempt:
     endpoint: Endpoint
     probe_at: float
-    """When the member is checked with a separate call."""
+    """The time at which a member that hasn't answered the read gets a reachability check."""
 
 
 class HedgedRead:
@@ -60,7 +60,7 @@ class HedgedRead:
         self._retries: list[tuple[float, Endpoint]] = []
         self._running: dict[Any, _Attempt] = {}
         self._probes: dict[Any, Any] = {}
-        """The running probes, and the call that each belongs to."""
+        """The running reachability checks, each with the unanswered read that caused it."""
         self._ended: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._next_at = monotonic()
 
@@ -79,7 +79,8 @@ class HedgedRead:
                 call.cancel()
 
     def retry(self, endpoint: Endpoint, seconds: float) -> None:
-        """Repeat the read, for a caller that got a temporary error."""
+        """Schedule the read to be sent to `endpoint` again in `seconds`, after a temporary
+        error."""
         self._retries.append((monotonic() + seconds, endpoint))
 
     def _start_due_calls(self) -> None:

@@ -33,8 +33,7 @@ class KeyFileError(ValueError):
 
 
 class KeyValue(Protocol):
-    """The fields of a key that are written. Both `mvccpb.KeyValue` and the console's records have
-    them."""
+    """The fields of a key that an export contains, as a protocol for protobuf and console types."""
 
     @property
     def key(self) -> bytes: ...
@@ -52,7 +51,7 @@ class KeyValue(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One key of a file; `line` is where it begins."""
+    """One key read from an export file. `line` is the line number at which it begins."""
 
     key: bytes
     value: bytes
@@ -80,8 +79,7 @@ def _encode(fields: dict[str, Any], kind: str) -> bytes:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes text with several lines as a block, and escapes other characters that YAML treats as
-    line breaks."""
+    """A YAML dumper that writes multi-line text as a block and escapes unusual line breaks."""
 
 
 def _represent_text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:

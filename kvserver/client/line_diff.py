@@ -12,8 +12,7 @@ from typing import NamedTuple
 
 EDITS_MAX = 500
 COMPARISONS_MAX = 5_000_000
-"""The limits of the search. Beyond them, all from the first to the last difference is one
-change."""
+"""The limit on line comparisons. Beyond it, the differing region becomes one large change."""
 CONTEXT_LINES = 3
 
 
@@ -106,8 +105,8 @@ def _changes(old: list[int], new: list[int]) -> list[Edit]:
 
 
 def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
-    """Run Myers' search. For each number of edits, return the furthest position in `old` on each
-    diagonal; the last entry reaches the end. Returns None if a limit is exceeded."""
+    """Run Myers' diff algorithm and return its trace, or None if a work limit is exceeded. Entry d
+    maps each diagonal to the furthest position in `old` that d edits reach."""
     reached: list[dict[int, int]] = []
     furthest = {1: 0}
     comparisons = 0

@@ -17,7 +17,7 @@ from kvserver.client.key_ranges import prefix_range, read_pages
 from kvserver.proto import kv_pb2, rpc_pb2
 
 LEASES_MAX = 2000
-"""The most leases that are searched for locks, at one request each. More require a prefix."""
+"""The maximum number of leases that are searched for lock keys, with one request each."""
 CALLS_AT_ONCE = 16
 PAGE_KEYS = 500
 

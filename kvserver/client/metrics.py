@@ -45,8 +45,8 @@ class Metrics:
         return sum(value for _, value in self.values(name))
 
     def p99_seconds(self, since: Metrics | None = None) -> dict[str, float]:
-        """The 99th percentile of each of `LATENCIES` that has observations, optionally only of
-        those after an earlier reading."""
+        """Return the 99th percentile of each latency histogram in `LATENCIES` that has data. With
+        `since`, an earlier reading, only the observations after it count."""
         found = {name: self.quantile(metric, 0.99, since) for name, metric in LATENCIES.items()}
         return {name: seconds for name, seconds in found.items() if seconds is not None}
 
@@ -70,8 +70,7 @@ class Metrics:
 def read_metrics(
     config: ClientConfig, endpoint: Endpoint, seconds: float, *prefixes: str
 ) -> Metrics:
-    """Fetch the metrics whose names have one of the prefixes; parsing all of them is slow. Raises
-    OSError."""
+    """Fetch a member's metrics whose names start with one of `prefixes`. Raises OSError."""
     try:
         with closing(http.client.HTTPConnection(endpoint.host, endpoint.port, seconds)) as session:
             session.connect()

@@ -34,13 +34,12 @@ class Cause(Enum):
     """The reason why a member has returned no status."""
 
     NO_RESPONSE = auto()
-    """The connection was refused, timed out or not resolved. This says nothing about the member: a
-    running one behind a tunnel fails in these ways too."""
+    """The connection was refused or timed out, or DNS failed. The member may still be running."""
     CREDENTIALS = auto()
     CERTIFICATE = auto()
     """The member rejected our certificate, or we rejected the member's."""
     NO_LEADER = auto()
-    """Status needs a token, and the member reports no leader, so that it can't issue one."""
+    """Status needs an auth token, which the member can't issue because it has no leader."""
     NOT_READY = auto()
     """The member doesn't respond, and its supervisor, such as Kubernetes, reports it as not
     ready."""
@@ -88,7 +87,7 @@ class Observation:
     has_quorum: bool = False
     """Whether a linearizable read was confirmed. False doesn't mean that the quorum is lost."""
     unconfirmed_seconds: float = 0.0
-    """For how long members have been responding without confirming such a read."""
+    """For how long members have been responding while no linearizable read has succeeded."""
     peers: Mapping[int, bool] = field(default_factory=dict)
     """For each member ID, whether a responding member's metrics show a connection to that member.
     Empty if unknown."""

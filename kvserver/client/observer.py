@@ -30,7 +30,7 @@ from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 
 UNRESPONSIVE_SECONDS = 0.3
-"""The wait for an endpoint whose last request timed out, until it responds again."""
+"""The shortened timeout for an endpoint whose last request timed out."""
 HEDGE_SECONDS = 0.1
 REQUIRE_LEADER = (("hasleader", "true"),)
 """Metadata that makes a member without a leader fail the call at once."""
@@ -161,7 +161,8 @@ class Observer:
     def _test_quorum(
         self, endpoints: Sequence[Endpoint], seconds: float
     ) -> tuple[Endpoint | None, set[Endpoint]]:
-        """Returns an endpoint that confirmed a linearizable read, and those without a leader."""
+        """Try a linearizable read. Return (an endpoint that served it or None, leaderless
+        endpoints)."""
 
         def start_read(endpoint: Endpoint) -> Any:
             request = rpc_pb2.RangeRequest(key=b"health", count_only=True)
@@ -199,7 +200,7 @@ class Observer:
         return [failed(result) if is_affected(result) else result for result in results]
 
     def _read_member_list(self, endpoints: Sequence[Endpoint], seconds: float) -> str | None:
-        """Update the members from the first endpoint that returns them; else return the reason."""
+        """Refresh the stored member list from `endpoints`. Return None, or why that failed."""
         reason = "no member responds"
         metadata = self._client.metadata(signs_in=False)
         for endpoint in endpoints:

@@ -8,7 +8,7 @@ Each of these proves that a replay is complete:
 - on members that answer progress too early (etcd before 3.4.25 and 3.5.8) the same answer after
   two *sentinels*: watches of the newest revision, created one after the other on the same
   stream. A member serves lagging watchers in passes, each of which sends all events or a thousand
-  revisions per watcher (V5). The second sentinel's event proves that a whole pass has run.
+  revisions per watcher (spec/watch.md V5). The second sentinel proves that a whole pass has run.
 
 If the user may not watch the whole keyspace, there is no sentinel. Three progress responses without
 events between them are then taken as sufficient.
@@ -35,12 +35,11 @@ SERVER_DEADLINE = "context deadline exceeded"
 
 
 class Replay:
-    """Reads past events of a range. Iterate over `batches`, then check the attributes.
+    """Reads the past events of a key range up to the revision `until`.
 
-    `compact_revision`: the cluster's compact revision if the replay encountered it, else 0.
-    `stops_at_compaction` ends the replay there. `last_revision`: all events up to it were yielded.
-    `is_complete`: whether that is `until`.
-    """
+    Iterate over `batches`. Afterwards `last_revision` is the last revision read, and `is_complete`
+    says whether that is `until`. `compact_revision` is nonzero if events were lost to a compaction;
+    `stops_at_compaction` ends the replay in that case."""
 
     def __init__(
         self,
@@ -145,7 +144,8 @@ class Replay:
 
 
 class _Watchers:
-    """Manages the main watcher of a replay and the sentinel watchers on the same stream."""
+    """The watches of one history replay: the main watch, and helper watches ("sentinels") whose
+    events show that the main watch has caught up."""
 
     def __init__(self, stream: WatchStream, until: int) -> None:
         self._stream = stream
@@ -157,8 +157,8 @@ class _Watchers:
         self._progress_responses_needed = 1
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        """Start the main watcher, or restart it after a compaction, followed by the first
-        sentinel."""
+        """Start or restart the replay's main watch, then a helper watch that detects catching
+        up."""
         if self.main_id:
             # etcd 3.7 answers no progress request on a stream that has a compacted watcher.
             self._stream.cancel(self.main_id)
@@ -169,7 +169,7 @@ class _Watchers:
             self._next_sentinel()
 
     def created(self, response: rpc_pb2.WatchResponse) -> None:
-        """Handle a `created` response. They arrive in request order (W4); a rejection has no ID."""
+        """Match a watch's `created` response to the oldest pending request (spec/watch.md W4)."""
         watch_id = self._pending_ids.pop(0)
         if not response.canceled:
             return
@@ -183,7 +183,8 @@ class _Watchers:
         self._revisions += len({event.kv.mod_revision for event in response.events})
 
     def is_caught_up(self, response: rpc_pb2.WatchResponse) -> bool:
-        """Whether this response proves that the main watcher has sent all events."""
+        """Whether this response proves that the replay's main watch has delivered all past
+        events."""
         if response.watch_id == self._sentinel_id and response.events and not response.fragment:
             self._stream.cancel(self._sentinel_id)
             is_full = self._revisions >= FULL_PASS_REVISIONS

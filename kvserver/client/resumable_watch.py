@@ -25,8 +25,8 @@ PAUSE_SECONDS_MAX = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Reports that the watch is established and will deliver every event from `revision` on. Sent
-    again with `is_progress` when the member reports that it has sent all earlier events."""
+    """A watch update: the watch is established and will deliver every event from `revision` on.
+    `is_progress` is set if a member's progress notification caused the update."""
 
     revision: int
     is_progress: bool = field(default=False, compare=False)
@@ -34,7 +34,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Resuming:
-    """Reports that the stream has failed and will be reopened at `revision`."""
+    """A watch update: the stream has failed and will be reopened at `revision`."""
 
     revision: int
     error: CallFailed
@@ -42,7 +42,7 @@ class Resuming:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Reports that the revisions `first` to `last` were compacted before their events were sent."""
+    """A watch update: the events of revisions `first` to `last` were lost to a compaction."""
 
     first: int
     last: int
@@ -51,7 +51,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Events:
-    """`mvccpb.Event`s in the order of their revisions."""
+    """A watch update: a batch of `mvccpb.Event` messages in revision order."""
 
     events: list[Any]
     header: rpc_pb2.ResponseHeader = field(default_factory=rpc_pb2.ResponseHeader, compare=False)
@@ -142,7 +142,7 @@ class ResumableWatch:
                     raise cancellation_error(response, endpoint)
                 elif response.events:
                     skip = yield from self._deliver(response, skip)
-                else:  # progress: there are no events up to this revision (W12)
+                else:  # progress: no events up to this revision (spec/watch.md W12)
                     self.next_revision = max(self.next_revision, response.header.revision + 1)
                     yield Progress(self.next_revision, is_progress=True)
                 if self._closed.is_set():

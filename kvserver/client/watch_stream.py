@@ -18,8 +18,8 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
 PROGRESS_SECONDS = 0.1
-"""Interval of progress requests. A member that is still sending past events doesn't answer them
-(spec/watch.md W11), so the request is repeated."""
+"""The interval at which a watch progress request is repeated, because a member ignores it while
+sending past events (spec/watch.md W11)."""
 
 IDLE_SECONDS = 3.0
 """How long a stream may be idle before its member is probed. A stopped process or a network that
@@ -124,15 +124,14 @@ class WatchStream:
 
 
 def is_progress(response: rpc_pb2.WatchResponse) -> bool:
-    """Whether the response only reports up to which revision all events have been sent (W12)."""
+    """Whether a watch response is a progress notification (spec/watch.md W12)."""
     return not (response.events or response.created or response.canceled)
 
 
 def cancellation_error(response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> CallFailed:
-    """Convert a response that rejects or cancels a watch, except for a compaction, to an error.
+    """Convert a watch rejection or cancellation (not a compaction) to a `CallFailed`.
 
-    The reason is a text that may wrap a gRPC status (A1).
-    """
+    The response's reason may contain a gRPC status as text (spec/watch.md A1)."""
     text = response.cancel_reason
     code, message = Code.UNKNOWN, text
     if text.startswith("rpc error: code = ") and " desc = " in text:

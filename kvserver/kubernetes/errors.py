@@ -1,4 +1,4 @@
-"""The error of this package."""
+"""The exception for Kubernetes objects that can't be decoded or encoded."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ class Field:
 
     @property
     def wire_types(self) -> tuple[int, ...]:
-        """The wire types that are accepted for this field."""
+        """Return the protobuf wire types that are accepted for this field."""
         return (self.codec.wire_type,)
 
     def read(self, values: Sequence[Value]) -> Json:
@@ -85,7 +85,7 @@ class Bytes(Pointer):
 
 
 class List(Field):
-    """A field whose type is a slice."""
+    """A struct field whose Go type is a slice: a repeated field in protobuf, an array in JSON."""
 
     @property
     def wire_types(self) -> tuple[int, ...]:
@@ -118,7 +118,8 @@ def _unpacked(values: Sequence[Value]) -> list[Value]:
 
 
 class Map(Field):
-    """A map from strings: a list of messages with the key as field 1 and the value as field 2."""
+    """A Go map field with string keys. In protobuf it is a list of key (1) and value (2)
+    messages."""
 
     @property
     def wire_types(self) -> tuple[int, ...]:

@@ -24,7 +24,7 @@ STORED: Final = re.compile(
     r'gvr\("([^"]*)", "[^"]*", "([^"]*)"\): \{.*?ExpectedEtcdPath:\s*"/registry/([^"]*)"',
     re.DOTALL,
 )
-"""Matches a resource's group, its name, and its key prefix before the namespace or object name."""
+"""A regex that finds each resource's group, name and etcd key prefix in Kubernetes' tests."""
 
 
 def main() -> None:
@@ -50,8 +50,7 @@ def _go(folder: str, *words: str) -> bytes:
 
 
 def resources() -> Iterator[str]:
-    """The resources whose objects are stored. Their keys are taken from the tests of the
-    release."""
+    """Yield a `table.txt` line for each Kubernetes resource whose objects are stored in etcd."""
     with TemporaryDirectory() as folder:
         Path(folder, "go.mod").write_text("module keydeck\n")
         release = f"k8s.io/kubernetes@v{RELEASE}"

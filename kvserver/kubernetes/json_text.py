@@ -22,7 +22,8 @@ UNDECODED: Final = re.compile("[\ud800-\udfff]")
 
 
 class Embedded(dict[str, Json]):
-    """A JSON object that keeps its text: unless it is changed, `compact` returns the same text."""
+    """A parsed JSON object that remembers its source text, to be written back as is if
+    unchanged."""
 
     def __init__(self, content: dict[str, Json], source: str) -> None:
         super().__init__(content)

@@ -1,4 +1,4 @@
-"""Converts the Go structs described by the table between protobuf and JSON."""
+"""Converts the Go structs described in `table.txt` between protobuf and JSON."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TYPE_META: Final = ("kind", "apiVersion")
 
 
 class Message:
-    """The codec of a Go struct."""
+    """Converts one Go struct type of the Kubernetes API between protobuf and JSON."""
 
     wire_type = BYTES
 
@@ -101,7 +101,7 @@ class Message:
 
 
 def _renamed(content: dict[str, Json], number: int) -> dict[str, Json]:
-    """Return an embedded struct's fields, with its number added to the names of unknown fields."""
+    """Rename an embedded struct's unknown fields from `fieldN` to `field<number>.N`."""
     return {
         f"field{number}.{match[1]}" if (match := NAME.fullmatch(name)) else name: value
         for name, value in content.items()

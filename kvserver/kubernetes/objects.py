@@ -23,8 +23,8 @@ ENCRYPTED: Final = b"k8s:enc:"
 
 
 def embedded(data: bytes) -> bytes:
-    """Extract an object's protobuf form from surrounding bytes, such as the key that `etcdctl get`
-    prints. Returns `data` if it contains none. Raises ObjectError if the object is truncated."""
+    """Extract a protobuf Kubernetes object from surrounding bytes, such as `etcdctl get` output.
+    Returns `data` if it contains none. Raises ObjectError if the object is truncated."""
     start = end = data.find(MAGIC)
     if start < 0:
         return data

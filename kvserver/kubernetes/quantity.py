@@ -75,7 +75,7 @@ def _with_suffix(number: int, base: int, suffixes: list[str]) -> str:
 
 
 def _factored(number: int, base: int, power_max: int) -> tuple[int, int]:
-    """Split `number` into a mantissa and the largest power of `base` that divides it."""
+    """Return (mantissa, power) with `number == mantissa * base**power` and the largest power."""
     power = 0
     while number % base == 0 and power < power_max:
         number //= base

@@ -12,7 +12,7 @@ from kvserver.kubernetes.table import Resource, table
 ETCD_PREFIX: Final = "/registry"
 """The default of an apiserver's option `--etcd-prefix`."""
 DEFINITIONS: Final = "apiextensions.k8s.io/customresourcedefinitions"
-"""The key folder of the CustomResourceDefinitions."""
+"""The key path under which an apiserver stores CustomResourceDefinitions."""
 
 
 def find_resource(word: str, definitions: Callable[[], Iterable[Mapping[str, Json]]]) -> Resource:

@@ -51,7 +51,7 @@ class Resource:
     kind: str
     is_namespaced: bool
     folder: str
-    """The key folder of its objects, below `/registry/`."""
+    """The key path below `/registry/` under which the resource's objects are stored."""
     short_names: tuple[str, ...] = ()
 
 
@@ -72,7 +72,7 @@ class Table:
         self.resources = tuple(map(_resource, lines["resource"]))
 
     def kind(self, api_version: str, kind: str) -> Message:
-        """Return the codec of a kind. For a kind unknown to this release, it has only the
+        """Return the protobuf codec of a Kubernetes kind. For an unknown kind, it knows only
         metadata."""
         name = f"{self._packages.get(api_version)}.{kind}"
         if self._types.get(name, "").startswith(OBJECT):

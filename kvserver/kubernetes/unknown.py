@@ -1,4 +1,4 @@
-"""Fields that the table does not have: those of newer releases, and all of unknown kinds.
+"""Protobuf fields missing from `table.txt`: those of newer releases and of unknown kinds.
 
 Such a field is shown as `field<number>`, in a form that is a guess about its type but can always
 be written back: a number, a text, an object with fields of the same kind, or one of

@@ -12,8 +12,7 @@ from kvserver.kubernetes.json_text import Json, compact, valid_text
 from kvserver.platform.yaml_values import YamlLoader
 
 VALUES_MAX: Final = 2_000_000
-"""The limit on values in a document: more than an object can have. Aliases can expand to
-billions."""
+"""The maximum number of values in a YAML document, because aliases can expand to billions."""
 
 
 class _Dumper(yaml.SafeDumper):
@@ -56,7 +55,7 @@ def from_yaml(text: str) -> Json:
 
 
 def _as_json(value: object, budget: Iterator[int]) -> Json:
-    """Convert parsed YAML to JSON types, or reject it. Keys become strings, as with kubectl."""
+    """Convert parsed YAML to JSON types with string keys. `budget` limits the number of values."""
     if next(budget, None) is None:
         raise ObjectError(f"the YAML has more than {VALUES_MAX} values")
     if isinstance(value, dict):

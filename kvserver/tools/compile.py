@@ -24,7 +24,7 @@ from setuptools import Distribution
 from kvserver.platform.compiled import PACKAGE, QUICK, SHARED_LIBRARY, cache_directory, source_files
 
 KEPT = 4
-"""How many directories of earlier builds, complete or interrupted, stay in the cache."""
+"""How many directories of earlier mypyc builds stay in the cache."""
 MYPY_OPTIONS = ("--config-file=", "--ignore-missing-imports", "--follow-imports=silent")
 
 

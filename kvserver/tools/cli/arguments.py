@@ -126,7 +126,7 @@ class Strings(click.Option):
 
 
 class Switch(click.Option):
-    """An option that is true when it is given without a value."""
+    """A boolean command-line option: `--name`, `--name=true` or `--name=false`."""
 
     def __init__(self, names: Sequence[str], **settings: Any) -> None:
         settings.setdefault("default", False)
@@ -150,8 +150,8 @@ class Settings:
         """The names of the options that were set on the command line."""
 
     def store(self, name: str, value: object, *, is_given: bool) -> None:
-        """Store a value. The command line takes precedence over the environment; if an option is
-        repeated, the last value counts."""
+        """Store a global option's value. `is_given` means that it came from the command line, which
+        overrides the environment. If an option is repeated, the last value counts."""
         if is_given:
             self.given.add(name)
         if is_given or not hasattr(self, name):
@@ -166,7 +166,7 @@ class GlobalOption(click.Option):
 
 
 class GlobalSwitch(GlobalOption, Switch):
-    """A switch that every command accepts."""
+    """A boolean option that every command accepts."""
 
 
 class GlobalStrings(GlobalOption, Strings):
@@ -203,7 +203,7 @@ class Command(WithGlobalOptions):
                 click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED, metavar=arguments),
             )
         self.has_program = has_program
-        """Whether a program may follow after `--`; the function gets it as `program`."""
+        """Whether a program to run may follow `--`. The command's callback gets it as `program`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         words, after = _normalize(_options(self, ctx), args)
@@ -220,7 +220,7 @@ class Group(WithGlobalOptions, click.Group):
     command_class: type[Command] = Command
     group_class = type
     additions: frozenset[str] = frozenset()
-    """The commands that etcd's tool doesn't have. They don't make its abbreviations ambiguous."""
+    """The commands that etcd's tool lacks. An abbreviation prefers etcd's commands over these."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         options = _options(self, ctx)
@@ -309,14 +309,14 @@ def _options(command: click.Command, ctx: click.Context) -> dict[str, click.Opti
 
 
 def _takes_value(option: click.Option | None) -> bool:
-    """Whether the option takes the next word as its value. Unknown options are assumed to."""
+    """Whether the option takes the next argument as its value. True for unknown options."""
     return option is None or not (isinstance(option, Switch) or option.is_flag)
 
 
 def _normalize(
     options: Mapping[str, click.Option], args: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """Split the arguments at `--`. In the first part, every option becomes a name and a value."""
+    """Return the arguments before and after `--`, with each option before it as name and value."""
     normalized: list[str] = []
     words = deque(args)
     while words and (word := words.popleft()) != "--":

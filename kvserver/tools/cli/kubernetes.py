@@ -37,7 +37,7 @@ class ReadKeys(Protocol):
 
 
 def decoded(value: bytes, name: str) -> dict[str, Json]:
-    """Decode a stored object. Raises CommandFailed with a message that begins with `name`."""
+    """Decode a stored Kubernetes object. Raises CommandFailed, with `name` in the message."""
     try:
         return decode(value)
     except ObjectError as error:

@@ -46,12 +46,12 @@ class Output:
         table: Rows | None = None,
         terminal_table: Rows | None = None,
     ) -> None:
-        """Print one result. Raises CommandFailed if the result has no such format.
+        """Print a result in the selected output format. Raises CommandFailed if that isn't
+        provided.
 
-        `simple` and `fields` are lines without their newlines. The first row of `table` has the
-        titles; `terminal_table` replaces it on a terminal. json prints `data`, or else `message`;
-        protobuf prints `protobuf`, or else `message`.
-        """
+        `simple` and `fields` are the lines for those formats. `table` has the titles as its first
+        row; `terminal_table` replaces it on a terminal. The JSON format prints `data` and the
+        protobuf format prints `protobuf`; both default to `message`."""
         rows = terminal_table or table
         if self.is_interactive and rows:
             write_lines(columns([title.upper() for title in rows[0]], rows[1:]))

@@ -23,13 +23,14 @@ def escaped(text: str) -> str:
 
 
 def one_line(name: str | bytes) -> str:
-    """Format a name for a list. On a terminal, newlines are escaped so that it can't fake lines."""
+    """Format a name for a list. On a terminal, escape newlines so that it stays on one line."""
     text = os.fsdecode(name)
     return escaped(text).replace("\n", "\\n") if sys.stdout.isatty() else text
 
 
 class Terminal(io.RawIOBase):
-    """An output stream that escapes control characters. A write must not split a character."""
+    """An output stream that escapes control characters. Each write must be whole UTF-8
+    characters."""
 
     def __init__(self, unescaped: BinaryIO) -> None:
         self.unescaped = unescaped

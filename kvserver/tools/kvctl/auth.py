@@ -318,7 +318,7 @@ def revoke_permission(
 def permission_range(
     keys: Sequence[str], *, is_prefix: bool, is_from_key: bool
 ) -> tuple[bytes, bytes]:
-    """Return a permission's (key, range_end). An empty key with either option means all keys."""
+    """Return a permission's (key, range_end). With `is_prefix` or `is_from_key`, "" is all keys."""
     if is_prefix and is_from_key:
         bad_arguments("--from-key and --prefix flags are mutually exclusive")
     key = os.fsencode(keys[0])

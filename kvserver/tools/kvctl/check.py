@@ -42,7 +42,7 @@ MEMORY_METRIC = "process_resident_memory_bytes"
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The size of the workload of a check."""
+    """The workload size for `kvctl check perf` or `check datascale`."""
 
     puts_per_second: int
     keys: int
@@ -63,7 +63,7 @@ check = CtlGroup("check", help="Measure what a cluster can do, by writing to it.
 
 @dataclass(slots=True)
 class Results:
-    """The latencies and errors of a check's puts."""
+    """The latencies and errors of the puts that `kvctl check` has sent."""
 
     seconds: list[float] = field(default_factory=list)
     errors: Counter[str] = field(default_factory=Counter)
@@ -284,7 +284,7 @@ def datascale(
 
 
 def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> float:
-    """Return the memory usage of the first endpoint's process, from its metrics."""
+    """Return the memory usage of the first endpoint's process. `when` is used in messages."""
     from kvserver.client.metrics import read_metrics  # a slow import
 
     try:

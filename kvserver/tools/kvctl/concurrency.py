@@ -100,8 +100,8 @@ def hold(
     expired: str,
     work: Callable[[rpc_pb2.RangeResponse], None] | None = None,
 ) -> None:
-    """Acquire the lock or the leadership, then call `work` with its key, or print the key and wait
-    for a signal. Raises CommandFailed with the message `expired` if the session is lost."""
+    """Acquire the lock or election `name`, then call `work` with the owner key. Without `work`,
+    print the key and wait for a signal. If the lease expires, raises CommandFailed(`expired`)."""
     events = EventQueue()
     try:
         session = Session(connection.client, ttl)

@@ -40,7 +40,7 @@ from kvserver.tools.cli.output import FORMATS, Output
 T = TypeVar("T")
 RETRY_SECONDS = 0.2
 KEEPALIVE_SECONDS_MIN = 10.0
-"""The shortest ping interval of gRPC's client (spec/wire-api.md §3.3)."""
+"""The shortest keepalive ping interval that a gRPC client allows (spec/wire-api.md §3.3)."""
 SEND_BYTES_MAX = 2 * 1024 * 1024
 RECEIVE_BYTES_MAX = 2**31 - 1
 
@@ -130,7 +130,7 @@ class CtlSettings(Settings):
     insecure_discovery: bool
     debug: bool
     cluster: bool = False
-    """Whether `endpoint` and `defrag` use the endpoints of all members."""
+    """The `--cluster` flag: whether `kvctl endpoint` and `defrag` address all members."""
 
 
 class CtlCommand(Command):
@@ -205,7 +205,7 @@ class Connection:
         seconds: float | None = None,
         code: int = EXIT_FAILED,
     ) -> Any:
-        """Like `write`, for a streaming method that sends one response per request."""
+        """Send one write on a streaming RPC, without retries, and return its single response."""
         return self._call(partial(self.client.write_once, select_method, request), seconds, code)
 
     def _call(self, call: Callable[[float], T], seconds: float | None, code: int) -> T:
@@ -250,8 +250,7 @@ def command_failure(failure: CallFailed, code: int = EXIT_FAILED) -> CommandFail
 
 
 def failure_text(failure: CallFailed) -> str:
-    """Return the error text that etcd's Go client would print. etcd's own errors have no gRPC
-    code."""
+    """Return the error text that etcd's Go client would print for a failed call."""
     if failure.message.startswith(("etcdserver: ", "auth: ")):
         return failure.message
     if failure.code is Code.DEADLINE_EXCEEDED or _is_unreachable(failure):
@@ -342,11 +341,10 @@ def _system_certificates() -> bytes | None:
 def _unverified(
     endpoints: Sequence[Endpoint], seconds: float
 ) -> tuple[tuple[Endpoint, ...], bytes, str]:
-    """Return the first endpoint that responds, its certificate and its server name.
+    """Return the first responding endpoint, its TLS certificate and its server name.
 
-    gRPC can't skip TLS verification, so the certificate that the endpoint presents is trusted
-    instead. The names in the certificates differ, so only one endpoint can be used.
-    """
+    This implements skipping TLS verification, which gRPC doesn't support: the presented certificate
+    is trusted instead. Members have different certificates, so only one endpoint can be used."""
     from kvserver.discovery.insecure_tls import disable_verification
 
     for endpoint in endpoints:

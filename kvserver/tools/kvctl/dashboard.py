@@ -167,7 +167,7 @@ def tables(
 
 
 class EscapingTable(Table):
-    """A table that escapes control characters in its cells, because it bypasses `sys.stdout`."""
+    """A table that escapes control characters in its cells, so keys can't control the terminal."""
 
     def add_row(self, *cells: Any, **settings: Any) -> None:
         safe = (one_line(cell) if isinstance(cell, str) else cell for cell in cells)
@@ -229,8 +229,8 @@ def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
 
 
 def _request_table(before: Sample, after: Sample) -> Table:
-    """Return a table of requests by method, summed over all members. For streams, the client's
-    messages are counted."""
+    """Return a table of the requests between two samples, by RPC method, summed over all
+    members."""
     rates: Counter[str] = Counter()
     for name, now in after.metrics.items():
         then = before.metrics.get(name)

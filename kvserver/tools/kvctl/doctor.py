@@ -60,8 +60,8 @@ def _fields(finding: Finding) -> dict[str, object]:
 
 
 def examine(client: Client, seconds: float) -> Health:
-    """Wait until an election has ended or has taken too long, then also read the members' metrics
-    and certificates."""
+    """Diagnose the cluster, including metrics and certificates. First waits briefly for a running
+    leader election to end."""
     # These take a while to import, which other commands shouldn't pay for.
     from kvserver.client.metrics import LATENCIES, read_metrics
     from kvserver.client.observer import Observer, certificate_end
@@ -87,7 +87,7 @@ def examine(client: Client, seconds: float) -> Health:
 
 
 def check_prefixes(connection: Connection) -> Iterator[Finding]:
-    """Reports a prefix that has most of a very large number of keys."""
+    """Yield a finding if the cluster has very many keys and one prefix holds most of them."""
     request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
     try:
         count = connection.read(lambda stubs: stubs.kv.Range, request).count

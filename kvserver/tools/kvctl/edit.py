@@ -55,11 +55,10 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @contextmanager
 def draft(value: bytes, kind: str) -> Iterator[str]:
-    """Write `value` to a temporary file and yield its path.
+    """Write `value` to a private temporary file for editing, and yield its path.
 
-    The directory is private, because editors write backup copies there. The file is kept only if
-    the block fails after the file was changed; the error then includes its path.
-    """
+    The file is deleted afterwards. If the `with` block fails after the file was edited, the file is
+    kept and the error message includes its path."""
     path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{kind or 'txt'}")
     on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
     is_kept = False

@@ -172,7 +172,7 @@ def import_keys(
 
 
 def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[Change]:
-    """The entries of the file that differ from the cluster."""
+    """Yield a change for each entry of an imported file that differs from the cluster."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):
         reads = [

@@ -46,7 +46,7 @@ TARGETS = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
 def kv_lines(
     kvs: Iterable[kv_pb2.KeyValue], is_hex: bool, *, has_keys: bool = True
 ) -> Iterator[bytes]:
-    """Format a key and its value as one line each."""
+    """Yield a line with the key (if `has_keys`) and a line with the value for each pair."""
     for kv in kvs:
         if has_keys:
             yield _shown(kv.key, is_hex)
@@ -60,7 +60,7 @@ def _shown(data: bytes, is_hex: bool) -> bytes:
 def key_range(
     arguments: Sequence[str], *, is_prefix: bool, is_from_key: bool = False
 ) -> tuple[bytes, bytes]:
-    """Return a request's (key, range_end). With either option, an empty key means all keys."""
+    """Return a request's (key, range_end). With `is_prefix` or `is_from_key`, "" means all keys."""
     key, range_end = (os.fsencode(text) for text in (*arguments, "")[:2])
     if is_prefix and key:
         return key, prefix_end(key)

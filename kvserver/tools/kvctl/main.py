@@ -149,7 +149,6 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 
 
 def main() -> NoReturn:
-    """Entry point."""
     prepare_process()
     code = run_kvctl(sys.argv[1:])
     sys.stdout.flush()

@@ -117,8 +117,8 @@ class Mirror:
         return revision
 
     def copy_changes(self, revision: int) -> None:
-        """Copy every change from `revision` on. Raises CallFailed, and CommandFailed when changes
-        were compacted before they could be copied."""
+        """Copy every change from `revision` on to the destination cluster. Raises CallFailed if a
+        call fails, and CommandFailed if uncopied changes were compacted."""
         request = rpc_pb2.WatchCreateRequest(key=self._keys.start, range_end=self._keys.end)
         for item in ResumableWatch(self._source.client, request, start=revision):
             if isinstance(item, Gap):

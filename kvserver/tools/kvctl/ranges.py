@@ -24,7 +24,8 @@ def all_keys(
 
 
 def write_guarded(connection: Connection, changes: Iterable[Change]) -> int:
-    """Write batches up to the first conflict; return the number of written changes."""
+    """Write changes in batches until a key turns out to be modified; return how many were
+    written."""
     count = 0
     for batch in batched(changes):
         if not connection.txn(txn_of(batch)).succeeded:

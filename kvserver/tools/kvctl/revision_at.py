@@ -13,7 +13,7 @@ NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: o
 
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
-    """Connect to all members, because each keeps separate records."""
+    """Connect to all members, because each keeps its own record of when revisions were written."""
     request = rpc_pb2.MemberListRequest()
     listed = Connection(settings).read(lambda stubs: stubs.cluster.MemberList, request)
     urls = [url for member in listed.members for url in member.clientURLs]

@@ -94,7 +94,7 @@ def watch_request(
 
 
 def _read_commands(connection: Connection, from_environment: Sequence[str]) -> None:
-    """Read watch commands from standard input and start them. They run until the input ends."""
+    """Read `watch` commands from standard input and run the watches until the input ends."""
     printers: list[EventPrinter] = []
     for line in sys.stdin:
         words = split_words(line)
@@ -131,7 +131,7 @@ def _start_watch(
 
 
 class EventPrinter:
-    """Prints the events of one watch and runs the program for each of them."""
+    """Prints the events of one watch, and runs the user's program (after `--`) for each event."""
 
     def __init__(
         self, connection: Connection, program: Sequence[str], *, prints_progress: bool

@@ -58,7 +58,7 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
 
 
 def _problems(path: str, wal_dir: str) -> Iterator[str]:
-    """Yield a sentence for every problem found."""
+    """Yield a message for each inconsistency in a member's database, log and snapshots."""
     log = None
     if os.path.isdir(path):
         try:
@@ -118,7 +118,7 @@ def check_records(database: Database, *, prints_summary: bool = False) -> Iterat
 def _check_version(
     kv: kv_pb2.KeyValue, revision_key: bytes, before: kv_pb2.KeyValue | None, compacted: int
 ) -> Iterator[str]:
-    """Compare a record with the previous record of the same key. Tombstones have version 0."""
+    """Yield problems if the record `kv` doesn't follow `before`, its key's previous record."""
     main = main_of(revision_key)
     if is_tombstone(revision_key):
         return
@@ -143,13 +143,13 @@ def _leases(database: Database) -> set[int]:
 
 
 def _number(database: Database, bucket: str, key: bytes) -> int:
-    """Read a stored 64-bit number or the main part of a revision; 0 if the key is missing."""
+    """Read a stored 64-bit integer or revision (without its sub-revision); 0 if it is missing."""
     value = database.get(bucket, key) if bucket in database.buckets() else None
     return int.from_bytes(value[:8]) if value else 0
 
 
 def check_log(database: Database, log: LogFiles) -> Iterator[str]:
-    """Check that the log continues where the database ends and belongs to the same member."""
+    """Yield problems if the Raft log doesn't continue the database or is another member's."""
     applied = _number(database, META, CONSISTENT_INDEX)
     if applied > log.last_index:
         yield f"The database has applied entry {applied}, but the log ends at {log.last_index}"

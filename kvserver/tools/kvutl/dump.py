@@ -278,7 +278,7 @@ def _conf_name(entry: Entry) -> str:
 
 
 def _request(entry: Entry) -> internal_pb2.InternalRaftRequest | None:
-    """Decode an entry's request; None for a configuration change or data of etcd's v2 API."""
+    """Decode the request in a Raft entry; None for a configuration change or a v2 API request."""
     if entry.type != EntryType.NORMAL:
         return None
     try:
@@ -337,8 +337,8 @@ def _without_passwords(message: Any) -> None:
 
 @contextmanager
 def decoder(command: str) -> Iterator[Callable[[Entry], str]]:
-    """Start an external decoder such as auger; yield a function that returns the additional columns
-    that it produces for an entry."""
+    """Start an external decoder program such as auger. Yield a function that sends a Raft entry to
+    the program and returns its output as extra columns."""
     try:
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

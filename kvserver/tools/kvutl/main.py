@@ -54,6 +54,5 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def main() -> NoReturn:
-    """Entry point."""
     prepare_process()
     sys.exit(run(sys.argv[1:]))

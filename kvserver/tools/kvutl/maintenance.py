@@ -109,14 +109,14 @@ def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
 
 
 class KeyTableScanner:
-    """Gives `HashScan` sequential access to the key table of a database file."""
+    """Reads the key-value records of a database file in order, for computing HashKV."""
 
     def __init__(self, database: Database) -> None:
         self._pieces = database.items(KEY)
         self._waiting: list[Pair] = []
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
-        """Return the next records. Ignores `bytes_max`, which only matters in a running member."""
+        """Return the next batch of key-value records. `bytes_max` is ignored."""
         while len(self._waiting) < limit:
             piece = next(self._pieces, None)
             if piece is None:

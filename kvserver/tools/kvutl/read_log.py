@@ -34,8 +34,8 @@ class LogFiles:
 
 
 def read_log(fs: FileSystem, layout: DataDir, start_index: int = 0) -> LogFiles:
-    """The entries after the newest valid snapshot, or those from `start_index` on. Raises WalError,
-    and CommandFailed if there is no log."""
+    """Read the write-ahead log from `start_index` on, by default after the newest snapshot. Raises
+    WalError if the log is damaged, and CommandFailed if there is none."""
     if not fs.is_dir(layout.wal):
         raise CommandFailed(f"open {layout.wal}: no such file or directory. Is --wal-dir right?")
     problems: list[str] = []

@@ -37,7 +37,7 @@ from kvserver.tools.operator.spec import BackupSchedule, BackupTarget
 from kvserver.tools.operator.status import timestamp
 
 SCHEDULED = "keydeck.dev/scheduled"
-"""The label of backups created by a schedule. The oldest of them are deleted."""
+"""The label of backups created by a schedule. Only these are deleted automatically."""
 RESULT = "/dev/termination-log"
 RUNNING, COMPLETED, FAILED = "Running", "Completed", "Failed"
 SCHEDULED_FILES = "-????????-????.db"
@@ -193,8 +193,8 @@ class Backups:
             self._objects.delete(Pod, pod_name(name))
 
     def schedule(self, cluster: Mapping[str, Any], backup: BackupSchedule) -> None:
-        """Create the backup that is due, and delete the oldest ones. A backup's name contains its
-        due time, so it is created only once."""
+        """Create the scheduled EtcdBackup that is due, and delete those beyond the retention limit.
+        A backup's name contains its due time, so it is created only once."""
         meta = cluster["metadata"]
         due = last_due(backup.schedule, self._clock.wall())
         name = f"{meta['name']}-{due:%Y%m%d-%H%M}"

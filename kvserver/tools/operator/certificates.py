@@ -1,4 +1,4 @@
-"""A certificate authority for each cluster, and certificates of its members and clients (R10)."""
+"""Issues a CA and member and client certificates for each cluster (spec/operator.md R10)."""
 
 from __future__ import annotations
 

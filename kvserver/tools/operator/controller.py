@@ -144,10 +144,10 @@ class Loop:
         raise NotImplementedError
 
     def failed(self, error: str) -> None:
-        """Called when `work` has raised an error."""
+        """Handle an exception raised by `work`. A hook for subclasses."""
 
     def close(self) -> None:
-        """Called when the thread ends."""
+        """Release resources when the thread ends. A hook for subclasses."""
 
 
 class ClusterLoop(Loop):

@@ -19,8 +19,8 @@ NAME = "keydeck-operator"
 
 
 class LeaderLease:
-    """The Lease that the active operator holds. An operator that can't renew it stops before
-    another one may acquire it."""
+    """The Kubernetes Lease that elects the active operator replica. A replica that can't renew the
+    Lease stops before another replica may acquire it."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class LeaderLease:
         self._log = log
         self._is_held = False
         self._seen_version = ""
-        """The last seen version of another operator's lease; `_seen_at` is when it appeared."""
+        """The last seen resourceVersion of the Lease while another operator replica holds it."""
         self._seen_at = 0.0
 
     def wait(self, stopped: threading.Event) -> bool:

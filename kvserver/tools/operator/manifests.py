@@ -14,15 +14,15 @@ from kvserver.tools.operator.spec import BackupTarget, ClusterSpec
 Manifest = dict[str, Any]
 
 CLUSTER = "keydeck.dev/cluster"
-"""Label of every object of a cluster: the cluster's name."""
+"""The label that holds the cluster's name on each of its Kubernetes objects."""
 JOINED = "keydeck.dev/joined"
-"""Label of a volume whose member has been in the member list."""
+"""The label that marks a volume whose member has joined the cluster at some time."""
 RETIRED = "keydeck.dev/retired"
-"""Label of a volume that is no longer used after a recovery."""
+"""The label that marks a volume as unused after a recovery from a lost quorum."""
 VOTER = "keydeck.dev/voter"
-"""Label of the pods that receive client traffic."""
+"""The label that marks the pods of voting members. Only they receive client traffic."""
 REVISION = "keydeck.dev/revision"
-"""Annotation of a pod: the revision of its template."""
+"""The pod annotation that holds the hash of the template the pod was created from."""
 FORCED = "keydeck.dev/force-new-cluster"
 """Annotation of a pod that was started with `--force-new-cluster`."""
 LAST_IMAGE = "keydeck.dev/last-image"
@@ -38,14 +38,14 @@ PLACEHOLDER = "member"
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The startup options of a member. The first two only matter to a member without data."""
+    """The options with which a member's pod is started."""
 
     initial_cluster: Mapping[str, str]
     """The peer URLs by member name."""
     is_new_cluster: bool = False
     forces_new_cluster: bool = False
     converts_to_etcd: bool = False
-    """Whether Keydeck wrote the data and real etcd is to read it now."""
+    """Whether the member's data must be converted from Keydeck's format to etcd's first."""
 
 
 def revision(spec: ClusterSpec) -> str:
@@ -266,7 +266,7 @@ def _initial_cluster(start: Start) -> str:
 
 
 def _spread(spec: ClusterSpec) -> Manifest:
-    """Return the scheduling rules that spread members over nodes and zones if possible (R9)."""
+    """Return scheduling rules that spread members over nodes and zones (spec/operator.md R9)."""
     selector = {"matchLabels": {CLUSTER: spec.name}}
     return {
         "podAntiAffinity": {
@@ -285,8 +285,8 @@ def _spread(spec: ClusterSpec) -> Manifest:
 
 
 def shared_objects(spec: ClusterSpec) -> list[Manifest]:
-    """Return the objects that all members share: the Services for pod names and for clients, and a
-    disruption budget that keeps the quorum while nodes are drained (R1, R9)."""
+    """Return the manifests that all members share: the Services for pod names and for clients, and
+    a PodDisruptionBudget that protects the quorum (spec/operator.md R1, R9)."""
     peers = {
         "clusterIP": "None",
         "publishNotReadyAddresses": True,

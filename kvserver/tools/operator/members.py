@@ -21,7 +21,7 @@ CALL_SECONDS = 5.0
 LONG_CALL_SECONDS = 600.0
 FREED_POLL_SECONDS, FREED_POLLS_MAX = 0.25, 40
 FREEABLE_SHARE = 0.8
-"""The fraction of the quota below which defragmentation can fix a full member (R12)."""
+"""Defragmenting fixes a full member if it uses less than this share of its quota."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +65,8 @@ class Members:
         root_password: str,
         known: Sequence[Member],
     ) -> None:
-        """Create a client for `endpoints` (by member name). `tls` is the content of the client
-        Secret. `known` is used until the member list has been read."""
+        """Create a client for `endpoints`, given by member name. `tls` is the content of the client
+        certificate's Secret. `known` stands in for the member list until that has been read."""
         self._spec = spec
         self._endpoints = endpoints
         self._client = Client(
@@ -96,7 +96,7 @@ class Members:
         return [endpoint] if endpoint else []
 
     def report(self, observation: Observation, health: Health) -> Report | None:
-        """Build a `Report` from an observation; None unless it has the current member list."""
+        """Summarize the cluster's state; None if the current member list couldn't be read."""
         self._voters = [
             Endpoint.parse(member.reached_at)
             for member in observation.members
@@ -198,7 +198,7 @@ class Members:
                 self._write(lambda stubs: stubs.maintenance.Alarm, disarm)
 
     def _wait_until_freed(self, quota_bytes: int) -> None:
-        """Wait until a compaction has freed enough pages, which happens after its response."""
+        """Wait until a compaction, which frees space in the background, has freed enough."""
         for _ in range(FREED_POLLS_MAX):
             used = [
                 member.status.db_in_use_bytes for member in self.observe().members if member.status

@@ -49,7 +49,7 @@ def plan(state: ClusterState) -> Step:
 
 
 def _form(state: ClusterState) -> Step:
-    """Bootstrap a new cluster with one member; the others join later (R3)."""
+    """Return the next step in bootstrapping a cluster's first member (spec/operator.md R3)."""
     candidates = [instance for instance in state.instances if instance.has_data]
     if not candidates:
         return CreateVolume(state.new_name)
@@ -64,7 +64,7 @@ def _form(state: ClusterState) -> Step:
 
 
 def _stop(state: ClusterState) -> Step:
-    """Scale to zero: stop the pods and keep the volumes."""
+    """Return the next step in scaling a cluster to zero: pods are deleted, volumes are kept."""
     running = [instance for instance in state.instances if instance.pod and not instance.is_retired]
     if running and not state.is_durable:
         return Wait("Not stopped: the members keep their data in memory and would lose it", True)
@@ -75,7 +75,8 @@ def _stop(state: ClusterState) -> Step:
 
 
 def _recover(state: ClusterState) -> Step | None:
-    """Recover from a lost quorum with the data of the member that the user has chosen (R7)."""
+    """Return the next step in rebuilding a cluster that has lost its quorum, from the member that
+    the user chose (spec/operator.md R7)."""
     name = state.recover_from
     if not name or name == state.recovered_from:
         return None
@@ -106,7 +107,7 @@ def _recover(state: ClusterState) -> Step | None:
 
 
 def _start_pods(state: ClusterState) -> Step | None:
-    """Restart missing pods with the same name and volume, and thus as the same members (R4)."""
+    """Return a step that restarts a member's missing pod on its volume (spec/operator.md R4)."""
     for instance in state.instances:
         pod = instance.pod
         if pod is not None and pod.forces_new_cluster:
@@ -121,7 +122,8 @@ def _start_pods(state: ClusterState) -> Step | None:
 
 
 def _need_quorum(state: ClusterState) -> Step | None:
-    """Without a quorum, wait; only replace pods that are stuck with outdated settings (R7)."""
+    """If the cluster has no quorum, return a step that waits, or one that replaces an unready pod
+    with outdated settings (spec/operator.md R7)."""
     if state.members is not None:
         return None
     for instance in state.instances:
@@ -137,7 +139,7 @@ def _secure(state: ClusterState) -> Step | None:
 
 
 def _clean_up(state: ClusterState) -> Step | None:
-    """Delete the pod and then the volume of an instance that has left the member list (R5)."""
+    """Return a step that deletes a removed member's pod, then its volume (spec/operator.md R5)."""
     members = {member.name for member in state.members or ()}
     for instance in state.instances:
         if instance.is_retired:
@@ -155,7 +157,7 @@ def _clean_up(state: ClusterState) -> Step | None:
 
 
 def _join(state: ClusterState) -> Step | None:
-    """Add new members one at a time, as learners, and promote them once caught up (R3, R5)."""
+    """Return a step that adds or promotes one learner (spec/operator.md R3, R5)."""
     for learner in state.learners:
         instance = state.instance(learner.name)
         if instance is None or not instance.has_data:
@@ -176,7 +178,7 @@ def _join(state: ClusterState) -> Step | None:
 
 
 def _replace_lost(state: ClusterState) -> Step | None:
-    """Remove a member whose data is lost, after a delay; `_scale` then adds a new one (R6)."""
+    """Return a step that removes a member whose data is lost (spec/operator.md R6)."""
     for member in state.voters:
         instance = state.instance(member.name)
         is_lost = instance is None or not instance.has_data
@@ -191,8 +193,8 @@ def _replace_lost(state: ClusterState) -> Step | None:
 
 
 def _scale(state: ClusterState) -> Step | None:
-    """Add or remove a member. Unhealthy ones are removed first, then the youngest, and the leader
-    last (R5)."""
+    """Return a step that adds or removes a member to reach the requested size. Unhealthy members
+    are removed first, then the youngest, and the leader last (spec/operator.md R5)."""
     count = len(state.members or ())
     if count < state.replicas:
         return CreateVolume(state.new_name)
@@ -207,7 +209,7 @@ def _scale(state: ClusterState) -> Step | None:
 
 
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
-    """Remove a member, unless the remaining ones wouldn't have a quorum."""
+    """Return a step that removes `member`, unless the others would then lack a quorum."""
     others = [other for other in state.voters if other is not member and other.is_healthy]
     if len(others) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
@@ -218,7 +220,7 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
 
 
 def _replace_pods(state: ClusterState) -> Step | None:
-    """Roll out new settings to one member at a time, the leader last (R8)."""
+    """Return a step that replaces one outdated pod, the leader's last (spec/operator.md R8)."""
     voters = [(member, state.instance(member.name)) for member in state.voters]
     outdated = [
         (member, instance)
@@ -278,14 +280,15 @@ RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
 
 
 def _may_start(state: ClusterState, instance: Instance) -> bool:
-    """Whether an instance's pod may start. The first start requires the member list."""
+    """Whether a member's pod may start: the member is in the cluster's member list or, if that list
+    is unavailable, has run before."""
     if state.members is None:
         return instance.has_run
     return any(member.name == instance.name for member in state.members)
 
 
 def _is_stuck(state: ClusterState, instance: Instance | None) -> bool:
-    """Whether an instance's pod is not ready and outdated, so that replacing it may fix it."""
+    """Whether a member's pod is both unready and outdated, so that replacing it may fix it."""
     pod = instance.pod if instance else None
     return (
         pod is not None

@@ -55,13 +55,13 @@ class Settings:
     """Settings of the operator, which are the same for all clusters."""
 
     tools_image: str
-    """The operator's own image."""
+    """The operator's own container image, which also runs backups and restores."""
     certificate_seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The cluster and its Kubernetes objects at the start of a step."""
+    """The observed state of a cluster and its Kubernetes objects, before the operator acts."""
 
     state: ClusterState
     health: Health
@@ -85,14 +85,14 @@ class Reconciler:
         self._last_step = ""
         self._applied: list[manifests.Manifest] = []
         self._apply_again = 0.0
-        """The monotonic time at which the objects in `_applied` are applied again."""
+        """The monotonic time at which even unchanged manifests are sent to Kubernetes again."""
 
     def close(self) -> None:
         if self._members is not None:
             self._members.close()
 
     def reconcile(self, cluster: Mapping[str, Any]) -> float:
-        """Take one step and return the seconds until the next reconciliation.
+        """Move the cluster one step toward its spec; return the seconds until the next call.
 
         Raises lightkube's `ApiError` or `CallFailed`; the caller should then retry.
         """
@@ -123,7 +123,7 @@ class Reconciler:
             self._certify(spec, f"{spec.name}-client-tls", "client", [])
 
     def _certify(self, spec: ClusterSpec, name: str, common_name: str, hosts: list[str]) -> None:
-        """Issue the certificate in Secret `name`, or renew it in time (R10)."""
+        """Issue or renew the certificate in the Secret `name` if needed (spec/operator.md R10)."""
         if spec.issuer is not None:
             self._objects.apply(manifests.issued_certificate(spec, name, common_name, hosts))
             return
@@ -223,7 +223,7 @@ class Reconciler:
         return self._objects.secret(spec.root_secret).get("password", b"").decode()
 
     def _is_stranded(self, pod: Pod, volume: Any) -> bool:
-        """Whether a pod can't run anywhere because its volume is on a deleted node (R6)."""
+        """Whether a pod can't run because its volume is on a deleted node (spec/operator.md R6)."""
         if volume is None or not is_unschedulable(pod):
             return False
         node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")

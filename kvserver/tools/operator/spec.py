@@ -58,7 +58,7 @@ class ClusterSpec:
     deletes_volumes: bool
     """Whether the volumes are deleted with the EtcdCluster."""
     options: Mapping[str, str]
-    """The servers' options. Sizes such as 4Gi are already converted to plain numbers."""
+    """The members' command-line options, with sizes such as 4Gi converted to plain numbers."""
     has_tls: bool
     issuer: Mapping[str, str] | None
     """The issuer of cert-manager; None if the operator issues the certificates."""
@@ -73,7 +73,7 @@ class ClusterSpec:
     tools_image: str
     """The operator's own image, which is also used for restores, conversions and backups."""
     owner: Mapping[str, Any] = field(repr=False)
-    """A reference to the EtcdCluster, for the objects that are deleted with it."""
+    """The owner reference that makes Kubernetes delete an object along with the EtcdCluster."""
 
     @classmethod
     def parse(cls, cluster: Mapping[str, Any], tools_image: str = "") -> ClusterSpec:
@@ -129,7 +129,7 @@ class ClusterSpec:
         return f"{self.name}-client.{self.namespace}.svc"
 
     def host(self, member: str) -> str:
-        """The stable name of a member's pod (R1)."""
+        """Return the stable DNS name of a member's pod (spec/operator.md R1)."""
         return f"{member}.{self.name}.{self.namespace}.svc"
 
     def peer_url(self, member: str) -> str:
@@ -156,7 +156,7 @@ class ClusterSpec:
 
 
 def refused_release(current: str, target: tuple[int, int] | None) -> str:
-    """Return why members can't go from version `current` to `target`, or "" if they can (R8)."""
+    """Return why version `current` can't change to `target`, or "" (spec/operator.md R8)."""
     major, minor = (int(part) for part in current.split(".")[:2])
     if target is None or abs(target[1] - minor) <= 1:
         return ""
@@ -168,7 +168,7 @@ def refused_release(current: str, target: tuple[int, int] | None) -> str:
 
 
 def downgrade_target(current: str, target: tuple[int, int] | None) -> str:
-    """Return the downgrade version to announce before changing to `target`, or "" if none."""
+    """Return the version for etcd's Downgrade call if `target` is a downgrade, else ""."""
     minor = int(current.split(".")[1])
     is_older = target is not None and target[1] < minor
     return f"{target[0]}.{target[1]}.0" if is_older and target is not None else ""

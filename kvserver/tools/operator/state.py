@@ -14,11 +14,11 @@ class Pod:
     """The state of a member's pod."""
 
     revision: str
-    """The revision of the template that the pod was created from."""
+    """The hash of the template that the pod was created from."""
     is_ready: bool = True
     is_terminating: bool = False
     forces_new_cluster: bool = False
-    """Whether it was started with `--force-new-cluster`."""
+    """Whether the pod was started with `--force-new-cluster`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,16 +29,15 @@ class Instance:
     created: float
     """The creation time, in Unix seconds."""
     has_data: bool = True
-    """Whether its data exists: the volume isn't being deleted, and no data was lost with the
-    pod."""
+    """Whether the member's data still exists: neither its volume nor ephemeral storage is gone."""
     has_volume: bool = True
-    """Whether it has a volume that is not being deleted."""
+    """Whether the member has a volume that is not being deleted."""
     has_run: bool = True
     """Whether a pod has ever used the volume."""
     has_joined: bool = True
-    """Whether it has ever been in the member list. If it then leaves the list, it is deleted."""
+    """Whether the member has ever joined the cluster. Once removed, its volume is deleted."""
     is_retired: bool = False
-    """Whether a recovery has replaced it. The operator leaves its data untouched for the user."""
+    """Whether a recovery from a lost quorum dropped this member. Its data is kept for the user."""
     pod: Pod | None = None
 
 
@@ -64,30 +63,30 @@ class ClusterState:
     now: float
     replicas: int
     revision: str
-    """The revision of the current pod template."""
+    """The hash of the current pod template. Pods with another hash are outdated."""
     new_name: str
-    """The name for the next new instance. Names are never reused (R1)."""
+    """The name for the next new member. Names are never reused (spec/operator.md R1)."""
     is_formed: bool = False
-    """Whether the cluster has ever been bootstrapped. That happens only once (R3)."""
+    """Whether the cluster has been bootstrapped, which happens only once (spec/operator.md R3)."""
     instances: tuple[Instance, ...] = ()
     members: tuple[Member, ...] | None = None
     leader: int = 0
     problem: str = ""
-    """Why `members` is None, and what the user can do."""
+    """Why the member list couldn't be read, and what the user can do about it."""
     is_quorum_lost: bool = False
-    """Whether evidence of a lost quorum has persisted. A failure to connect is not evidence."""
+    """Whether the quorum has provably been lost for some time. Failing to connect isn't proof."""
     is_paused: bool = False
     is_durable: bool = True
     """Whether a member's data survives the deletion of its pod."""
     replace_after_seconds: float = 300.0
-    """How long a member with lost data stays unhealthy before it is replaced (R6)."""
+    """How long to wait before replacing a member that has lost its data (spec/operator.md R6)."""
     recover_from: str = ""
-    """The member whose data the user wants to continue with after the quorum was lost (R7)."""
+    """The member from whose data the user wants to recover a lost quorum (spec/operator.md R7)."""
     recovered_from: str = ""
     change_refused: str = ""
-    """Why pods aren't replaced: for example a version that can't be reached in one step."""
+    """Why the operator refuses to roll out the spec, such as an upgrade that skips a version."""
     downgrade_to: str = ""
-    """The version that has to be announced to the members before their pods are replaced."""
+    """The version to enable with etcd's Downgrade call before pods get an older image."""
     is_full: bool = False
     """Whether there is a NOSPACE alarm."""
     can_free_space: bool = False

@@ -16,7 +16,7 @@ from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import Step, Wait
 
 QUORUM_LOST_SECONDS = 30.0
-"""How long the evidence must last before the quorum counts as lost, to allow for pod restarts."""
+"""How long a quorum must be missing before it counts as lost, to allow for pod restarts."""
 STOPPED = "Stopped"
 RECOVERY_ADVICE = "To continue with a member's data, set spec.recovery.fromMember to its name."
 
@@ -79,8 +79,8 @@ def new_status(
     step: Step,
     has_fresh_backup: bool | None,
 ) -> Manifest:
-    """Build the new status. Values that can't be observed now are kept from `last`, the previous
-    one. `nodes` maps members to node names; `has_fresh_backup` is None without a schedule."""
+    """Build an EtcdCluster's `status`. Values that can't be observed now are copied from `last`,
+    the previous status. `has_fresh_backup` is None if there is no backup schedule."""
     members = last.get("members", [])
     if report is not None:
         members = [_member(row, state, nodes) for row in health.rows]

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The base class of steps. A plain `Step` means that there is nothing to do."""
+    """The base class of the operator's actions. A plain `Step` means there is nothing to do."""
 
     EVENT = "The cluster is as it should be"
 
@@ -21,18 +21,18 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Wait(Step):
-    """Wait for something that the operator doesn't control."""
+    """An operator step that changes nothing, because it waits for an event such as a pod start."""
 
     reason: str
     is_problem: bool = False
-    """Whether it needs the user's attention."""
+    """Whether the reason for waiting needs the user's attention."""
 
     EVENT = "{reason}"
 
 
 @dataclass(frozen=True, slots=True)
 class CreateVolume(Step):
-    """Create the volume for a new member, which joins later."""
+    """An operator step that creates the volume of a new member, which joins later."""
 
     name: str
 
@@ -41,7 +41,7 @@ class CreateVolume(Step):
 
 @dataclass(frozen=True, slots=True)
 class StartPod(Step):
-    """Start a pod on an existing volume."""
+    """An operator step that starts a member's pod on its existing volume."""
 
     name: str
     founds_cluster: bool = False
@@ -72,7 +72,7 @@ class DeleteVolume(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteFormed(Step):
-    """Record on the volume and in the status that the cluster has been bootstrapped."""
+    """An operator step that marks the cluster as bootstrapped, on the volume and in the status."""
 
     name: str
 
@@ -81,7 +81,7 @@ class NoteFormed(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteJoined(Step):
-    """Label a volume to record that its member has joined the cluster."""
+    """An operator step that labels a member's volume once the member has joined the cluster."""
 
     name: str
 
@@ -90,7 +90,7 @@ class NoteJoined(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteRecovered(Step):
-    """Record that the cluster was recovered from this member's data; retire all other volumes."""
+    """An operator step that ends a recovery from one member's data: other volumes become unused."""
 
     name: str
 
@@ -143,6 +143,6 @@ class AnnounceDowngrade(Step):
 
 @dataclass(frozen=True, slots=True)
 class FreeSpace(Step):
-    """Compact, defragment the members one at a time, and disarm the alarm (R12)."""
+    """An operator step that compacts, defragments and disarms NOSPACE (spec/operator.md R12)."""
 
     EVENT = "Freed the space of deleted keys and disarmed the NOSPACE alarm"

@@ -217,7 +217,7 @@ def start_grpc_proxy(**options: Any) -> None:
 
 
 def serve(work: Coroutine[Any, Any, None], log: Logger) -> None:
-    """Run until SIGTERM or SIGINT. Raises OSError for an address that can't be used."""
+    """Run `work` until SIGTERM or SIGINT. Raises OSError if it can't listen on its address."""
 
     async def until_signal() -> None:
         loop = asyncio.get_running_loop()

@@ -35,7 +35,7 @@ class Remote:
     weight: int = 0
     is_active: bool = True
     retry_at: float = 0.0
-    """Loop time from which an inactive endpoint may be used again."""
+    """The event loop time from which a failed endpoint may be tried again."""
     connections: set[asyncio.Transport] = field(default_factory=set)
 
     def __str__(self) -> str:
@@ -43,7 +43,7 @@ class Remote:
 
 
 class Gateway:
-    """A TCP proxy that connects each client to an active endpoint. Owner: the event loop."""
+    """A TCP proxy that connects each client to a working member. Used only on the event loop."""
 
     def __init__(self, remotes: Sequence[Remote], retry_seconds: float, log: Logger) -> None:
         self._remotes = list(remotes)
@@ -159,8 +159,8 @@ async def _probe(remote: Remote) -> OSError | None:
 
 
 class Side(asyncio.Protocol):
-    """One side of a proxied connection. It isn't read while the other side accepts no more data.
-    Each direction can be closed separately."""
+    """One of the two sockets of a proxied connection. Reading from it pauses while the other
+    socket's write buffer is full. Half-closing is supported."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None

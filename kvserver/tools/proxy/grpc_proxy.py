@@ -50,7 +50,7 @@ METHODS = {
     for method in service.methods
 }
 REPEATABLE = READS | {"Authenticate"}
-"""The methods that change no data and can therefore be retried on another member."""
+"""The RPC methods that change no data and can therefore be retried on another member."""
 OBSERVE = "/v3electionpb.Election/Observe"
 HEALTH_SECONDS_MAX = 5.0
 TEXT = {"Content-Type": "text/plain; charset=utf-8"}
@@ -58,7 +58,7 @@ FetchMetrics = Callable[[str], bytes]
 
 
 class GrpcProxy:
-    """The gRPC methods and HTTP endpoints of the proxy. Owner: the event loop."""
+    """Serves the proxy's gRPC methods and HTTP endpoints. Used only on the event loop."""
 
     def __init__(
         self,
@@ -216,8 +216,8 @@ class GrpcProxy:
         return self._renamed(method.output_type, body, RESPONSES)
 
     def _renamed(self, kind: Any, body: bytes, rules: Any) -> bytes:
-        """Add the namespace to the keys of a serialized message or remove it, according to
-        `rules`."""
+        """Add or strip the proxy's key prefix in `body`, a serialized message of type `kind`.
+        `rules` has the rewriting function for each message type."""
         message_type = message_factory.GetMessageClass(kind)
         rename = rules.get(message_type) if self._namespace.prefix else None
         if rename is None:

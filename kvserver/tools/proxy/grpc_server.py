@@ -40,7 +40,7 @@ Options = Mapping[str, Any]
 DRAIN_SECONDS = 1.0
 DIAL_SECONDS_MAX = 5.0
 KEEPALIVE_SECONDS = 10.0
-"""The ping interval without --dial-keepalive-time. Pings end writes stuck at a frozen member."""
+"""The default interval of pings to members. A failed ping ends calls to a frozen member."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 UNSUPPORTED = ("experimental_leasing_prefix", "experimental_serializable_ordering")
 

@@ -13,7 +13,7 @@ REUSE_SHARE = 0.1
 """The fraction of a lease's TTL for which a renewal response is reused."""
 REUSE_SECONDS_MAX = 1.0
 ATTEMPT_SECONDS = 2.0
-"""The time after which a renewal is retried on the next member."""
+"""How long to wait for a member to renew a lease before trying the next member."""
 
 
 class KeepAlives:
@@ -57,8 +57,7 @@ class KeepAlives:
         asyncio.get_running_loop().call_later(seconds, self._replies.pop, cache_key, None)
 
     async def _forward(self, lease: int, metadata: Metadata) -> bytes:
-        """Send one renewal to a member, as a unary call: on the wire it equals a one-message
-        stream."""
+        """Send one lease renewal to a member and return the serialized response."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
         return await self._upstream.unary(
             PATH, request, metadata, is_repeatable=True, attempt_seconds=ATTEMPT_SECONDS

@@ -13,7 +13,7 @@ from kvserver.proto import election_pb2, kv_pb2, lock_pb2, rpc_pb2
 
 
 class Namespace:
-    """Adds a prefix to the keys of requests and strips it from responses. It may be empty."""
+    """Adds a key prefix, which may be empty, to requests and strips it from responses."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
@@ -28,8 +28,7 @@ class Namespace:
             message.range_end = self.prefix + message.range_end
 
     def prefix_key(self, request: Any) -> None:
-        """Prefix a request's key. Raises EmptyKey, because the member can't detect that
-        afterwards."""
+        """Prefix a request's key. Raises EmptyKey for an empty key, which the prefix would hide."""
         if not request.key:
             raise errors.EmptyKey
         request.key = self.prefix + request.key

@@ -72,8 +72,7 @@ class Registration:
         return found
 
     async def _call(self, path: str, body: bytes) -> bytes:
-        """Call a member, with retries. They are safe: an extra lease expires and the value is
-        fixed."""
+        """Call the RPC method `path` on a member, with retries. Registering twice is harmless."""
         try:
             async with asyncio.timeout(CALL_SECONDS_MAX):
                 return await self._upstream.unary(path, body, is_repeatable=True)

@@ -47,7 +47,7 @@ SYNC_SECONDS_MAX = 5.0
 
 
 def metadata_of(metadata: Mapping[str, str | bytes]) -> Metadata:
-    """Select the metadata of a client's call to forward: its token and its custom fields."""
+    """Select the gRPC metadata to forward to a member: the auth token and custom fields."""
     return tuple(
         (name, value)
         for name, value in metadata.items()
@@ -56,12 +56,12 @@ def metadata_of(metadata: Mapping[str, str | bytes]) -> Metadata:
 
 
 def has_credentials(metadata: Metadata) -> bool:
-    """Whether a call has credentials. Its response is then never reused: permissions can change."""
+    """Whether a call carries credentials. Responses to such calls are never cached."""
     return any(name in CREDENTIALS for name, _ in metadata)
 
 
 class Health(IntEnum):
-    """The result of a probe. Lower is better."""
+    """A member's health according to the proxy's last probe. Lower values are healthier."""
 
     SERVING = 0
     LIMITED = 1
@@ -70,7 +70,7 @@ class Health(IntEnum):
 
 
 class Member:
-    """The connection to one endpoint. Owner: the event loop."""
+    """The proxy's connection to one member. Used only on the event loop."""
 
     def __init__(self, endpoint: Endpoint, config: ClientConfig) -> None:
         self.endpoint = endpoint
@@ -103,7 +103,7 @@ class Member:
 
 
 class Upstream:
-    """Sends calls to the cluster's members, with failover. Owner: the event loop."""
+    """Sends calls to the cluster's members, with failover. Used only on the event loop."""
 
     def __init__(self, config: ClientConfig, log: Logger) -> None:
         self._config = config
@@ -195,7 +195,8 @@ class Upstream:
             await asyncio.sleep(PROBE_INTERVAL_SECONDS)
 
     async def sync_endpoints(self, interval_seconds: float) -> None:
-        """Use the client URLs of the started voters as the endpoints, until cancelled."""
+        """Periodically set the proxy's endpoints to the client URLs of the started voting
+        members."""
         request = rpc_pb2.MemberListRequest(linearizable=True).SerializeToString()
         while True:
             await asyncio.sleep(interval_seconds)
@@ -233,7 +234,7 @@ def status_of(error: grpc.aio.AioRpcError) -> RpcError:
 
 
 def _is_failure_of_member(failure: RpcError) -> bool:
-    """Whether another member might serve the same request."""
+    """Whether a failure is specific to one member, so that another might serve the request."""
     return failure.code == Code.UNAVAILABLE or failure.message == FOR_LEARNER
 
 

@@ -22,11 +22,11 @@ from kvserver.transport import RpcError, StreamingCall
 
 WATCH = "/etcdserverpb.Watch/Watch"
 NO_WATCH = -1
-"""The watch ID in a rejection and in the response to a progress request."""
+"""The watch ID of responses that belong to no watch: rejections and requested progress."""
 PAUSE_SECONDS = 0.2
 PROGRESS_SECONDS_MAX = 5.0
 PERMANENT = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
-"""Permanent errors: after these, a broken watch isn't resumed."""
+"""The errors after which the proxy doesn't resume a broken watch on a member."""
 NOT_RESUMED = "keydeck: the proxy can't resume a watch"
 WatchKey = tuple[bytes, Metadata]
 
@@ -49,7 +49,7 @@ class Subscriber:
     wants_progress: bool
     watch: SharedWatch
     handler: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
-    """The task that serves the stream."""
+    """The asyncio task that serves the client's watch stream."""
 
     def break_stream(self, message: str) -> None:
         self.stream.fail(Code.UNAVAILABLE, message)
@@ -62,7 +62,7 @@ class Subscriber:
 
 
 class Watches:
-    """All watches of the proxy. Owner: the event loop."""
+    """Serves the watches of all clients of the proxy. Used only on the event loop."""
 
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self.upstream = upstream
@@ -135,7 +135,8 @@ class Watches:
     async def _send_progress(
         self, stream: StreamingCall, subscribers: dict[int, Subscriber]
     ) -> None:
-        """Respond when all watches of the stream have reported their progress."""
+        """Answer a client's progress request once all watches on its stream have reported
+        progress."""
         watches = {subscriber.watch for subscriber in subscribers.values()}
         try:
             async with asyncio.timeout(PROGRESS_SECONDS_MAX):
@@ -179,8 +180,8 @@ class SharedWatch:
         self._task: asyncio.Task[None] | None = None
 
     async def begin(self) -> int:
-        """Start the watch and return the first revision whose events will be sent. Raises
-        WatchRejected, or RpcError if no member is available: clients then reopen their stream."""
+        """Start the watch on a member and return the first revision whose events will be sent.
+        Raises WatchRejected if the member refuses, or RpcError if no member is available."""
         self._task = asyncio.create_task(self._run())
         try:
             await self._created
@@ -298,7 +299,7 @@ class SharedWatch:
                 self._send_later_events(subscriber, response)
 
     def _send_later_events(self, subscriber: Subscriber, response: rpc_pb2.WatchResponse) -> None:
-        """Send the remaining events to a subscriber that needs only a part of them."""
+        """Send a subscriber those events of `response` that are at or after its next revision."""
         new: list[kv_pb2.Event] = [
             event for event in response.events if event.kv.mod_revision >= subscriber.next_revision
         ]
@@ -306,7 +307,8 @@ class SharedWatch:
             subscriber.send(rpc_pb2.WatchResponse(header=response.header, events=new))
 
     def _join_live(self) -> None:
-        """Become the live watch, or move all subscribers to the live watch unless it is behind."""
+        """Merge this watch into an identical, up-to-date watch. If there is none and this watch has
+        caught up, register it as the one that others merge into."""
         if self.next_revision == self.header.revision + 1:
             self._watches.live.setdefault(self._key, self)
         live = self._watches.live.get(self._key, self)
@@ -319,8 +321,8 @@ class SharedWatch:
                 live.join(subscriber)
 
     async def _detach_slow_subscribers(self) -> None:
-        """Move each slow subscriber to a separate watch. If it is the only subscriber, wait for it
-        instead; no other client can join meanwhile."""
+        """Give each slow client its own watch on a member, so that it doesn't delay the others. If
+        the slow client is the only subscriber, wait for it instead."""
         if len(self._subscribers) == 1 and not self._subscribers[0].stream.writable:
             self._stop_sharing()
             await self._subscribers[0].stream.drain()
@@ -340,12 +342,11 @@ class SharedWatch:
         await self._run()
 
     def _cancel(self, response: rpc_pb2.WatchResponse) -> None:
-        """End the subscriptions, except those that start after a compaction which has ended the
-        member's watch.
+        """End the clients' watches after the member has cancelled the shared watch.
 
-        If a member refuses to resume the watch, usually the token has expired. The clients' streams
-        then break as they would without a proxy, so that clients return with a new token.
-        """
+        After a compaction, clients that start at a later revision continue. If the member refused
+        to resume the watch, the clients' streams are broken, so that they reconnect with a new auth
+        token."""
         if not self._created.done():
             self._created.set_exception(WatchRejected(response))
         for subscriber in list(self._subscribers):
