@@ -16,10 +16,10 @@ from kvserver.proto import changes_pb2
 CALL_SECONDS = 1.0
 LOOKUP_SECONDS = 3.0
 OTHERS_SECONDS = 0.1
-"""How long to wait for the other members after the first response."""
+"""How long to wait for more members after the first has returned authors of revisions."""
 REVISIONS_MAX = 1000
 RETRY_SECONDS = 300.0
-"""The delay before the next request after all members have refused one."""
+"""How long no authors of revisions are requested after all members have refused."""
 REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 
 

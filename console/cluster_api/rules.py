@@ -19,7 +19,7 @@ from kvserver.rules.checker import CheckAborted, RuleChecker
 from kvserver.rules.rule import RULE_BYTES_MAX, Rule, check_rule, check_value, parse_rule
 
 CHECK_SECONDS_MAX = 5.0
-"""The time limit for checking rules; the remaining ones are left out."""
+"""The time limit for validating a key's prefix rules. Unchecked rules aren't shown."""
 
 _checker = RuleChecker()
 atexit.register(_checker.stop)
@@ -60,7 +60,7 @@ def stored_rules(reader: Reader) -> list[PrefixRule]:
 
 
 def rules_for(reader: Reader, key: bytes) -> list[PrefixRule]:
-    """The valid rules for a key. Empty if they can't be read, because a page works without them."""
+    """Return the valid prefix rules that restrict a key's value; empty if they can't be read."""
     if key.startswith(RULES_PREFIX):  # rules don't apply to rules
         return []
     try:

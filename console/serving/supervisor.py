@@ -182,8 +182,8 @@ class Child:
 
 
 def start_compiler() -> subprocess.Popen[bytes] | None:
-    """Compile the server's busiest modules in the background; members use them from their next
-    start. Does nothing if KEYDECK_COMPILED or KEYDECK_MEMBER_COMMAND is set."""
+    """Start compiling the server's hot modules with mypyc, for the members' next start. Does
+    nothing if KEYDECK_COMPILED or KEYDECK_MEMBER_COMMAND is set."""
     if os.environ.get("KEYDECK_COMPILED") or os.environ.get("KEYDECK_MEMBER_COMMAND"):
         return None
 
@@ -221,7 +221,8 @@ class Supervisor:
         self._compiler: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Return when all processes accept clients. Raises ChildFailed."""
+        """Start the members and the console, and wait until they accept clients. Raises
+        ChildFailed."""
         for member in self._members:
             member.spawn()
         for member in self._members:

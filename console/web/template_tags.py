@@ -113,7 +113,7 @@ def reveal_bar(context: Context) -> dict[str, Any]:
 
 @register.filter
 def known_of(changes: Mapping[int, Change], revision: int) -> Change | None:
-    """The time and author of a revision (console/monitoring/authors.py)."""
+    """Look up a revision's time and author in `changes`; None if they are unknown."""
     return changes.get(revision)
 
 
@@ -209,7 +209,7 @@ register.simple_tag(console_verdict)
 
 @register.simple_tag
 def leader_tenure_suffix(cluster: Cluster, health: Health) -> str:
-    """How long the leader has been leading, after a space; empty if that is unknown."""
+    """Return a space and how long the leader has led, such as " for 6 d"; "" if unknown."""
     return f" {leader_tenure(cluster, health)}".rstrip()
 
 
@@ -298,7 +298,7 @@ def under(context: Context, keys: KeyRange) -> SafeString | str:
 
 @register.simple_tag
 def given(guard: Guard) -> str:
-    """The operand of a compare."""
+    """Format the value that a transaction's compare tests against."""
     if isinstance(guard.given, bytes):
         return show(masking.masked(masking.labelled(guard.key, guard.given)))
     return f"{guard.given:x}" if guard.target == "lease" else str(guard.given)
@@ -311,5 +311,5 @@ def words(text: str) -> list[str]:
 
 @register.filter
 def undo_url(tags: str) -> str:
-    """The undo URL in a message's tags."""
+    """Extract the URL of the Undo button from the tags of a Django message."""
     return next((t.removeprefix("undo:") for t in tags.split(" ") if t.startswith("undo:")), "")

@@ -158,7 +158,7 @@ def decode_json(value: bytes) -> Decoded:
 
 
 class _Digits(str):
-    """A JSON number with its original digits."""
+    """A JSON number kept as text, so that formatting doesn't change its digits."""
 
 
 class _Pairs(list[tuple[str, object]]):

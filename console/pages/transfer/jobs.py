@@ -37,7 +37,7 @@ def busy(request: ConsoleRequest) -> HttpResponse:
 
 
 def planned(request: ConsoleRequest, text: str) -> Job | None:
-    """Return the finished comparison job with the ID `text`, or None."""
+    """Return the finished job with the ID `text` that planned an import or a rewind, or None."""
     if not (text.isascii() and text.isdigit() and len(text) < 18):
         return None
     done = visible_jobs(request.cluster, request.user).filter(

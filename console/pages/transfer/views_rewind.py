@@ -36,7 +36,7 @@ from kvserver.client.batches import OPS_MAX, Change
 from kvserver.client.key_ranges import KeyRange
 
 DETAILS_SHOWN = 5
-"""Number of keys in the sample whose changes are shown in detail."""
+"""The number of keys whose changes the preview of a rewind shows in detail."""
 AT_ONCE_KEYS_MAX = 5_000
 """Maximum number of keys that are compared during the request. A job compares larger ranges."""
 KEYS_MAX = 1_000_000
@@ -162,7 +162,7 @@ def _show(
 def _read_versions(
     reader: Reader, keys: list[bytes], base: int, to: int
 ) -> dict[bytes, CurrentAndOld]:
-    """The current and the earlier value of each key."""
+    """Read each key at the current revision `base` and at the earlier revision `to`."""
     current, old = (reader.keys_at(keys, at) if keys else [] for at in (base, to))
     return {key: pair for key, *pair in zip(keys, current, old, strict=True)}
 
