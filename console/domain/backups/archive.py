@@ -11,6 +11,7 @@ import hashlib
 import os
 import shutil
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -88,7 +89,8 @@ class Archive:
 
     def discard(self, file: str) -> None:
         """Delete the temporary file of an interrupted snapshot."""
-        self.path(file + PART).unlink(missing_ok=True)
+        with suppress(OSError):  # an unusable directory must not hide the reason for the failure
+            self.path(file + PART).unlink()
 
     def has(self, file: str) -> bool:
         return self.path(file).is_file()

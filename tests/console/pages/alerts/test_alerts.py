@@ -353,6 +353,7 @@ def test_failed_and_overdue_backups_alert_until_one_succeeds(
     start_snapshot(cluster, None, is_scheduled=True)
     check_clusters()
     assert firing() == {"backup-failed"} and all(shown_problems(as_admin, cluster))
+    assert cluster.snapshots.get().state == "failed"
     assert "Healthy" not in texts(as_admin.get(reverse("alerts")), ".cluster-menu")[0]
     SnapshotSchedule.objects.update(changed_at=now() - timedelta(hours=1))
     for _ in range(CHECKS_MIN):
