@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import groupby
-from os.path import commonprefix
 
 from console.domain.records import Event
 
@@ -41,8 +40,10 @@ class Entry:
     @property
     def folder(self) -> bytes:
         """The deepest folder that contains all keys."""
-        common = commonprefix([self.first, self.last])  # noqa: RUF071 (keys aren't paths)
-        return common[: common.rfind(b"/") + 1]
+        folder = self.first[: self.first.rfind(b"/") + 1]
+        while not self.last.startswith(folder):
+            folder = folder[: folder.rfind(b"/", 0, -1) + 1]
+        return folder
 
     @property
     def verb(self) -> str:
