@@ -44,10 +44,10 @@ def test_old_version_is_restored_by_keyboard_and_undone(tab: Visit, served_store
     page.keyboard.press("Enter")
     expect(page.get_by_role("button", name="Restore version 1")).to_be_focused()
     page.keyboard.press("Enter")
-    expect(page.get_by_role("status")).to_contain_text("Restored /history/<b>key")
+    expect(page.locator("#toasts")).to_contain_text("Restored /history/<b>key")
     assert served_store.get(KEY).value == b"line one\nline 0\n"
     page.get_by_role("button", name="Undo").click()
-    expect(page.get_by_role("status")).to_contain_text("Undone")
+    expect(page.locator("#toasts")).to_contain_text("Undone")
     assert served_store.get(KEY).value == b"line one\nline 2\n"
 
 
@@ -61,7 +61,7 @@ def test_deleted_key_is_found_and_restored(tab: Visit, served_store, versions) -
     tab.assert_accessible_in_all_layouts()
     page.get_by_label("Restore /history/gone").click()
     page.get_by_role("button", name="Restore version 1").click()
-    expect(page.get_by_role("status")).to_contain_text("Restored /history/gone")
+    expect(page.locator("#toasts")).to_contain_text("Restored /history/gone")
     assert served_store.get(b"/history/gone").value == b"bye\n"
 
 
