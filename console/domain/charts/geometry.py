@@ -12,6 +12,10 @@ from math import ceil, floor, log10
 from console.domain.charts.series import Line, Point, Span
 
 WIDTH, HEIGHT = 600.0, 120.0
+TICK_SECONDS = (
+    *(60 * minutes for minutes in (1, 2, 5, 10, 30, 60, 180, 360)),
+    *(86400 * days for days in (1, 2, 7, 14, 30)),
+)
 LINES_MAX = 5
 """The maximum number of members that get their own line in a chart."""
 
@@ -142,7 +146,7 @@ def scale(top: float, *, is_binary: bool = False) -> tuple[float, float]:
 def time_ticks(span: Span, wanted: int = 7) -> list[int]:
     """Return about `wanted` round times within the span, for the time axis."""
     length = span.until - span.first
-    for step in (600, 1800, 3600, 3 * 3600, 6 * 3600, 86400, 7 * 86400, 14 * 86400, 30 * 86400):
+    for step in TICK_SECONDS:
         if length / step <= wanted:
             break
     first = ceil(span.first / step) * step

@@ -15,6 +15,10 @@ from kvserver.client.diagnosis import Finding, Severity
 
 Point = tuple[int, float | None]
 
+SLOT_SECONDS = (20, 60, 180, 600, 3600, 3 * 3600, 12 * 3600)
+"""The lengths of slots. The shortest holds two samples, so that a late one leaves no gap."""
+SLOTS_MAX = 180
+SPAN_SECONDS_MIN = 60
 LEADER_CHANGES_MAX = 4
 LEADER_CHANGES_SECONDS = 15 * 60
 """The period over which leader changes are counted to detect an unstable leader."""
@@ -55,6 +59,14 @@ class Span:
     @property
     def slots(self) -> range:
         return range(self.first, self.until, self.slot_seconds)
+
+
+def fitted_span(now: int, seconds: int, oldest: int | None) -> Span:
+    """Return the span of the last `seconds`, shortened to start at the `oldest` sample."""
+    if oldest is not None:
+        seconds = min(seconds, max(now - oldest, SPAN_SECONDS_MIN))
+    slot = next((slot for slot in SLOT_SECONDS if seconds <= slot * SLOTS_MAX), SLOT_SECONDS[-1])
+    return Span((now - seconds) // slot * slot, (now // slot + 1) * slot, slot)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from time import time
 from typing import Any
 
+from django.db.models import Min, QuerySet
 from django.http import HttpResponse
 from django.shortcuts import render
 from django.utils.timezone import localtime
@@ -24,13 +25,13 @@ from console.web.layout import page_context
 from kvserver.client.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
 
 SPANS = {
-    "1h": ("1 hour", 3600, 30),
-    "6h": ("6 hours", 6 * 3600, 180),
-    "24h": ("24 hours", 24 * 3600, 600),
-    "7d": ("7 days", 7 * 86400, 3600),
-    "90d": ("90 days", 90 * 86400, 12 * 3600),
+    "1h": ("1 hour", 3600),
+    "6h": ("6 hours", 6 * 3600),
+    "24h": ("24 hours", 24 * 3600),
+    "7d": ("7 days", 7 * 86400),
+    "90d": ("90 days", 90 * 86400),
 }
-"""The time ranges that charts offer: label, duration in seconds, and seconds per data point."""
+"""The time ranges that charts offer: label and duration in seconds."""
 DEFAULT_SPAN = "1h"
 MARKS_MAX = 60
 CHANGES_SHOWN = 8
@@ -54,9 +55,10 @@ def over_time_live(request: ConsoleRequest) -> HttpResponse:
 
 def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
     name = span_name if span_name in SPANS else DEFAULT_SPAN
-    _, seconds, slot = SPANS[name]
-    until = (int(time()) // slot + 1) * slot
-    span = Span(until - seconds, until, slot)
+    now, seconds = int(time()), SPANS[name][1]
+    oldest = _rows(cluster).filter(second__gte=now - seconds).aggregate(at=Min("second"))["at"]
+    span = series.fitted_span(now, seconds, oldest)
+    seconds = span.until - span.first
     slot_samples = samples(cluster, span)
     changes = list(
         LeaderChange.objects.filter(cluster=cluster, second__gte=span.first)
@@ -72,10 +74,12 @@ def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
     ]
     return {
         "span": name,
-        "spans": [(key, label) for key, (label, _, _) in SPANS.items()],
+        "spans": [(key, label) for key, (label, _) in SPANS.items()],
         "width": geometry.WIDTH,
         "height": geometry.HEIGHT,
-        "charts": draw_charts(slot_samples, span, size, quota),
+        "charts": [
+            chart for chart in draw_charts(slot_samples, span, size, quota) if not chart.is_empty
+        ],
         "times": "|".join(time_label(second, seconds) for second in span.slots),
         "time_ticks": [
             geometry.Tick(geometry.x_of(second, span), time_label(second, seconds))
@@ -86,18 +90,18 @@ def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
         "changes_count": len(changes),
         "findings": [(finding, *LINKS.get(finding.id, MEMBERS)) for finding in findings],
         "is_sampled": cluster.is_monitored,
-        "has_samples": bool(slot_samples),
+        "has_samples": len({sample.second for sample in slot_samples}) > 1,
     }
+
+
+def _rows(cluster: Cluster) -> QuerySet[Sample]:
+    # The grains let the query use the index.
+    return Sample.objects.filter(cluster=cluster, grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS))
 
 
 def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
     """Return the worst values of each member in each time slot."""
-    rows = Sample.objects.filter(
-        cluster=cluster,
-        grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),  # lets the query use the index
-        second__gte=span.first,
-        second__lt=span.until,
-    )
+    rows = _rows(cluster).filter(second__gte=span.first, second__lt=span.until)
     return [
         SlotSample(
             second=row["slot"] * span.slot_seconds,
@@ -183,7 +187,7 @@ def draw_charts(
             [series.answering("reached", slot_samples, span)],
             span,
             plain_number,
-            [(float(members), f"all {members}")],
+            [(float(members), f"Expected: {members}")],
         ),
     ]
 
@@ -207,7 +211,7 @@ def plain_number(value: float) -> str:
 def time_label(second: int, span_seconds: int) -> str:
     """Format a Unix time as an axis label."""
     at = localtime(datetime.fromtimestamp(second, UTC))
-    return at.strftime("%H:%M") if span_seconds <= 86400 else at.strftime("%m-%d")
+    return at.strftime("%H:%M") if span_seconds <= 42 * 3600 else at.strftime("%m-%d")
 
 
 def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list[geometry.Mark]:

@@ -117,13 +117,14 @@ def test_charts_show_samples_and_leader_changes(as_viewer, cluster: Cluster) -> 
     assert "NaN" not in answer.text and 'd=""' not in answer.text
     live = as_viewer.get(reverse("over_time_live", args=["one"]), {"span": "24h"})
     assert "<html" not in live.text and "Round trip" in live.text
+    assert 'd="M0 ' in live.text, "ten minutes of samples start at the left edge"
 
 
 def test_chart_page_opens_with_an_invalid_time_span_and_no_samples(
     as_viewer, cluster: Cluster
 ) -> None:
     answer = as_viewer.get(reverse("over_time", args=["one"]), {"span": "<script>"})
-    assert answer.status_code == 200 and "Nothing sampled yet" in answer.text
+    assert answer.status_code == 200 and 'data-state="collecting"' in answer.text
 
 
 def test_chart_page_needs_a_fixed_number_of_queries(
