@@ -307,6 +307,7 @@ def test_member_comparison_size_scan_and_compaction_work_by_keyboard(
         revision = store.put(b"/keyboard/key", b"%d" % number)
     wait_until_in_sync(three)
     keys.open("/c/local/maintenance")
+    keys.link("Compare hashes")
     keys.link("Compare a key across members")
     expect(page.locator("input#key")).to_be_visible()
     keys.press("/")

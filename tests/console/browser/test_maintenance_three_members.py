@@ -149,6 +149,7 @@ def test_key_is_read_from_every_member(tab: Visit, store, three) -> None:
     page = tab.page
     make_leader(three, three[0])  # the killed member must not be the leader
     tab.open(MAINTENANCE_URL)
+    page.get_by_role("link", name="Compare hashes").click()
     page.get_by_role("link", name="Compare a key across members").click()
     page.get_by_role("searchbox", name="Key").fill("/compared/key")
     page.keyboard.press("Enter")

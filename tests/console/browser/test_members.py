@@ -47,7 +47,7 @@ def row(page: Page, name: str):
 def assert_down(page: Page, name: str) -> None:
     """Assert that the overview shows the member as down, with its last known status and its age."""
     expect(page.locator("#health-sentence")).to_contain_text("2 of 3 healthy")
-    expect(page.locator("#health-sentence")).to_contain_text(f"{name} is down")
+    expect(page.locator("#verdict")).to_contain_text(f"{name} is down")
     expect(page.locator("#health-sentence")).to_contain_text(
         "Writes may stop if another member fails."
     )
