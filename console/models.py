@@ -151,6 +151,19 @@ class ClusterGrant(models.Model):
         ]
 
 
+class GettingStarted(models.Model):
+    """The state of a cluster's checklist and sample data."""
+
+    cluster = models.OneToOneField(Cluster, on_delete=models.CASCADE, related_name="+")
+    is_dismissed = models.BooleanField(default=False)
+    sample_leases = models.JSONField(default=list)
+    """The hexadecimal IDs of the sample data's leases; empty unless it is loaded."""
+
+    @classmethod
+    def of(cls, cluster: Cluster) -> GettingStarted:
+        return cls.objects.filter(cluster=cluster).first() or cls(cluster=cluster)
+
+
 class VisitedKey(models.Model):
     """A key that an account opened lately, or a key or prefix it marked as a favourite.
     `key`: as byte text (domain/byte_text.py)."""

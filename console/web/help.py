@@ -262,6 +262,8 @@ PAGES: dict[str, tuple[str, ...]] = {
         "One key in the snapshot and in the cluster. Restoring it writes a new version, which you "
         "can undo like any other write.",
     ),
+    "checklist": ("Suggested first steps with this cluster. All of them are optional.",),
+    "sample_data": ("Example keys under one prefix, for trying out the console.",),
     "job": ("The job continues when you close this page.",),
     "password": ("Your password for this console, not for a cluster.",),
     "login": ("Sign in with your account of this console.",),

@@ -6,13 +6,16 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
+from console.domain import sample_data
 from console.domain.roles import Role
+from console.models import GettingStarted
 from console.monitoring.sampler import sampler
 from console.pages.overview.context import live_context
 from console.web.access import ConsoleRequest, allow
+from console.web.key_urls import list_url
 from console.web.layout import page_context
 
-CARDS = ("Revision", "Leader", "Largest database", "Survives", "Alarms")
+CARDS = ("Leader", "Tolerates", "Largest database", "Alarms", "Revision")
 WAIT_SECONDS = 0.8
 """How long the page waits for the members' status before it renders a placeholder instead."""
 
@@ -25,6 +28,8 @@ def overview(request: ConsoleRequest) -> HttpResponse:
     if snapshot:
         context = live_context(cluster, snapshot)
     command = etcdctl_for(cluster).line("endpoint status", cluster=True, w="table")
+    started = GettingStarted.of(cluster)
+    may_set_up = request.role >= Role.ADMIN and not cluster.is_read_only
     return render(
         request,
         "overview/page.html",
@@ -32,6 +37,8 @@ def overview(request: ConsoleRequest) -> HttpResponse:
         | {
             **page_context("overview"),
             "command": command,
+            "shows_checklist": may_set_up and not started.is_dismissed,
+            "sample_url": list_url(cluster, sample_data.PREFIX) if started.sample_leases else "",
         },
     )
 

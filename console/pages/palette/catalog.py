@@ -60,6 +60,8 @@ PAGES = (
     Page("permissions", "permissions_txn", "Check a transaction's permissions", "txn"),
     Page("permissions", "findings", "Review access", "security findings"),
     Page("overview", "over_time", "Health over time", "charts metrics graphs latency"),
+    Page("overview", "checklist", "Get started", "checklist setup"),
+    Page("overview", "sample_data", "Sample data", "load remove demo example"),
     Page("members", "add_member", "Add a member", "new node learner"),
     Page("members", "replace_member", "Replace a member", "node"),
     Page("members", "clients", "Clients", "connections connected"),

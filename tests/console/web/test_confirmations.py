@@ -67,6 +67,7 @@ DANGER_LEVELS: dict[str, Action] = {
             *(
                 "edit_rule",
                 "export_selected",
+                "checklist",
             ),
         ),
         Action(CONSOLE_ONLY),
@@ -81,6 +82,8 @@ DANGER_LEVELS: dict[str, Action] = {
     "rename_key": Action(1, "?key=/guarded/key"),
     "duplicate_key": Action(1, "?key=/guarded/key"),
     "grant_lease": Action(1, fields={"seconds": "600"}),
+    "sample_data": Action(1),
+    "remove_sample_data": Action(1),
     "keep_alive": Action(1),
     "resume_key_job": Action(1),  # its plan has been confirmed already
     "new_user": Action(1, fields={"name": "eve", "with": "password", **PASSWORDS}),
@@ -316,6 +319,7 @@ NO_FORM = {
     # Routes that need no object, don't depend on the cluster's permissions, or need several
     # requests.
     *("undo_put", "keep_alive", "snapshot_key", "restore_key", "grant_lease", "import_keys"),
+    "remove_sample_data",
     # Jobs: their steps are audited one by one (tests/console/jobs).
     *("resume_key_job", "defragment", "defragment_all", "rewind"),
     # The console's own check rejects these before the cluster can (test_members.py).

@@ -1,0 +1,68 @@
+"""The sample data that a new console offers: the configuration and the services of a small shop."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from kvserver.client.key_ranges import prefix_range
+from kvserver.client.txn import Delete, Guard, Put, Txn, unchanged
+
+PREFIX = b"/keydeck-sample/"
+LEASE_SECONDS = (3600, 8 * 3600, 24 * 3600)
+"""The TTLs of the leases: two for service instances, and one for the lock."""
+
+
+def _put(name: str, value: str | dict[str, object], lease: int = 0) -> Put:
+    text = value if isinstance(value, str) else json.dumps(value, indent=2) + "\n"
+    return Put(PREFIX + name.encode(), text.encode(), lease)
+
+
+def _payments(environment: str, retries: int, timeout_ms: int) -> Put:
+    settings = {"currency": "EUR", "retries": retries, "timeout_ms": timeout_ms}
+    return _put(f"config/{environment}/payments.json", settings)
+
+
+def _initial_keys(leases: Sequence[int]) -> tuple[Put, ...]:
+    checkout, search, lock = leases
+    return (
+        _payments("prod", 3, 2000),
+        _put("config/prod/database.yaml", "host: db.prod.example\nport: 5432\npool_size: 20\n"),
+        _put("config/prod/flags/new-checkout", "false"),
+        _put("config/prod/flags/gift-cards", "true"),
+        _put("config/prod/banner", "Free shipping this weekend"),
+        _payments("staging", 5, 1500),
+        _put(
+            "config/staging/database.yaml", "host: db.staging.example\nport: 5432\npool_size: 5\n"
+        ),
+        _put("config/staging/flags/new-checkout", "true"),
+        _put("config/staging/flags/gift-cards", "true"),
+        _put("services/checkout/checkout-1", {"host": "192.0.2.11", "port": 8080}, checkout),
+        _put("services/search/search-1", {"host": "192.0.2.21", "port": 9200}, search),
+        _put(f"locks/db-migration/{lock:x}", "checkout-1", lock),
+    )
+
+
+CHANGES = (
+    _payments("prod", 5, 2000),
+    _put("config/prod/flags/new-checkout", "true"),
+    Delete(PREFIX + b"config/prod/banner"),
+    _payments("prod", 5, 1500),
+)
+"""Later writes, which give the keys a history."""
+
+
+def creation(leases: Sequence[int]) -> Txn:
+    """Return the transaction that creates all keys, if the prefix is empty."""
+    is_empty = Guard(PREFIX, "create", "=", 0, prefix_range(PREFIX).end)
+    return Txn((is_empty,), _initial_keys(leases))
+
+
+def change(operation: Put | Delete, mod_revision: int) -> Txn:
+    return Txn((unchanged(operation.key, mod_revision),), (operation,))
+
+
+def removal(leases: Sequence[int]) -> Txn:
+    """Return the transaction that deletes the sample's keys by name, so that other keys under the
+    prefix stay."""
+    return Txn(then=tuple(Delete(put.key) for put in _initial_keys(leases)))

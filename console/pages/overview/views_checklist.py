@@ -1,0 +1,92 @@
+"""The checklist that suggests the first steps with a new cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from django.http import HttpResponse
+from django.shortcuts import redirect, render
+from django.urls import reverse
+
+from console.cluster_api import ClusterError, auth
+from console.domain import sample_data
+from console.domain.paging import EVERYTHING
+from console.domain.roles import Role
+from console.models import GettingStarted, NotificationTarget, SnapshotSchedule
+from console.web.access import ConsoleRequest, allow
+from console.web.layout import page_context
+from kvserver.client.key_ranges import prefix_range
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """`state` is "done", "open", or "unknown" if the cluster didn't tell."""
+
+    name: str
+    title: str
+    text: str
+    url: str
+    state: str
+
+
+@allow(Role.ADMIN, "GET", "POST")
+def checklist(request: ConsoleRequest) -> HttpResponse:
+    """Show the checklist as a page or as a part of the overview. A POST removes it from there."""
+    if request.method == "POST":
+        defaults = {"is_dismissed": True}
+        GettingStarted.objects.update_or_create(cluster=request.cluster, defaults=defaults)
+        return redirect("overview", request.cluster.slug)
+    steps = _steps(request)
+    context = {
+        **page_context("overview", "Get started"),
+        "steps": steps,
+        "done": sum(step.state == "done" for step in steps),
+    }
+    template = "overview/_checklist.html" if request.htmx else "overview/checklist.html"
+    return render(request, template, context)
+
+
+def _steps(request: ConsoleRequest) -> list[Step]:
+    cluster, reader = request.cluster, request.reader
+
+    def step(route: str, title: str, text: str, is_done: Callable[[], object]) -> Step:
+        try:
+            state = "done" if is_done() else "open"
+        except ClusterError:
+            state = "unknown"
+        url = reverse(route, args=[] if route == "recipients" else [cluster.slug])
+        return Step(route, title, text, url, state)
+
+    def has_own_keys() -> bool:
+        return reader.count(EVERYTHING) > reader.count(prefix_range(sample_data.PREFIX))
+
+    steps = [
+        step("new_key", "Add a key", "Store text, JSON, YAML or a file.", has_own_keys),
+        step(
+            "sample_data",
+            "Load sample data",
+            "Explore history, leases and locks.",
+            lambda: GettingStarted.of(cluster).sample_leases,
+        ),
+        step(
+            "snapshots",
+            "Schedule backups",
+            "Save verified snapshots automatically.",
+            SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).exists,
+        ),
+        step(
+            "recipients",
+            "Add an alert recipient",
+            "Get alerts by email, chat or webhook.",
+            NotificationTarget.objects.exists,
+        ),
+        step(
+            "enable_auth",
+            "Enable authentication",
+            "Require clients to sign in.",
+            lambda: auth.is_enabled(reader),
+        ),
+    ]
+    is_hidden = {"sample_data": cluster.is_production, "recipients": not request.user.is_admin}
+    return [step for step in steps if not is_hidden.get(step.name)]

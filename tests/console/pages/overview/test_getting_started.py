@@ -1,0 +1,89 @@
+"""The checklist and the sample data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from django.urls import reverse
+
+from console.cluster_api import Reader
+from console.cluster_api.locks import locks_of
+from console.domain.sample_data import PREFIX
+from console.models import AuditRow, GettingStarted, SnapshotSchedule
+from kvserver.client.key_ranges import prefix_range
+from tests.console.support.pages import select, states
+from tests.console.support.store import Store
+
+pytestmark = pytest.mark.also_on_etcd
+
+OVERVIEW, CHECKLIST, LOAD, REMOVE = (
+    reverse(name, args=["one"])
+    for name in ("overview", "checklist", "sample_data", "remove_sample_data")
+)
+PAYMENTS = PREFIX + b"config/prod/payments.json"
+
+
+def names(cluster) -> list[bytes]:
+    return [key.key for key in Reader(cluster).part(prefix_range(PREFIX), 100).keys]
+
+
+@pytest.fixture(autouse=True)
+def empty_prefix(cluster, store: Store) -> Iterator[None]:
+    yield
+    for name in names(cluster):
+        store.delete(name)
+
+
+def test_sample_data_has_history_and_a_lock_and_removal_keeps_other_keys(
+    as_editor, cluster, store
+) -> None:
+    assert as_editor.post(LOAD).status_code == 302
+    assert store.get(PAYMENTS).version == 3
+    [lock] = locks_of(Reader(cluster), PREFIX)
+    assert as_editor.post(LOAD).status_code == 409
+    assert "sample-data" in states(as_editor.get(OVERVIEW))
+    service_lease = store.get(PREFIX + b"services/search/search-1").lease
+    store.put(PREFIX + b"mine", b"1", service_lease)
+
+    assert as_editor.post(REMOVE).status_code == 302
+    assert names(cluster) == [PREFIX + b"mine"]
+    assert Reader(cluster).lease_time(lock.holder.lease).is_gone
+    assert "sample-data" not in states(as_editor.get(OVERVIEW))
+    assert set(AuditRow.objects.values_list("action", "outcome")) == {
+        ("load sample data", "done"),
+        ("remove sample data", "done"),
+    }
+
+
+@pytest.mark.parametrize("is_written_after_the_check", [False, True])
+def test_sample_data_leaves_a_used_prefix_alone(
+    as_editor, cluster, store, monkeypatch, is_written_after_the_check
+) -> None:
+    store.put(PAYMENTS, b"mine")
+    if is_written_after_the_check:
+        monkeypatch.setattr(Reader, "count", lambda *_: 0)
+    assert "conflict" in states(as_editor.post(LOAD))
+    as_editor.post(REMOVE)
+    assert names(cluster) == [PAYMENTS]
+    assert store.get(PAYMENTS).value == b"mine"
+    assert not GettingStarted.of(cluster).sample_leases
+
+
+def test_checklist_shows_progress_until_it_is_dismissed(
+    as_admin, as_viewer, cluster, store, prefix
+) -> None:
+    store.put(prefix + b"key", b"1")
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True)
+    steps = select(as_admin.get(CHECKLIST), "[data-step]")
+    assert {step["data-step"]: step["data-progress"] for step in steps} == {
+        "new_key": "done",
+        "sample_data": "open",
+        "snapshots": "done",
+        "recipients": "open",
+        "enable_auth": "open",
+    }
+    assert select(as_admin.get(OVERVIEW), "#checklist")
+    assert not select(as_viewer.get(OVERVIEW), "#checklist")
+    as_admin.post(CHECKLIST)
+    assert not select(as_admin.get(OVERVIEW), "#checklist")
