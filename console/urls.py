@@ -1,7 +1,7 @@
 """The console's URLs. None has a trailing slash."""
 
 from django.conf import settings
-from django.urls import include, path
+from django.urls import URLPattern, URLResolver, include, path
 
 from console.pages.accounts import single_sign_on
 from console.pages.accounts import views as accounts
@@ -43,7 +43,7 @@ cluster_pages = [
     path("/sign-out", views_sign_in.etcd_sign_out, name="etcd_sign_out"),
 ]
 
-urlpatterns = [
+urlpatterns: list[URLPattern | URLResolver] = [
     path("", clusters.home, name="home"),
     path("login", accounts.sign_in, name="login"),
     path("login/sso", single_sign_on.sso_start, name="sso_start"),

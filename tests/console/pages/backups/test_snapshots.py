@@ -287,6 +287,14 @@ def test_restarted_console_marks_unfinished_snapshots_as_failed(cluster, olga, d
     assert schedule.next_at < now() + timedelta(minutes=16)
 
 
+def test_unusable_directory_does_not_stop_the_cleanup(cluster, directory) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "one").touch()
+    Snapshot.objects.create(cluster=cluster, file="one/half.db")
+    snapshot_job.discard_unfinished()
+    assert Snapshot.objects.get().state == "failed"
+
+
 DAY = datetime(2026, 1, 31, 12, tzinfo=UTC)
 
 
