@@ -30,7 +30,7 @@ def decrypt(stored: str) -> str:
         return _fernet().decrypt(stored.encode()).decode()
     except InvalidToken:
         raise SecretLost(
-            "a stored secret was encrypted with another key: enter it again on the connection"
+            "a stored secret was encrypted with a different key: enter it again in the connection settings"
         ) from None
 
 

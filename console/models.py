@@ -88,7 +88,7 @@ class Cluster(models.Model):
         max_length=16, choices=Environment.choices, default=Environment.DEVELOPMENT
     )
     colour = models.CharField(max_length=16, default="teal")
-    endpoints = models.TextField(help_text="One http:// or https:// address a line.")
+    endpoints = models.TextField(help_text="Enter one http:// or https:// address per line.")
     is_read_only = models.BooleanField(default=False)
     tls_ca = models.TextField(blank=True, default="")
     tls_certificate = models.TextField(blank=True, default="")

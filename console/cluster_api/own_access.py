@@ -82,7 +82,7 @@ def write_limits(reader: Reader, span: Span, *, whole: bool = True) -> dict[str,
     decision = decide(access.roles, WRITE, span)
     if decision.is_allowed or (decision.is_partly_allowed and not whole):
         return {}
-    why = f"The etcd user {show(access.name.encode())} may not write here"
+    why = f"The etcd user {show(access.name.encode())} doesn't have permission to write here"
     return {"may_edit": False, "why_not_edit": why}
 
 

@@ -24,14 +24,20 @@ HINTS = (
     ),
     ("certificate verify failed", "Paste the certificate of its CA under TLS."),
     ("TSI_DATA_CORRUPTED", "The endpoint requires a client certificate. Paste one under TLS."),
-    ("Hostname", "The certificate is for another name: set the server name, or use that name."),
-    ("WRONG_VERSION_NUMBER", "This endpoint does not speak TLS: try http://."),
-    ("tlsv1 alert", "The endpoint refused the handshake: it may want a client certificate."),
-    ("certificate required", "The endpoint wants a client certificate."),
-    ("Connection refused", "Nothing listens there."),
-    ("timed out", "Nothing answered: a firewall, or TLS where plain text was tried."),
-    ("Socket closed", "The connection was cut: TLS where plain text was tried, or the reverse."),
-    ("DNS", "The host name is not known here."),
+    (
+        "Hostname",
+        "The certificate is for a different host name. Use that name, or set Server name.",
+    ),
+    ("WRONG_VERSION_NUMBER", "This endpoint doesn't use TLS. Try http://."),
+    ("tlsv1 alert", "The TLS handshake failed. The endpoint may require a client certificate."),
+    ("certificate required", "The endpoint requires a client certificate."),
+    ("Connection refused", "Nothing is listening at this address."),
+    ("timed out", "No response. Check the firewall, and whether the endpoint requires https://."),
+    (
+        "Socket closed",
+        "The connection was closed. Check whether the endpoint uses http:// or https://.",
+    ),
+    ("DNS", "The host name can't be resolved."),
 )
 """Probable causes of connection errors, looked up by a substring of the error message."""
 
@@ -106,7 +112,7 @@ def _result(answer: EndpointResult) -> ProbeResult:
     assert answer.failure is not None
     if cause_of(answer.failure) is Cause.CREDENTIALS:
         # The endpoint works; only the credentials were rejected.
-        return ProbeResult(endpoint, True, f"answers, and refuses: {answer.failure.message}")
+        return ProbeResult(endpoint, True, f"rejected the request: {answer.failure.message}")
     description = failure_reason(answer.failure)
     full_text = f"{answer.failure.message} {description}"
     hint = next((text for part, text in HINTS if part in full_text), "")
@@ -117,7 +123,7 @@ def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
     """Read a key and the member list as the connection's user. Returns the error text (empty on
     success) and the number of members."""
     if not any(a.failure is None or cause_of(a.failure) is Cause.CREDENTIALS for a in answers):
-        return "No endpoint answers.", 0
+        return "No endpoint responds.", 0
     try:
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"\0"), PROBE_SECONDS)
     except CallFailed as error:

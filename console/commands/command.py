@@ -60,7 +60,7 @@ class Command(str):
 
     @property
     def curl(self) -> str:
-        comment = f"# ETCD_TOKEN: what /v3/auth/authenticate answers the user {self.user}"
+        comment = f"# ETCD_TOKEN: the token from /v3/auth/authenticate for the user {self.user}"
         return "\n".join([comment] * bool(self.user) + [self._curl_call(c) for c in self.calls])
 
     def _curl_call(self, call: Call) -> str:

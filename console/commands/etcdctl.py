@@ -28,7 +28,7 @@ BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 # A doubled backslash is matched first, so that what follows it is not taken for an escape.
 GO_ESCAPES = re.compile(r'\\\\|\\x0a|\\x09|"')
 GO_NAMES = {"\\\\": "\\\\", r"\x0a": r"\n", r"\x09": r"\t", '"': r"\""}
-NO_SHELL_WORD = "# a NUL byte cannot stand in a command line: etcdctl cannot say this"
+NO_SHELL_WORD = "# no etcdctl equivalent: a command line cannot contain a NUL byte"
 
 ROUTES = {
     "auth disable": ("auth/disable",),
@@ -191,7 +191,7 @@ class Etcdctl:
 
 
 OMITTED_COMPARES = (
-    "# etcdctl compares neither ranges nor leases: this is less guarded than what the console does"
+    "# etcdctl cannot compare ranges or leases, so this checks less than the console does"
 )
 
 

@@ -159,7 +159,7 @@ class Worker:
     """The base class of all jobs. An instance is only used by the job's thread."""
 
     needs: ClassVar[Role] = Role.OPERATOR
-    aborted_text: ClassVar[str] = "Stopped as asked."
+    aborted_text: ClassVar[str] = "Stopped by request."
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -174,7 +174,7 @@ class Worker:
             raise  # the heartbeats end, and the job is marked as interrupted
         except Exception as error:
             log.exception("job %d", self.job.pk)
-            state, detail = Job.State.STOPPED, f"An error of the console: {type(error).__name__}."
+            state, detail = Job.State.STOPPED, f"Internal console error: {type(error).__name__}."
         for step in self.job.steps:
             if step["state"] == "running":
                 step["state"] = "aborted" if state == Job.State.ABORTED else "failed"

@@ -136,7 +136,7 @@ def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpRespo
     if account.must_change_password and not rule.before_password_change:
         return redirect("password")
     if rule.who is Who.CONSOLE_ADMIN and not account.is_admin:
-        raise PermissionDenied("This page is for admins of the console.")
+        raise PermissionDenied("Only console admins can open this page.")
     if isinstance(rule.who, Role):
         return enter_cluster(request, account, rule, kwargs.pop("cluster"))
     return None
@@ -151,14 +151,14 @@ def enter_cluster(
     cluster = Cluster.objects.filter(slug=slug).first()
     role = account.role_on(cluster) if cluster else None
     if cluster is None or role is None:
-        raise Http404("There is no such cluster, or you have no role on it.")
+        raise Http404("This cluster doesn't exist, or you don't have access to it.")
     request.cluster, request.role = cluster, role  # type: ignore[attr-defined]
     request.reader = Reader(cluster)  # type: ignore[attr-defined]
     if request.session.get("cluster") != slug:
         request.session["cluster"] = slug
     if role < rule.who:
         raise PermissionDenied(
-            f"This needs the role {rule.who.label} on {cluster.name}; yours is {role.label}."
+            f"This requires the {rule.who.label} role on {cluster.name}. Your role is {role.label}."
         )
     if rule.writes and request.method not in {"GET", "HEAD"}:
         if cluster.is_read_only:

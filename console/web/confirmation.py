@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from console.web.access import ConsoleRequest
 
-WRONG_NAME = "This is not the cluster's name: nothing was done."
+WRONG_NAME = "The name doesn't match the cluster's name. Nothing was changed."
 
 
 def is_confirmed(request: ConsoleRequest) -> bool:

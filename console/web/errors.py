@@ -28,9 +28,9 @@ from console.web.key_urls import BadAddress
 
 STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Unreachable: (
-        "The cluster does not respond",
+        "The cluster isn't responding",
         503,
-        "No endpoint could be reached in time; the overview shows why.",
+        "No endpoint could be reached in time. See the overview for details.",
     ),
     NoLeader: (
         "The cluster has no leader",
@@ -40,12 +40,12 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Compacted: (
         "This revision has been compacted",
         410,
-        "The cluster no longer keeps the state asked for. The newest state is still there.",
+        "This revision is no longer available. You can still read the latest revision.",
     ),
     Denied: (
-        "The cluster refuses this connection",
+        "Access denied by the cluster",
         403,
-        "The etcd user of this connection may not do this, or could not sign in.",
+        "This connection's etcd user doesn't have permission, or couldn't sign in.",
     ),
     RuleViolation: (
         "Rejected by a rule",
@@ -53,9 +53,9 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "The request doesn't meet the cluster's rules for these keys.",
     ),
     TooLarge: (
-        "The answer is too large for a page",
+        "The response is too large",
         502,
-        "The cluster answered with more than the console takes in one message.",
+        "The cluster's response exceeds the console's message size limit.",
     ),
     OutcomeUnknown: (
         "The outcome is unknown",
@@ -63,9 +63,9 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "The cluster didn't confirm the request.",
     ),
     ClusterError: (
-        "The cluster refused",
+        "The cluster rejected the request",
         502,
-        "The call reached the cluster, which answered with an error.",
+        "The cluster received the request and returned an error.",
     ),
 }
 
@@ -181,7 +181,7 @@ class ErrorPagesMiddleware(MiddlewareMixin):
             text = "A field is too long or contains a NUL character."
             return plain(request, "Invalid input", text, 400)
         if isinstance(error, SecretLost):
-            return plain(request, "A secret cannot be read", str(error), 500)
+            return plain(request, "A stored secret can't be read", str(error), 500)
         return None
 
 
@@ -192,7 +192,7 @@ def _tried(request: HttpRequest) -> str:
 
 
 def bad_request(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
-    return plain(request, "This request makes no sense here", _message(exception), 400)
+    return plain(request, "Invalid request", _message(exception), 400)
 
 
 def permission_denied(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
@@ -208,14 +208,14 @@ def not_found(request: HttpRequest, exception: Exception | None = None) -> HttpR
 def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
     if reason.startswith("Origin checking failed"):
         return setup_errors.rejected_origin(request)
-    text = "The form was opened in another session. Nothing was changed: open it again."
+    text = "The form was opened in another session. Nothing was changed. Reload it and try again."
     return plain(request, "This form has expired", text, 403)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
     if isinstance(sys.exception(), OperationalError):
         return setup_errors.database_unavailable()
-    text = "The console failed on this page. The details are in its log."
+    text = "An internal error occurred. See the console's log for details."
     outcome = _outcome(request)
     # The request may have started a job, which has a separate writer.
     outcome = "" if outcome == "unchanged" else OUTCOMES[outcome]

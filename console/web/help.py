@@ -28,8 +28,8 @@ AREAS: dict[str, tuple[str, ...]] = {
         "they are counted and included in the export.",
     ),
     "locks": (
-        "Clients that use a lock or an election of etcd's client libraries each create a key with "
-        "their lease. The oldest key holds the lock; when its lease ends, the next one follows.",
+        "Each client that joins a lock or election through an etcd client library creates "
+        "a key with its lease. The oldest key holds the lock; when its lease ends, the next one follows.",
     ),
     "leases": (
         "A lease is a countdown that a client keeps renewing. When it expires or is revoked, all "
@@ -37,15 +37,14 @@ AREAS: dict[str, tuple[str, ...]] = {
     ),
     "users": (
         "Users of the cluster, and the roles that define which keys they may read and write. They "
-        "are not the accounts of this console.",
+        "are separate from console accounts.",
     ),
     "overview": (
-        "The state of the cluster in one sentence, then the figures of each member. Every member "
+        "A summary of cluster health, with metrics for each member. Every member "
         "is queried separately, so you can see which one lags or doesn't respond.",
     ),
     "charts": (
-        "The state of the members over time. The console records it itself; no other monitoring "
-        "is needed.",
+        "Member metrics over time. The console records them; no other monitoring is needed.",
     ),
     "members": (
         "The members of the cluster. Each change shows the quorum before and after, and how many "
@@ -73,20 +72,20 @@ AREAS: dict[str, tuple[str, ...]] = {
         "retried until 24 hours after that. A silence holds messages back for a set time.",
     ),
     "accounts": (
-        "Accounts of this console and their permissions for each cluster. A viewer reads and "
-        "watches, an editor also changes keys and leases, an operator also manages the cluster, "
-        "and an admin also its users.",
+        "Console accounts and their roles for each cluster. Viewers can read "
+        "and watch. Editors can also change keys and leases, operators can also manage the cluster, "
+        "and admins can also manage its users.",
     ),
     "palette": (
-        "Enter a page, a key or the beginning of one, a revision, the ID of a lease, or the name "
-        "of a cluster. Ctrl K opens this search on every page.",
+        "Enter a page, a key or prefix, a revision, a lease ID or a "
+        "cluster name. Ctrl K opens this search on every page.",
     ),
 }
 
 PAGES: dict[str, tuple[str, ...]] = {
     "keys": (
         'Folders are on the left, the keys of the selected one on the right. Under "Latest '
-        'revision" you can choose the separator of folders; without one, the list is flat.',
+        'revision" you can choose the folder separator; without one, the list is flat.',
         "There you can also choose a revision to display, and whether the quorum or a single "
         "member answers. The address contains these settings, so you can share or bookmark it.",
         "The tree, the first page of the list and an open key update as other clients write. Later "
@@ -106,7 +105,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "created since then are deleted. You see every change before it is written.",
     ),
     "move_keys": (
-        "Gives all keys with one prefix another prefix, and keeps their values and leases. Each "
+        "Moves all keys under a prefix to a new prefix, and keeps their values and leases. Each "
         "key is created and deleted in one transaction, unless it has changed since the preview.",
     ),
     "import_keys": (
@@ -149,8 +148,8 @@ PAGES: dict[str, tuple[str, ...]] = {
         "accounts don't see them.",
     ),
     "clients": (
-        "All gRPC connections to the members, those with the most traffic first. The figures "
-        "count from the start of each connection. kvctl top shows them per second.",
+        "All gRPC connections to the members, those with the most traffic first. Totals are "
+        "counted from the start of each connection. kvctl top shows them per second.",
     ),
     "busiest_keys": (
         "The keys and ranges with the most requests, counted by Keydeck's members while this page "
@@ -166,7 +165,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "create is the revision that created the key, mod the revision of its last change, and "
         "version the number of writes since it was created.",
     ),
-    "new_key": ("Creates a key that doesn't exist yet. Enter other bytes than text as \\xNN.",),
+    "new_key": ("Creates a key that doesn't exist yet. Enter non-text bytes as \\xNN.",),
     "edit_key": (
         "You see the difference before it is written. If another client changes the key in the "
         "meantime, nothing is written and both versions are shown.",
@@ -188,7 +187,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "They can't be read, watched or restored afterwards.",
     ),
     "defragment": (
-        "Returns free space inside the database to the file system. A real etcd member doesn't "
+        "Returns free space inside the database to the file system. An etcd member doesn't "
         "respond while it runs; the other members do.",
     ),
     "hashes": (
@@ -200,7 +199,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "state. This shows which member lags.",
     ),
     "etcd_user": (
-        "A user has the permissions of all its roles together. Permission to write a key doesn't "
+        "A user has the combined permissions of all their roles. Permission to write a key doesn't "
         "include permission to read it.",
     ),
     "etcd_role": (
@@ -240,8 +239,8 @@ PAGES: dict[str, tuple[str, ...]] = {
         "Users, roles and passwords are kept.",
     ),
     "etcd_sign_in": (
-        "This connection has no etcd user of its own, so you use the cluster with your own etcd "
-        "user and its permissions. Your account of this console doesn't change.",
+        "You access this cluster with your own etcd user and its "
+        "permissions. Your console account doesn't change.",
     ),
     "disarm": (
         "An alarm blocks writes until it is cleared. Clearing it repairs nothing, so the checks "
@@ -266,7 +265,7 @@ PAGES: dict[str, tuple[str, ...]] = {
     "sample_data": ("Example keys under one prefix, for trying out the console.",),
     "job": ("The job continues when you close this page.",),
     "password": ("Your password for this console, not for a cluster.",),
-    "login": ("Sign in with your account of this console.",),
+    "login": ("Sign in with your console account.",),
 }
 
 

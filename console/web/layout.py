@@ -132,7 +132,7 @@ def editing(cluster: Cluster | None, role: Role | None) -> dict[str, Any]:
     editing keys, and if not, why. etcd's permissions are checked in cluster_api/own_access.py."""
     why = ""
     if cluster is None or role is None or role < Role.EDITOR:
-        why = "This needs the role editor"
+        why = "Requires the editor role"
     if cluster is not None and cluster.is_read_only:
         why = "The connection is read-only"
     return {"may_edit": not why, "why_not_edit": why}

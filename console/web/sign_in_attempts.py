@@ -16,7 +16,7 @@ class TooManyAttempts(Exception):
     """Sign-in is throttled; the next attempt is allowed in `seconds`."""
 
     def __init__(self, seconds: float) -> None:
-        super().__init__(f"Too many tries. Wait {seconds:.0f} s.")
+        super().__init__(f"Too many attempts. Try again in {seconds:.0f} s.")
         self.seconds = seconds
 
 

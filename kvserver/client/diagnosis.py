@@ -330,20 +330,24 @@ def _check_quorum(
     if (voters and is_majority_down) or (has_no_leader and is_lasting and running < quorum(total)):
         missing = _names(row for row in voters if not row.is_running) or "the other members"
         cause = f"There is no leader at {_names(leaderless)} and no" if leaderless else "No"
-        title, effect = "No quorum", "Writes fail until a majority of the members runs."
+        title, effect = "No quorum", "Writes fail until a majority of the members is running."
         if not has_list or sum(row.state is State.UNKNOWN for row in voters) >= quorum(total):
             title = "No quorum reachable"
-            effect = "The quorum is lost, or the others work and only this part is cut off."
+            effect = (
+                "Either the quorum is lost, or these members are cut off from a working majority."
+            )
         summary = f"{cause} response from {missing}. {effect}"
         advice = (
             f"Check {missing}: start stopped members, and repair the network to running ones. "
-            "Only if a majority is lost for good, continue with the data of a remaining member or "
+            "Only if a majority is permanently lost, continue with the data of a remaining member or "
             "restore a backup."
         )
         return Finding("quorum-lost", Severity.DANGER, title, summary, advice)
     if has_no_leader and is_lasting:
-        summary = "A majority of the members runs, but they don't elect a leader. Writes fail."
-        advice = "Look in their logs for the reason why they don't reach each other."
+        summary = (
+            "A majority of the members is running, but no leader has been elected. Writes fail."
+        )
+        advice = "Check their logs to find out why they can't reach each other."
         return Finding("no-leader", Severity.DANGER, "No leader", summary, advice)
     if has_no_leader:
         summary = "There is no leader at the moment. Writes wait until one is elected."
@@ -353,11 +357,11 @@ def _check_quorum(
         summary = "No member confirmed a linearizable read, so the quorum is unknown."
         if not is_lasting and any(row.member.status for row in voters):
             return Finding("election", Severity.WARN, "Waiting for the leader", summary)
-        advice = "If the members accept our connections, check their logs, disks and network."
+        advice = "If the members accept connections, check their logs, disks and network."
         severity = Severity.DANGER if is_lasting and has_running_voter else Severity.WARN
         return Finding("quorum-unknown", severity, "Quorum unknown", summary, advice)
     summary = "No voting member responds. The cluster is down or not reachable from here."
-    advice = "Check the endpoints, http or https, the network, and whether the members run."
+    advice = "Check the endpoints, http or https, the network, and whether the members are running."
     return Finding("no-response", Severity.DANGER, "No response", summary, advice)
 
 
@@ -449,7 +453,7 @@ def _check_silent_members(
             summary += f" ({'; '.join(reasons)})"
         first, command = group[0].member, ""
         if observation.has_quorum and observation.peers and key in (State.DOWN, State.NOT_STARTED):
-            advice += " Remove or replace a member only if it is lost for good."
+            advice += " Remove or replace a member only if it is permanently lost."
             command = f"kvctl member remove {first.hex_id}"
         yield Finding(id_, Severity.WARN, title, f"{summary}.", advice, command, first.id)
     if observation.list_failure and any(row.member.status for row in rows):
@@ -502,14 +506,14 @@ def _check_space(rows: Sequence[MemberHealth]) -> list[Finding]:
         findings += check_database(member.label, *sizes, member.reached_at)
     if statuses and not findings:
         largest = _megabytes(max(status.db_size_bytes for _, status in statuses))
-        return [Finding("space", Severity.OK, "Space", f"The largest database has {largest}.")]
+        return [Finding("space", Severity.OK, "Space", f"The largest database is {largest}.")]
     return findings
 
 
 def _check_raft(
     observation: Observation, rows: Sequence[MemberHealth], leader: Member | None
 ) -> Iterator[Finding]:
-    read_log = "Look for the cause in its log."
+    read_log = "Check its log for the cause."
     for row in rows:
         name, status = row.member.label, row.member.status
         if observation.has_quorum and _reports_no_leader(row.member):

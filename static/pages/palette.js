@@ -44,7 +44,7 @@
     select((hasMovedSelection && active()) || options()[0]);
     const count = options().length;
     document.getElementById("palette-status").textContent =
-      `${count} place${count === 1 ? "" : "s"}`;
+      `${count} result${count === 1 ? "" : "s"}`;
     if (!isEnterPending || isBusy()) return;
     isEnterPending = false;
     active()?.click();

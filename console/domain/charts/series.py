@@ -162,7 +162,7 @@ def trend_findings(size: Line, quota_bytes: int, change_ages: Iterable[int]) -> 
     """Yield warnings about database growth and frequent leader changes. `change_ages` has the
     seconds since each leader change."""
     if 0 < quota_bytes < (predicted(size, GROWTH_WINDOW_SECONDS) or 0):
-        text = "At the growth of the last hours the database reaches its quota within 4 hours."
+        text = "At its recent growth rate, the database will reach its quota within 4 hours."
         yield Finding("database-growing", Severity.WARN, "Database growing", text)
     if (count := sum(age < LEADER_CHANGES_SECONDS for age in change_ages)) >= LEADER_CHANGES_MAX:
         text = f"The leader changed {count} times within 15 minutes."

@@ -39,16 +39,12 @@ class Quorum:
     def next_failure(self) -> str:
         """Describe in words what happens to the cluster if one more voter fails."""
         if self.survives < 0:
-            return "too few voters are known to run"
+            return "too few voters are known to be running"
         if self.voters == 1:
             return "the next failure stops the cluster"
         if self.survives == 0:
             return "the next failure stops writes"
-        return f"the next failure is survived, and {_more(self.survives - 1)}"
-
-
-def _more(count: int) -> str:
-    return "the one after it stops writes" if count == 0 else f"{count} more after it"
+        return f"tolerates {self.survives} failure{'s' * (self.survives > 1)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +102,7 @@ def start_flags(
 def bad_peer_urls(urls: Sequence[str]) -> str:
     """Return the reason why these peer URLs are invalid, or "" (spec/cluster.md §3.1)."""
     if not urls:
-        return "One address per line, such as http://10.0.0.4:2380."
+        return "Enter one address per line, such as http://10.0.0.4:2380."
     for url in urls:
         try:
             parts = urlsplit(url)
@@ -114,7 +110,7 @@ def bad_peer_urls(urls: Sequence[str]) -> str:
         except ValueError:
             return f"{url} is not a valid address."
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            return f"{url} does not begin with http:// or https:// and a host."
+            return f"{url} must start with http:// or https:// and a host."
         if port is None:
             return f"{url} has no port."
         if parts.path not in ("", "/") or parts.query or parts.fragment or parts.username:
@@ -139,7 +135,7 @@ def plan_add(
         Check(
             "has-quorum",
             before.survives >= 0,
-            "A quorum of the voters answers" if before.survives >= 0 else _no_quorum_text(before),
+            "A quorum of voters responds" if before.survives >= 0 else _no_quorum_text(before),
         ),
         Check(
             "all-started",
@@ -199,16 +195,16 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
         Check(
             "is-up",
             is_up,
-            f"{row.member.label} answers" if is_up else f"{row.member.label} is {row.state}",
+            f"{row.member.label} responds" if is_up else f"{row.member.label} is {row.state}",
         ),
         Check(
             "caught-up",
             share >= IN_SYNC_PERCENT,
-            f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % are needed",
+            f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % is required",
         ),
-        Check("keeps-quorum", after.survives >= 0, "There is a quorum with it"),
+        Check("keeps-quorum", after.survives >= 0, "The cluster has a quorum after the promotion"),
     )
-    points = ["It then counts for the quorum that every write needs."]
+    points = ["It will count toward the quorum required for writes."]
     points += _size_advice(after.voters)
     return Plan(before, after, checks, tuple(points))
 
@@ -228,7 +224,7 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
         Check(
             "has-quorum",
             before.survives >= 0,
-            "A quorum of the voters answers" if before.survives >= 0 else _no_quorum_text(before),
+            "A quorum of voters responds" if before.survives >= 0 else _no_quorum_text(before),
         ),
         Check(
             "keeps-voter",
@@ -266,8 +262,8 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
             )
         )
     points = [
-        "The removed member stops and can't come back with the same ID. Its data directory "
-        "can't be used again.",
+        "The removed member stops and can't rejoin with the same ID. Its data "
+        "directory can't be reused.",
         "Clients configured with only this member's address will lose access.",
     ]
     if row.state is State.DOWN:
@@ -307,14 +303,14 @@ def plan_move(health: Health, row: MemberHealth) -> Plan:
         Check(
             "is-up",
             member.status is not None,
-            f"{member.label} answers" if member.status else f"{member.label} is {row.state}",
+            f"{member.label} responds" if member.status else f"{member.label} is {row.state}",
         ),
         Check("caught-up", row.state is not State.BEHIND, f"{member.label} has caught up"),
     )
     points = (
         f"{leader.label if leader else 'The leader'} transfers the leadership. Writes wait for "
         "less than a second, and none is lost.",
-        "The time limits of all leases start again.",
+        "The TTLs of all leases are reset.",
     )
     return Plan(before, before, checks, points)
 
@@ -326,15 +322,15 @@ def _leadership(health: Health) -> list[Check]:
     checks = [Check("has-leader", leader is not None, "There is a leader")]
     if leader is not None and leader.status is None:
         text = (
-            f"{leader.label} leads and does not answer: if it has died, the others elect another "
-            "within seconds, and what is sent before may be lost"
+            f"{leader.label} is the leader but isn't responding. If it is down, a new leader "
+            "is elected within seconds; requests sent before then may be lost"
         )
         checks.append(Check("leader-is-up", False, text, is_required=False))
     return checks
 
 
 def _no_quorum_text(count: Quorum) -> str:
-    return f"Only {count.up} of {count.voters} voters are known to run; {count.needed} are required"
+    return f"Only {count.up} of {count.voters} voters are known to be running; {count.needed} are required"
 
 
 def _synced_percent(health: Health, row: MemberHealth) -> int:
@@ -347,11 +343,9 @@ def _synced_percent(health: Health, row: MemberHealth) -> int:
 def _size_advice(voters: int) -> list[str]:
     if voters % 2 == 0:
         return [
-            f"{voters} voters survive as many failures as {voters - 1} do, and wait for one more "
-            "at every write."
+            f"{voters} voters tolerate no more failures than {voters - 1} do, and every write "
+            "waits for one more member."
         ]
     if voters > VOTERS_USUAL_MAX:
-        return [
-            f"{voters} voters are more than most clusters gain from: every write waits for more."
-        ]
+        return [f"{voters} voters are more than most clusters need, and slow down writes."]
     return []

@@ -56,7 +56,7 @@ def follow(health: Health, old_id: int, name: str, peer_urls: Sequence[str]) -> 
         ("remove", f"Remove {_label(old)}", old is None),
         ("add", f"Add {name or 'the new member'} as a learner", new is not None),
         ("start", f"Start {name or 'it'} with the flags below", bool(member and member.status)),
-        ("promote", "Promote it, once it has caught up", bool(member and _is_voter(member))),
+        ("promote", "Promote it once it has caught up", bool(member and _is_voter(member))),
     )
     first = next((key for key, _, is_done in states if not is_done), "")
     steps = tuple(Step(key, text, is_done, key == first) for key, text, is_done in states)

@@ -91,23 +91,23 @@ def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str
         if row.reading.serializable.is_answer and not row.reading.linearizable.is_answer
     ]
     if not answered:
-        return "danger", "No member answered."
+        return "danger", "No member responded."
     if any(row.differs for row in answered):
         return "danger", (
-            f"The members tell different things about this key at revision {pinned_at}. "
-            "Compare the hashes before anything else."
+            f"The members disagree about this key at revision {pinned_at}. "
+            "Compare their hashes first."
         )
-    level, sentences = "ok", [f"At revision {pinned_at} all {len(answered)} members tell the same."]
+    level, sentences = "ok", [f"At revision {pinned_at} all {len(answered)} members agree."]
     if len(answered) == 1:
-        sentences = [f"One member told of this key at revision {pinned_at}."]
+        sentences = [f"Only one member responded for revision {pinned_at}."]
     old = [row.reading.label for row in rows if row.is_old]
     if old:
         level = "warn"
-        sentences.append(f"Serializable reads from {', '.join(old)} still give an older version.")
+        sentences.append(f"Serializable reads from {', '.join(old)} still return an older version.")
     if unconfirmed:
         level = "warn"
         sentences.append(f"No linearizable read from {', '.join(unconfirmed)}.")
     if unreachable:
         level = "warn"
-        sentences.append(f"{', '.join(unreachable)} did not answer.")
+        sentences.append(f"{', '.join(unreachable)} didn't respond.")
     return level, " ".join(sentences)

@@ -119,13 +119,19 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     revisions can't be compared (spec/maintenance.md §5), which is only a warning."""
     answered = [result for result in hashes if result.hash is not None]
     if not answered:
-        return "danger", "No member gave a hash."
+        return "danger", "No member returned a hash."
     if len({result.compacted for result in answered}) > 1:
-        return "warn", "Members compacted at different revisions: their hashes do not compare yet."
+        return (
+            "warn",
+            "The members are compacted to different revisions, so their hashes can't be compared yet.",
+        )
     if len({result.hash for result in answered}) > 1:
         return "danger", "The members hold different data."
     if len(answered) < len(hashes):
-        return "warn", f"{len(answered)} of {len(hashes)} members gave a hash; those agree."
+        return (
+            "warn",
+            f"{len(answered)} of {len(hashes)} members returned a hash, and those hashes match.",
+        )
     if len(answered) == 1:
-        return "ok", "One member: there is nothing to compare it with."
+        return "ok", "There is only one member, so there is nothing to compare."
     return "ok", f"All {len(answered)} members hold the same data."

@@ -12,10 +12,10 @@ SPACE_SHARE_MAX = 0.95
 """The share of the quota above which the next writes would raise NOSPACE again."""
 
 MEANINGS = {
-    "NOSPACE": "A member's database reached its quota. Every member refuses puts, transactions "
-    "that put and new leases; reads, deletes and compaction go on.",
-    "CORRUPT": "Members were found to hold different data. Every member refuses writes, "
-    "compaction and leases; reads go on, and may tell different things.",
+    "NOSPACE": "A member's database reached its quota. All members reject puts, including those in "
+    "transactions, and new leases. Reads, deletes and compaction still work.",
+    "CORRUPT": "The members' data differs. All members reject writes, compaction "
+    "and leases. Reads still work, but may return inconsistent results.",
 }
 """The explanation of each alarm. One alarm on any member affects all (spec/kv.md L6, L8)."""
 
@@ -42,10 +42,10 @@ def space_checks(health: Health) -> list[Check]:
 def _space(row: MemberHealth) -> Check:
     label, status = row.member.label, row.member.status
     if status is None:
-        return Check(label, "warn", f"does not answer ({row.member.failure or row.state})")
+        return Check(label, "warn", f"not responding ({row.member.failure or row.state})")
     size, quota = status.db_size_bytes, status.db_quota_bytes
     if quota == 0:
-        return Check(label, "warn", f"{mebibytes(size)}; this release does not tell its quota")
+        return Check(label, "warn", f"{mebibytes(size)}; this version doesn't report its quota")
     if quota < 0:
         return Check(label, "ok", f"{mebibytes(size)}, no quota")
     description = f"{mebibytes(size)} of {mebibytes(quota)}, {100 * size // quota} %"

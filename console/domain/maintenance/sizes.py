@@ -154,7 +154,7 @@ def _of_history(
     description = (
         f"{percent} % of the records are history: {overall.old_versions} old versions and "
         f"{overall.tombstones} tombstones in {window_revisions} retained revisions. "
-        "A compaction frees it; auto-compaction keeps it short."
+        "Compact to remove it, or enable auto-compaction."
     )
     return [Finding("warn", description, "compact")]
 

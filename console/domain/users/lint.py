@@ -47,7 +47,7 @@ def lint(directory: Directory, *, is_enabled: bool) -> list[Finding]:
     """The findings, the most serious one first."""
     found = [*_of_ranges(directory), *_of_roles(directory), *_of_users(directory)]
     if not is_enabled and directory.users:
-        what = "Authentication is off: every client that reaches the cluster may do everything."
+        what = "Authentication is off: any client that can reach the cluster has full access."
         remedy = "Enable authentication once users and roles are complete."
         found.append(Finding("auth-off", WARN, what, remedy))
     return sorted(found, key=lambda finding: LEVELS.index(finding.level))
@@ -139,25 +139,23 @@ def _of_roles(directory: Directory) -> Iterator[Finding]:
         name = show(role.name.encode())
         if role.is_root:
             if role.permissions and any(item.key for item in role.permissions):
-                what = "The role root may do everything, so its permissions have no effect."
+                what = "The root role has full access, so its permissions have no effect."
                 yield Finding("root-permissions", NOTE, what, "Revoke them.", role=role.name)
             continue
         if role.name.lower() in GUESTS:
-            what = (
-                f"Clients that don't sign in don't get the role {name}. That was only so in etcd 2."
-            )
+            what = f"Clients that don't sign in don't get the role {name}. Only etcd v2 worked that way."
             remedy = "Delete it unless users need it."
             yield Finding("guest", WARN, what, remedy, role=role.name)
         if decide([role], WRITE, EVERYTHING).is_allowed:
-            what = "It may write every key. Only users and members are managed by root alone."
+            what = "This role can write all keys. Managing users and members still requires root."
             remedy = "Grant the prefixes that are needed instead."
             yield Finding("writes-everything", WARN, what, remedy, role=role.name)
         elif any(item.covers(EVERYTHING) for item in readable([role])):
-            what = "It may read every key, including the secrets of others."
+            what = "This role can read all keys, including secrets."
             remedy = "Grant the prefixes that are needed instead."
             yield Finding("reads-everything", NOTE, what, remedy, role=role.name)
         if not role.permissions:
-            what = "It has no permissions, so it allows nothing."
+            what = "This role has no permissions."
             remedy = "Grant it a permission, or delete it."
             yield Finding("no-permissions", NOTE, what, remedy, role=role.name)
         if not directory.users_left_out and not directory.holders_of(role.name):
@@ -169,21 +167,19 @@ def _of_roles(directory: Directory) -> Iterator[Finding]:
 def _of_users(directory: Directory) -> Iterator[Finding]:
     known = {user.name: user for user in directory.users}
     if directory.users and ROOT not in known and not directory.users_left_out:
-        what = "There is no user root, so authentication can't be enabled."
-        yield Finding("no-root", NOTE, what, "Create the user root with the role root.", user=ROOT)
+        what = "There is no root user, so authentication can't be enabled."
+        yield Finding("no-root", NOTE, what, "Create the root user with the root role.", user=ROOT)
     for user in directory.users:
         if user.name == ROOT and not user.is_admin:
-            what = "The user root needs the role root before authentication can be enabled."
-            yield Finding("root-no-role", WARN, what, "Grant it the role root.", user=ROOT)
+            what = "The root user needs the root role before authentication can be enabled."
+            yield Finding("root-no-role", WARN, what, "Grant it the root role.", user=ROOT)
             continue
         if not user.roles:
             what = "This user has no role, so it can sign in but not access any key."
             remedy = "Grant it a role, or delete it."
             yield Finding("no-roles", NOTE, what, remedy, user=user.name)
         if user.is_admin and len(user.roles) > 1:
-            what = (
-                "The role root allows everything, so the other roles of this user have no effect."
-            )
+            what = "The root role has full access, so this user's other roles have no effect."
             yield Finding("beside-root", NOTE, what, "Revoke them, or revoke root.", user=user.name)
         if user.name.lower() in GUESTS:
             what = "If several people share this user, the log can't show who made a change."

@@ -72,13 +72,13 @@ def requirements_of(
     see `checks_whole_watch`.
     """
     if verb == "watch" and span.end is None and not watches_whole:
-        why = "a watch without an end, of which this release checks the first key only"
+        why = "an open-ended watch, for which this version checks only the first key"
         return [Requirement(READ, span_of(span.start, b""), why)]
     found = [Requirement(VERBS[verb].right, span, VERBS[verb].why)]
     if sees_previous and VERBS[verb].right == WRITE:
-        found.append(Requirement(READ, span, "the value before, which is asked for too (prev_kv)"))
+        found.append(Requirement(READ, span, "the previous value (prev_kv)"))
     if verb == "attach":
-        why = "a key that is attached to the lease already"
+        why = "a key already attached to the lease"
         found += [Requirement(WRITE, span_of(key, b""), why) for key in lease_keys]
     return found
 
@@ -101,7 +101,7 @@ def requirements_of_txn(text: str) -> list[Requirement]:
     lines = [(number, line.split()) for number, line in enumerate(text.splitlines(), 1)]
     lines = [(number, words) for number, words in lines if words]
     if not lines:
-        raise NotATransaction("a transaction without operations is allowed to everybody")
+        raise NotATransaction("any user can run an empty transaction")
     if len(lines) > LINES_MAX:
         raise NotATransaction(f"at most {LINES_MAX} operations")
     return [requirement for number, words in lines for requirement in _line(number, words)]
@@ -112,7 +112,7 @@ def _line(number: int, words: list[str]) -> list[Requirement]:
     sees_previous = "--prev-kv" in operands
     operands = [word for word in operands if word != "--prev-kv"]
     if verb not in TXN_VERBS:
-        raise NotATransaction(f"line {number}: {verb[:20]} is none of {', '.join(TXN_VERBS)}")
+        raise NotATransaction(f"line {number}: {verb[:20]} is not one of {', '.join(TXN_VERBS)}")
     if not 1 <= len(operands) <= (1 if verb == "put" else 2):
         more = "a key" if verb == "put" else "a key, or a key and a range_end"
         raise NotATransaction(f"line {number}: {verb} takes {more}")
@@ -122,11 +122,11 @@ def _line(number: int, words: list[str]) -> list[Requirement]:
         raise NotATransaction(f"line {number}: {error}") from None
     span = span_of(key, end)
     if span.is_empty:
-        raise NotATransaction(f"line {number}: the range_end has to lie behind the key")
+        raise NotATransaction(f"line {number}: range_end must come after the key")
     right, why = TXN_VERBS[verb]
     found = [Requirement(right, span, f"line {number}, {why}")]
     if sees_previous and right == WRITE:
-        found.append(Requirement(READ, span, f"line {number}, the value before (--prev-kv)"))
+        found.append(Requirement(READ, span, f"line {number}, the previous value (--prev-kv)"))
     return found
 
 

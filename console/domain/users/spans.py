@@ -85,11 +85,11 @@ def bounds(shape: str, key: bytes, end: bytes = b"") -> tuple[bytes, bytes]:
     """Convert a form's range to etcd's `key` and `range_end`. `shape` is one of SHAPES. Raises
     ValueError for missing input."""
     if shape not in SHAPES:
-        raise ValueError("choose what the range is")
+        raise ValueError("choose a range type")
     if shape == "all" or (not key and shape in {"prefix", "from"}):
         return FROM_NUL, FROM_NUL  # an empty key is refused by newer servers (spec/auth.md §4)
     if not key:
-        raise ValueError("a key is needed")
+        raise ValueError("enter a key")
     if shape == "key":
         return key, b""
     if shape == "prefix":
@@ -97,7 +97,7 @@ def bounds(shape: str, key: bytes, end: bytes = b"") -> tuple[bytes, bytes]:
     if shape == "from":
         return key, FROM_NUL
     if not end or end <= key:
-        raise ValueError("the end has to lie behind the beginning; it is not part of the range")
+        raise ValueError("the end must come after the start; it is not included in the range")
     return key, end
 
 

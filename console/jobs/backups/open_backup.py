@@ -31,10 +31,10 @@ def file_of(cluster: Cluster, name: str) -> Path:
     doesn't exist or `name` contains a directory."""
     snapshots: Archive = archive()
     if not name or "/" in name or name.startswith("."):
-        raise ArchiveError(f"{name[:80]!r} names no snapshot of this cluster")
+        raise ArchiveError(f"{name[:80]!r} is not a snapshot of this cluster")
     path = snapshots.path(f"{cluster.snapshot_directory}/{name}")
     if not path.is_file():
-        raise ArchiveError(f"{name[:80]!r} is not there, or not any more")
+        raise ArchiveError(f"{name[:80]!r} was not found")
     return path
 
 
@@ -58,7 +58,7 @@ class OpenBackup(Worker):
             message = f"It cannot be opened: {error}."
             if isinstance(error, BackupError) and uploads.is_upload(step["member"]):
                 archive().remove(f"{self.job.cluster.snapshot_directory}/{step['member']}")
-                message += " What was sent is removed again."
+                message += " The uploaded file was removed."
             raise Stopped(message) from None
         self.finish(step, f"{step['done']} records read")
         return ""

@@ -101,18 +101,18 @@ class SnapshotJob(Worker):
         self.begin(save)
         member = self.dependencies.choose()
         if member is None:
-            raise Stopped("No member answers.")
+            raise Stopped("No member responds.")
         snapshot = self._row(member)
         try:
             self._save(snapshot, member, save, verify)
         except (ClusterError, ArchiveError, BackupError) as error:
             self._failed(snapshot, _error_text(error))
-            raise Stopped(f"Nothing was kept: {_error_text(error)}.") from None
+            raise Stopped(f"The snapshot was not saved: {_error_text(error)}.") from None
         except Stopped as stopped:
             self._failed(snapshot, stopped.detail)
             raise
         except BaseException:
-            self._failed(snapshot, "an error of the console")
+            self._failed(snapshot, "internal console error")
             raise
         self.begin(retain)
         removed = apply_retention(self.job.cluster, Actor.of(self.job))
@@ -159,7 +159,7 @@ class SnapshotJob(Worker):
             snapshot.sha256 = stream.sha256
             snapshot.revision, snapshot.total_keys = status.revision, status.total_keys
             snapshot.save()
-            self.finish(verify, f"digest right, {status.total_keys} keys readable")
+            self.finish(verify, f"Checksum verified, {status.total_keys} keys readable")
             row.revision_after = status.revision
             row.detail = f"{stream.total_bytes} bytes, sha256 {stream.sha256}"
 
@@ -189,7 +189,7 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
     saving = Job.objects.filter(lane=Job.Lane.SNAPSHOT, state=Job.State.RUNNING).values("cluster")
     for row in rows.filter(cluster=cluster) if cluster else rows.exclude(cluster__in=saving):
         archive().discard(row.file)
-        row.state, row.detail = Snapshot.State.FAILED, "the console stopped while it was written"
+        row.state, row.detail = Snapshot.State.FAILED, "the console stopped while saving it"
         row.save()
         if row.is_scheduled:
             retry_sooner(row.cluster)
@@ -208,7 +208,7 @@ def apply_retention(cluster: Cluster, actor: Any) -> int:
         backup_index.drop(archive().path(row.file))
         existed = archive().remove(row.file)
         row.state, row.removed_at = Snapshot.State.REMOVED, now()
-        row.detail = "by retention" if existed else "its file was gone before"
+        row.detail = "by retention" if existed else "the file was already missing"
         row.save()
         detail = f"by retention: keep {schedule.keep_count}"
         detail += f", {schedule.keep_days} days" if schedule.keep_days else ""

@@ -64,7 +64,7 @@ def steps_of(members: list[Member]) -> list[Step]:
 
 
 class Defragmentation(Worker):
-    aborted_text = "Aborted: the members left were not touched."
+    aborted_text = "Stopped. The remaining members were not changed."
 
     def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
         super().__init__(job)
@@ -85,7 +85,7 @@ class Defragmentation(Worker):
             health = self._wait_until_healthy()
             row = next_of(health, {int(step["id"], 16) for step in waiting})
             if row is None:
-                raise Stopped("The members left are no longer in the cluster.")
+                raise Stopped("The remaining members are no longer in the cluster.")
             step = next(s for s in waiting if s["id"] == row.member.hex_id)
             target = self._successor(health, row)
             if target is None:
@@ -106,7 +106,7 @@ class Defragmentation(Worker):
                 return health
             self._note_blocked(reasons)
             self.dependencies.pause(HEALTH_CHECK_SECONDS)
-        raise Stopped(f"The cluster did not become whole: {reasons[0]}.")
+        raise Stopped(f"The cluster didn't become healthy: {reasons[0]}.")
 
     def _note_blocked(self, reasons: tuple[str, ...]) -> None:
         step = next(s for s in self.members if s["state"] in {"waiting", "blocked"})
@@ -125,7 +125,7 @@ class Defragmentation(Worker):
         """Move the leadership to `target` before `leader` is defragmented, at most once per job."""
         self._has_moved = True
         description = f"{leader.label} to {target.label}"
-        step["state"], step["detail"] = "blocked", f"hands the leadership over to {target.label}"
+        step["state"], step["detail"] = "blocked", f"transferring leadership to {target.label}"
         self.save()
         command = etcdctl_for(self.job.cluster).at(leader.reached_at)
         line = command.line("move-leader", target.id)
@@ -135,10 +135,10 @@ class Defragmentation(Worker):
                 row.detail = f"job {self.job.pk}"
         except ClusterError as error:
             step["state"] = failed_as(error)
-            step["detail"] = f"leadership not moved: {error.code}: {error.message}"
+            step["detail"] = f"leadership not transferred: {error.code}: {error.message}"
             self.save()
             raise Stopped(
-                f"{leader.label} could not hand the leadership over to {target.label}."
+                f"{leader.label} couldn't transfer leadership to {target.label}."
             ) from None
 
     def _run_step(self, step: Step, row: MemberHealth) -> None:
@@ -147,7 +147,7 @@ class Defragmentation(Worker):
         if member.status is None:
             step["state"], step["detail"] = "failed", member.failure or "no answer"
             self.save()
-            raise Stopped(f"{member.label} does not answer.")
+            raise Stopped(f"{member.label} isn't responding.")
         before = Sizes.of(member.status)
         step["before"], step["detail"] = [before.size_bytes, before.in_use_bytes], ""
         if not is_due(row, self.job.threshold_percent):
@@ -164,7 +164,7 @@ class Defragmentation(Worker):
             step["detail"] = f"{error.code}: {error.message}"
             self.save()
             raise Stopped(
-                f"{member.label}: {step['state']}. The members left were not touched."
+                f"{member.label}: {step['state']}. The remaining members were not changed."
             ) from None
         if after is None:
             step["state"] = "done"

@@ -114,13 +114,13 @@ class SizeScan(Worker):
             step["total"] = walk.total
             self.count(step, walk.seen)
             if walk.seen >= KEYS_MAX:
-                self.finish(step, f"the first {walk.seen} of {walk.total} keys: no more are read")
+                self.finish(step, f"the first {walk.seen} of {walk.total} keys: scan limit reached")
                 return
             self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
             began = time.monotonic()
         step["done"] = step["total"] = walk.seen
         self.job.result["revision"] = walk.revision
-        again = f", in {walk.restarts + 1} pictures: compacted meanwhile" if walk.restarts else ""
+        again = f", in {walk.restarts + 1} passes because of a compaction" if walk.restarts else ""
         self.finish(step, f"at revision {walk.revision}{again}")
 
     def _history(self, step: Step) -> None:
@@ -141,11 +141,11 @@ class SizeScan(Worker):
                 self.count(step, max(0, event.revision - first))
             read_to = covered().read_to
             if read_to < at and not covered().is_complete:
-                self.finish(step, f"read up to revision {at - 1} of {newest}: no answer came")
+                self.finish(step, f"read up to revision {at - 1} of {newest}: no response")
                 return
             result["read_to"], at = read_to, read_to + 1
             if events >= EVENTS_MAX and at <= newest:
-                self.finish(step, f"read up to revision {read_to} of {newest}: no more are read")
+                self.finish(step, f"read up to revision {read_to} of {newest}: scan limit reached")
                 return
             self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
         step["done"] = step["total"]

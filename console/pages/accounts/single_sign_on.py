@@ -36,7 +36,7 @@ class NotAllowed(Exception):
 
 def _provider() -> ModuleType:
     if not settings.OIDC_ISSUER:
-        raise Http404("Single sign-on is not set up.")
+        raise Http404("Single sign-on isn't configured.")
     from console.pages.accounts import openid_provider
 
     return openid_provider
@@ -52,7 +52,7 @@ def sso_start(request: HttpRequest) -> HttpResponse:
             request, request.build_absolute_uri(reverse("sso_end"))
         )
     except provider.ProviderError as error:
-        return _sign_in_error(request, "", f"{settings.OIDC_NAME} does not answer: {error}", 502)
+        return _sign_in_error(request, "", f"{settings.OIDC_NAME} isn't responding: {error}", 502)
     return response
 
 
@@ -65,7 +65,7 @@ def sso_end(request: HttpRequest) -> HttpResponse:
         account = account_of(claims)
     except (provider.ProviderError, KeyError) as error:
         return _sign_in_error(
-            request, "", f"{settings.OIDC_NAME} refused the sign-in: {error}", 401
+            request, "", f"{settings.OIDC_NAME} rejected the sign-in: {error}", 401
         )
     except NotAllowed as error:
         return _sign_in_error(request, name_of(claims), str(error), 403)
@@ -95,7 +95,7 @@ def account_of(claims: Mapping[str, Any]) -> Account:
     if not access.is_any:
         for former in Account.objects.filter(identity=identity):
             _revoke_access(former)
-        raise NotAllowed("None of your groups has a role here. Ask an admin of the console.")
+        raise NotAllowed("None of your groups has a role in this console. Contact a console admin.")
     name = name_of(claims)
     with transaction.atomic():
         account = Account.objects.filter(identity=identity).first()
@@ -103,7 +103,7 @@ def account_of(claims: Mapping[str, Any]) -> Account:
             if not is_plain(name.replace("\\", "/").encode()):
                 raise NotAllowed(f"The name {name!r} has invisible characters. Ask an admin.")
             if Account.objects.filter(username__iexact=name).exists():
-                raise NotAllowed(f"There is another account {name!r} already. Ask an admin.")
+                raise NotAllowed(f"An account named {name!r} already exists. Contact an admin.")
             account = Account(identity=identity, username=name)
             account.set_unusable_password()
         if not account.is_active:

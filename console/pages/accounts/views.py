@@ -79,7 +79,7 @@ def password(request: HttpRequest) -> HttpResponse:
     if request.method == "POST":
         errors = _change_password(request)
         if not errors:
-            messages.success(request, "Your password is changed.")
+            messages.success(request, "Password changed.")
             return redirect("home")
     context = {
         "title": "Change password",
@@ -98,10 +98,10 @@ def _change_password(request: HttpRequest) -> dict[str, list[str]]:
     except sign_in_attempts.TooManyAttempts as error:
         return {"current": [str(error)]}
     if not account.check_password(request.POST.get("current", "")):
-        return {"current": ["This is not your present password."]}
+        return {"current": ["Your current password is incorrect."]}
     attempt.succeeded()
     if new_password != request.POST.get("again", ""):
-        return {"again": ["The two new passwords differ."]}
+        return {"again": ["The new passwords don't match."]}
     if new_password == request.POST.get("current"):
         return {"new": ["Choose a password that is different from your current one."]}
     try:

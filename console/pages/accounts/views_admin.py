@@ -45,12 +45,12 @@ def account(request: HttpRequest, pk: int) -> HttpResponse:
     if request.method != "POST":
         return _form(request, found, {})
     if found == request.user and not (request.POST.get("is_admin") and _active(request)):
-        text = "You cannot take admin from yourself: another admin has to."
+        text = "You can't remove your own admin access. Ask another admin."
         return _form(request, found, {"is_admin": text})
     found.is_active = _active(request)
     _save_roles(request, found)
     note(request, "change account", found.username, detail=_roles_text(found))
-    messages.success(request, f"Account {found.username} is saved.")
+    messages.success(request, f"Account {found.username} was saved.")
     return redirect("accounts")
 
 
@@ -74,7 +74,7 @@ def _name_errors(username: str) -> dict[str, str]:
     except ValidationError as error:
         return {"username": error.messages[0]}
     if Account.objects.filter(username=username).exists():
-        return {"username": "There is an account with this name."}
+        return {"username": "An account with this name already exists."}
     return {}
 
 

@@ -42,7 +42,7 @@ class Filter:
             try:
                 days[name] = date.fromisoformat(query[name]) if query.get(name) else None
             except ValueError:
-                days[name], problem = None, "A day is written as 2026-01-31."
+                days[name], problem = None, "Enter a date such as 2026-01-31."
         outcome = query.get("outcome", "")
         return cls(
             search_text=query.get("q", "")[:200],

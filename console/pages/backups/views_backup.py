@@ -40,7 +40,7 @@ from console.web.layout import page_context
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Put
 
-CANNOT_OPEN = "This snapshot cannot be opened"
+CANNOT_OPEN = "This snapshot can't be opened"
 
 
 @allow(Role.OPERATOR, "GET", "POST", all_keys=True)
@@ -90,7 +90,12 @@ def _open(request: ConsoleRequest, name: str) -> HttpResponse:
     try:
         job = worker.create(request, Job.Kind.OPEN, open_backup.stages(name))
     except worker.Busy:
-        return plain(request, "Another snapshot is being opened", "One at a time.", 409)
+        return plain(
+            request,
+            "Another snapshot is being opened",
+            "Wait for it to finish, then try again.",
+            409,
+        )
     note(request, "open snapshot", name, cluster=request.cluster)
     runner.launch(job)
     return redirect("job", request.cluster.slug, job.pk)
@@ -112,10 +117,10 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     except (ArchiveError, BadAddress, BackupError, OSError) as error:
         return plain(request, CANNOT_OPEN, f"{error}.", 404)
     if saved is None:
-        text = f"The snapshot holds no key {show(key)}, or has not been opened yet."
-        return plain(request, "There is no such key in it", text, 404)
+        text = f"The snapshot doesn't contain the key {show(key)}, or hasn't been opened yet."
+        return plain(request, "Key not found in the snapshot", text, 404)
     context = page_context("snapshots", show(key)) | {"file": name, "key": key, "saved": saved}
-    operation = f"Looking at the key {show(key)}"
+    operation = f"Reading the key {show(key)}"
     with attempt(operation, **page_context("snapshots")):
         if request.method == "POST":
             return _put(request, saved, base, name, context)

@@ -135,7 +135,7 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     unit = UNITS.get(fields["unit"], 0)
     every = _number(fields["every"], "every", 1, EVERY_MINUTES_MAX // (unit or 1), errors) * unit
     if not unit:
-        errors["every"] = "Minutes, hours or days."
+        errors["every"] = "Choose minutes, hours or days."
     count = _number(fields["keep_count"], "keep_count", 1, COUNT_MAX, errors)
     days = _number(fields["keep_days"] or "0", "keep_days", 0, COUNT_MAX, errors)
     if is_on and not request.cluster.is_monitored:
@@ -153,7 +153,8 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     action = "schedule snapshots" if schedule.is_on else "stop scheduled snapshots"
     note(request, action, request.cluster.name, detail=detail, cluster=request.cluster)
     messages.success(
-        request, f"Snapshots are saved: {detail}." if schedule.is_on else "No schedule any more."
+        request,
+        f"Snapshots scheduled: {detail}." if schedule.is_on else "Scheduled snapshots are off.",
     )
     return redirect("snapshots", request.cluster.slug)
 
@@ -169,7 +170,7 @@ def _next_due(request: ConsoleRequest, every_minutes: int) -> datetime:
 def _number(text: str, name: str, minimum: int, maximum: int, errors: dict[str, str]) -> int:
     if text.isascii() and text.isdigit() and len(text) < 9 and minimum <= int(text) <= maximum:
         return int(text)
-    errors[name] = f"A whole number from {minimum} to {maximum}."
+    errors[name] = f"Enter a whole number from {minimum} to {maximum}."
     return 0
 
 
@@ -180,8 +181,8 @@ def save_snapshot(request: ConsoleRequest) -> HttpResponse:
     try:
         job = start_snapshot(request.cluster, request.user, address=address)
     except worker.Busy:
-        text = "One snapshot a cluster at a time. Look at it on the maintenance page."
-        return plain(request, "A snapshot is being saved already", text, 409)
+        text = "Wait for it to finish. You can follow its progress under Maintenance."
+        return plain(request, "A snapshot is already in progress", text, 409)
     return redirect("job", request.cluster.slug, job.pk)
 
 
@@ -191,7 +192,9 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     health = sampler.snapshot(request.cluster).health
     member = snapshot_job.source(health, request.POST.get("member", ""))
     if member is None:
-        return plain(request, "No such member", "It does not answer, or is not there.", 409)
+        return plain(
+            request, "Member not available", "The member isn't responding or doesn't exist.", 409
+        )
     with attempt("Downloading a snapshot", **page_context("snapshots")):
         stream = SnapshotStream(request.reader, member)
     name = f"{request.cluster.slug}-{now():%Y%m%dT%H%M%SZ}-rev{stream.revision}.db"
@@ -213,7 +216,7 @@ def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
     """Send a saved snapshot to the browser."""
     saved = Snapshot.objects.filter(cluster=request.cluster, pk=snapshot).first()
     if saved is None or not _file_exists(saved):
-        raise Http404("There is no such snapshot, or its file is gone.")
+        raise Http404("The snapshot or its file was not found.")
     path = snapshot_job.archive().path(saved.file)
     row = start_row(request, "download saved snapshot", saved.file)
 

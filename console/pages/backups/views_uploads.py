@@ -23,8 +23,8 @@ from console.web.errors import plain
 from console.web.key_urls import page_url
 from console.web.layout import page_context
 
-NO_FILE = "No backup was sent"
-NOT_STORED = "The backup could not be kept"
+NO_FILE = "No backup was uploaded"
+NOT_STORED = "The backup couldn't be saved"
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
@@ -39,7 +39,7 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
         return plain(request, NO_FILE, "Choose a file that is not empty.", 422)
     if size_bytes > settings.UPLOAD_BYTES_MAX:
         limit_mib = settings.UPLOAD_BYTES_MAX // 2**20
-        return plain(request, NO_FILE, f"It is larger than {limit_mib} MiB.", 413)
+        return plain(request, NO_FILE, f"The file is larger than {limit_mib} MiB.", 413)
     name = uploads.name_for(upload.name or "", now())
     try:
         _store(request, name, upload, size_bytes)
@@ -50,7 +50,10 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
     try:
         job = worker.create(request, Job.Kind.OPEN, open_backup.stages(name))
     except worker.Busy:
-        messages.info(request, "It is here. Another snapshot is being read: open it after that.")
+        messages.info(
+            request,
+            "Backup uploaded. You can open it once the console has finished reading another snapshot.",
+        )
         return redirect(_browse_url(request, name))
     runner.launch(job)
     return redirect("job", request.cluster.slug, job.pk)
@@ -77,10 +80,10 @@ def remove_upload(request: ConsoleRequest) -> HttpResponse:
     try:
         path = file_of(request.cluster, name)
     except ArchiveError as error:
-        return plain(request, "There is no such backup", f"{error}.", 404)
+        return plain(request, "Backup not found", f"{error}.", 404)
     if not uploads.is_upload(path.name):
-        text = "Only backups that were sent here are removed here; the others go by retention."
-        return plain(request, "This file is not removed here", text, 400)
+        text = "Only uploaded backups can be removed here. Saved snapshots follow the retention settings."
+        return plain(request, "This file can't be removed", text, 400)
     if request.method == "POST":
         backup_index.drop(path)
         archive().remove(f"{request.cluster.snapshot_directory}/{path.name}")

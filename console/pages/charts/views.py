@@ -141,7 +141,7 @@ def draw_charts(
             "Revisions per second", [series.rate(revisions, span.slot_seconds)], span, plain_number
         ),
         geometry.draw(
-            "Applied lag, entries",
+            "Apply lag (entries)",
             series.by_member(slot_samples, span, lambda sample: sample.applied_lag),
             span,
             plain_number,
@@ -169,21 +169,21 @@ def draw_charts(
                     slow["commit"],
                 ),
                 (
-                    "Slowest requests while applied (99th percentile)",
+                    "Slowest request apply time (99th percentile)",
                     lambda sample: sample.apply_ms,
                     [],
                 ),
             )
         ),
         geometry.draw(
-            "Free share of the database file",
+            "Free space in the database file",
             series.by_member(slot_samples, span, series.free_percent),
             span,
             in_percent,
             [(100 * FREE_SHARE_MAX, f"{100 * FREE_SHARE_MAX:.0f} %: fragmented")],
         ),
         geometry.draw(
-            "Members that the console reaches",
+            "Reachable members",
             [series.answering("reached", slot_samples, span)],
             span,
             plain_number,

@@ -51,12 +51,12 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
         }
         help_texts: ClassVar = {
             "endpoints": (
-                "One http:// or https:// address per line. The first that answers is used; "
-                "every one is asked for its status."
+                "One http:// or https:// address per line. The first to respond "
+                "is used; all are checked for status."
             ),
-            "tls_ca": "Empty: the system's own.",
+            "tls_ca": "Leave empty to use the system's CA certificates.",
             "tls_server_name": (
-                "The name in the members' certificates, where it is not the host's."
+                "The name in the members' certificates, if it differs from the host name."
             ),
         }
 
@@ -73,7 +73,9 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
             except ValueError as error:
                 raise forms.ValidationError(str(error)) from None
         if len({text.startswith("https://") for text in checked}) > 1:
-            raise forms.ValidationError("Either all endpoints are https:// or none is.")
+            raise forms.ValidationError(
+                "Use the same scheme for all endpoints: http:// or https://."
+            )
         return "\n".join(dict.fromkeys(checked))
 
     def clean_name(self) -> str:
@@ -81,7 +83,7 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
         confirm dangerous actions."""
         name: str = self.cleaned_data["name"]
         if show(name.encode()) != name.replace("\\", "\\\\"):
-            raise forms.ValidationError("A part of this name cannot be seen: write it without.")
+            raise forms.ValidationError("Remove the invisible characters from this name.")
         return name
 
     def clean(self) -> dict[str, Any]:
@@ -89,11 +91,11 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
         if self._password_target_changed(data):
             self.add_error(
                 "etcd_password",
-                "Type the password again, or forget it: the stored one is only sent to the"
-                " addresses, and with the TLS settings, that it was entered for.",
+                "Enter the password again, or remove it. A stored password"
+                " can't be reused after the endpoints or TLS settings change.",
             )
         if bool(data.get("tls_certificate")) != self._has_key(data):
-            self.add_error("tls_certificate", "A client certificate and its key go together.")
+            self.add_error("tls_certificate", "Enter both the client certificate and its key.")
         return data
 
     def _password_target_changed(self, data: dict[str, Any]) -> bool:

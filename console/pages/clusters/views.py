@@ -87,7 +87,7 @@ def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
             cluster=cluster,
             detail=_audit_detail(cluster),
         )
-        messages.success(request, f"Connection {cluster.name} is saved.")
+        messages.success(request, f"Connection {cluster.name} was saved.")
         return redirect(next_path(request) or "clusters")
     return _form(request, form, Cluster.objects.get(pk=existing.pk))
 
@@ -99,7 +99,7 @@ def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     if request.method == "POST":
         note(request, "remove connection", cluster.name, detail=_audit_detail(cluster))
         cluster.delete()
-        messages.success(request, f"Connection {cluster.name} is removed.")
+        messages.success(request, f"Connection {cluster.name} was removed.")
         return redirect("clusters")
     directory = settings.SNAPSHOT_DIR / cluster.snapshot_directory
     context = {

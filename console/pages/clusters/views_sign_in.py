@@ -28,7 +28,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     if request.method != "POST":
         return _form(request, name, next_url)
     if not name:
-        return _form(request, name, next_url, "A name is needed.", 422)
+        return _form(request, name, next_url, "Enter a name.", 422)
     # Throttle attempts, so that the console can't be used to guess passwords. They are counted per
     # console account, so that one account can't lock out the others.
     try:
@@ -45,7 +45,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         return cluster_error(request, error, "Signing in to etcd")
     except ClusterError as error:
         note(request, "sign in to etcd", name, outcome=Outcome.REFUSED, cluster=cluster)
-        text = f"{cluster.name} refused: {error.message.removeprefix('etcdserver: ')}."
+        text = f"{cluster.name} rejected the sign-in: {error.message.removeprefix('etcdserver: ')}."
         return _form(request, name, next_url, text, 401)
     attempt.succeeded()
     remember(request.session, cluster, credentials)

@@ -110,10 +110,10 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
             row.target = granted.id_hex
     except ClusterError as error:
         if error.code == "FAILED_PRECONDITION":
-            errors = {"id": "There is a lease with this id already."}
+            errors = {"id": "A lease with this ID already exists."}
             return render(request, "leases/grant.html", page | {"errors": errors}, status=422)
         return form_again(request, "leases/grant.html", error, page)
-    minimum_note = f", the least this cluster grants, instead of {seconds}"
+    minimum_note = f", this cluster's minimum, instead of {seconds}"
     text = f"Granted lease {granted.id_hex} for {granted.granted_seconds} s"
     messages.success(
         request, text + (minimum_note if granted.granted_seconds > seconds else "") + "."
@@ -126,7 +126,7 @@ def _parse_grant_form(ttl: str, id_text: str) -> tuple[int, int, dict[str, str]]
     seconds = number = 0
     seconds = parse_seconds(ttl)
     if not 1 <= seconds <= TTL_SECONDS_MAX:
-        errors["ttl"] = "Seconds from 1 to 9 000 000 000, or for example 10m, 2h, 1d."
+        errors["ttl"] = "Enter 1 to 9,000,000,000 seconds, or a duration such as 10m, 2h or 1d."
     if id_text:
         try:
             number = lease_id(id_text)
@@ -147,10 +147,10 @@ def keep_alive(request: WriteRequest, lease: str) -> HttpResponse:
         row.outcome = Outcome.FAILED if renewed.is_gone else Outcome.DONE
         row.detail = "the lease has ended" if renewed.is_gone else ""
     if renewed.is_gone:
-        messages.error(request, f"Lease {number:x} has ended: it cannot be kept alive.")
+        messages.error(request, f"Lease {number:x} has ended and can't be renewed.")
     else:
         messages.success(
-            request, f"Lease {number:x} lives for another {renewed.remaining_seconds} s."
+            request, f"Lease {number:x} was renewed and expires in {renewed.remaining_seconds} s."
         )
     return redirect("lease", request.cluster.slug, f"{number:x}")
 
@@ -182,7 +182,7 @@ def _revoke(request: WriteRequest, lease_time: LeaseTime) -> HttpResponse:
         row.detail = f"with {len(lease_time.keys)} keys"
         row.revision_after = request.writer.revoke_lease(lease_time.id)
     count = len(lease_time.keys)
-    deleted_text = f" {count} key{'s' if count != 1 else ''} went with it" if count else ""
+    deleted_text = f" {count} key{'s' if count != 1 else ''} deleted" if count else ""
     revision_text = f" at revision {row.revision_after}" if count else ""
     messages.success(
         request,

@@ -28,7 +28,7 @@ def locks(request: ConsoleRequest) -> HttpResponse:
     try:
         held_locks = locks_of(request.reader, bytes_of(page["prefix"]))
     except BadAddress as error:
-        return plain(request, "This address names no prefix", str(error), 400)
+        return plain(request, "Invalid prefix", str(error), 400)
     except TooManyLeases:
         return render(request, "leases/locks.html", page | {"needs_prefix": True})
     except ClusterError as error:

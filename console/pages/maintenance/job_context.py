@@ -30,7 +30,7 @@ LEVELS = {
 RESULTS: dict[str, tuple[str, str]] = {
     Job.Kind.SIZES: ("Storage by prefix", "sizes"),
     Job.Kind.SNAPSHOT: ("All snapshots", "snapshots"),
-    Job.Kind.OPEN: ("Look into it", "browse_snapshot"),
+    Job.Kind.OPEN: ("Browse", "browse_snapshot"),
     # These jobs have separate pages (transfer/views_job.py).
     Job.Kind.COMPARE: ("", ""),
     Job.Kind.IMPORT: ("", ""),

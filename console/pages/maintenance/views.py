@@ -99,15 +99,15 @@ def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
     if was_running:
         note(request, "abort job", f"job {found.pk}", cluster=request.cluster)
         is_scan = found.kind in READS_ONLY
-        when = "in a moment" if is_scan else "after the member it is at"
+        when = "in a moment" if is_scan else "after the current member"
         messages.info(request, f"The job stops {when}.")
     else:
-        messages.info(request, f"Job {found.pk} had ended before: nothing to abort.")
+        messages.info(request, f"Job {found.pk} has already ended.")
     return redirect("job", request.cluster.slug, found.pk)
 
 
 def job_of(request: ConsoleRequest, pk: int) -> Job:
     found = visible_jobs(request.cluster, request.user).filter(pk=pk).first()
     if found is None:
-        raise Http404("There is no such job on this cluster.")
+        raise Http404("This job was not found on this cluster.")
     return found

@@ -33,7 +33,7 @@ def disarm(request: WriteRequest) -> HttpResponse:
     health = sampler.snapshot(request.cluster).health
     alarm = next((a for a in health.alarms if (a.kind, a.hex_id) == kind_and_member), None)
     if alarm is None or alarm.kind not in MEANINGS:
-        return plain(request, "No such alarm", "It is not raised, or not any more.", 400)
+        return plain(request, "Alarm not found", "This alarm isn't active.", 400)
     checks = _checks(request, alarm, health)
     failed = any(check.level == "danger" for check in checks)
     errors: dict[str, str] = {}
@@ -41,7 +41,9 @@ def disarm(request: WriteRequest) -> HttpResponse:
         if not is_confirmed(request):
             errors["confirm"] = WRONG_NAME
         if failed and "anyway" not in params:
-            errors["anyway"] = "A check fails: nothing was done. Repair it, or tick the box."
+            errors["anyway"] = (
+                "A check failed, so nothing was changed. Fix the problem, or select the checkbox to continue."
+            )
         if params.get("step") == "start" and not errors:
             return _disarm(request, alarm, checks)
         errors.setdefault("step", "Nothing was disarmed.")
@@ -75,7 +77,9 @@ def _disarm(request: WriteRequest, alarm: Alarm, checks: list[Check]) -> HttpRes
     ):
         was_raised = maintenance.disarm(request.writer, alarm.kind, alarm.member_id)
         text = [f"{check.name}: {check.description}" for check in checks if check.level != "ok"]
-        row.detail = "; ".join(text if was_raised else ["it was not raised any more"])
-    messages.success(request, f"Disarmed {target}." if was_raised else f"{target} was gone before.")
+        row.detail = "; ".join(text if was_raised else ["it was no longer active"])
+    messages.success(
+        request, f"Disarmed {target}." if was_raised else f"{target} was already cleared."
+    )
     sampler.forget(request.cluster)
     return redirect("maintenance", request.cluster.slug)

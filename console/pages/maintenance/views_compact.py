@@ -92,9 +92,9 @@ def _revision(text: str, newest: int, compacted: int, errors: dict[str, str]) ->
         return int(text)
     is_fully_compacted = newest <= compacted
     errors["revision"] = (
-        "Everything up to the newest revision is compacted already."
+        "The history is already compacted up to the latest revision."
         if is_fully_compacted
-        else f"A revision from {compacted + 1} to {newest}."
+        else f"Enter a revision from {compacted + 1} to {newest}."
     )
     return 0
 

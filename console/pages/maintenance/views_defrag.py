@@ -34,10 +34,12 @@ def defragment(request: WriteRequest) -> HttpResponse:
     member_id = request.POST.get("member") or request.GET.get("member", "")
     row = next((r for r in health.rows if member_id and r.member.hex_id == member_id), None)
     if row is None:
-        return plain(request, "No such member", "The address names no member of this cluster.", 400)
+        return plain(
+            request, "Member not available", "This member was not found in the cluster.", 400
+        )
     if row.member.status is None:
-        text = f"{row.member.label} does not answer: {row.member.failure or row.state}."
-        return plain(request, "This member cannot be defragmented now", text, 409)
+        text = f"{row.member.label} isn't responding: {row.member.failure or row.state}."
+        return plain(request, "This member can't be defragmented right now", text, 409)
     if request.method == "POST":
         if request.POST.get("step") == "start" and is_confirmed(request):
             return _start(request, Job.Kind.DEFRAGMENT, [row], 0)
@@ -83,7 +85,7 @@ def _threshold(request: ConsoleRequest, errors: dict[str, str]) -> int:
     if not text:
         return FRAGMENTED_PERCENT
     if not text.isascii() or not text.isdigit() or int(text) > 100:
-        errors["threshold"] = "A whole number from 0 to 100."
+        errors["threshold"] = "Enter a whole number from 0 to 100."
         return FRAGMENTED_PERCENT
     return int(text)
 
@@ -119,7 +121,7 @@ def _start(
         steps = steps_of([row.member for row in rows])
         job = worker.create(request, kind, steps, threshold_percent=threshold)
     except worker.Busy:
-        text = "One job a cluster at a time. Look at it on the maintenance page."
-        return plain(request, "Another job runs on this cluster", text, 409)
+        text = "Wait for it to finish. You can follow its progress under Maintenance."
+        return plain(request, "Another job is running on this cluster", text, 409)
     runner.launch(job)
     return redirect("job", request.cluster.slug, job.pk)

@@ -51,7 +51,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES)
     running = scans.filter(state=Job.State.RUNNING).first()
     last_scan = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
-    context = page_context("maintenance", "Why is my database big") | {
+    context = page_context("maintenance", "Storage by prefix") | {
         "running": running,
         "scan": last_scan,
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),
@@ -65,8 +65,8 @@ def _start(request: ConsoleRequest) -> HttpResponse:
     try:
         job = worker.create(request, Job.Kind.SIZES, stages())
     except worker.Busy:
-        text = "One scan a cluster at a time. Look at it on the maintenance page."
-        return plain(request, "A scan runs already", text, 409)
+        text = "Wait for it to finish. You can follow its progress under Maintenance."
+        return plain(request, "A scan is already running", text, 409)
     note(request, "scan sizes", f"job {job.pk}", cluster=request.cluster)
     runner.launch(job)
     return redirect("job", request.cluster.slug, job.pk)
@@ -166,5 +166,5 @@ def _action(request: ConsoleRequest, action: str, prefix: bytes) -> tuple[str, s
     if action == "defragment_all":
         return "Plan a defragmentation", reverse("defragment_all", args=[slug])
     if action == "keys":
-        return "Look at the keys", list_url(request.cluster, prefix)
+        return "View keys", list_url(request.cluster, prefix)
     return "", ""

@@ -48,8 +48,8 @@ def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse
 
 
 def no_such_member(request: ConsoleRequest) -> HttpResponse:
-    text = "The address names no member of this cluster. It may have been removed."
-    return plain(request, "No such member", text, 404)
+    text = "This member was not found in the cluster. It may have been removed."
+    return plain(request, "Member not available", text, 404)
 
 
 def value(request: ConsoleRequest, name: str, characters_max: int = NAME_CHARACTERS_MAX) -> str:

@@ -46,7 +46,7 @@ def live_context(request: ConsoleRequest) -> dict[str, Any]:
         "may_act": may_act,
         "why_not": "The connection is read-only"
         if request.cluster.is_read_only
-        else "This needs the role operator",
+        else "Requires the operator role",
     }
 
 

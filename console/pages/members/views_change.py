@@ -34,12 +34,12 @@ from console.web.key_urls import query_url
 from console.web.layout import page_context
 from kvserver.client.diagnosis import Health, MemberHealth
 
-NOT_MET = "Nothing was changed: a check is not met."
+NOT_MET = "A check failed, so nothing was changed."
 OUTCOME_UNKNOWN = (
-    "It is not known whether this was done: it was sent, and no answer came ({}). Look at the "
-    "members before you send it again."
+    "The outcome is unknown: the request was sent, but there was no response ({}). "
+    "Check the members before you try again."
 )
-NO_REASON = "A reason is needed: it stands in the audit."
+NO_REASON = "Enter a reason for the audit log."
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -104,7 +104,7 @@ def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> 
 
     def apply() -> HttpResponse:
         membership.promote(request.writer, member)
-        messages.success(request, f"{member.label} votes now.")
+        messages.success(request, f"{member.label} is now a voter.")
         return redirect(forms.back(request))
 
     return page.respond("promote member", f"{member.label} {member.hex_id}", apply)
@@ -132,7 +132,7 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 
     def apply() -> HttpResponse:
         membership.update(request.writer, member, urls)
-        messages.success(request, f"{member.label} is dialled at {', '.join(urls)} now.")
+        messages.success(request, f"{member.label} now has the peer addresses {', '.join(urls)}.")
         return redirect(forms.back(request))
 
     return page.respond("update member", f"{member.label} {' '.join(urls)}", apply)
@@ -157,7 +157,7 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 
     def apply() -> HttpResponse:
         membership.remove(request.writer, member, _removal_endpoint(health, row))
-        messages.success(request, f"{member.label} is no member any more.")
+        messages.success(request, f"{member.label} was removed from the cluster.")
         return redirect(forms.back(request))
 
     return page.respond("remove member", f"{member.label} {member.hex_id}", apply)
@@ -183,16 +183,16 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
         "move",
         plan_move(health, row),
         row=row,
-        title=f"Move the leadership to {member.label}",
+        title=f"Transfer leadership to {member.label}",
         heading=f"Make {member.label} the leader?",
         verb=f"Make {member.label} the leader",
         command=at_leader.line("move-leader", member.id),
     )
 
     def apply() -> HttpResponse:
-        assert leader is not None, "a check that is required"
+        assert leader is not None, "a required check"
         membership.move_leader(request.writer, leader, member)
-        messages.success(request, f"{member.label} leads now.")
+        messages.success(request, f"{member.label} is now the leader.")
         return redirect(forms.back(request))
 
     return page.respond("move leader", f"{leader.label if leader else ''} → {member.label}", apply)
@@ -268,7 +268,9 @@ class ChangePage:
             if type(error) is not ClusterError:
                 raise
             # The server has refused the request: show its message next to the checks.
-            self._errors["checks"] = f"The cluster refused ({error.code}): {error.message}"
+            self._errors["checks"] = (
+                f"The cluster rejected the request ({error.code}): {error.message}"
+            )
             return self._show()
         finally:
             sampler.forget(request.cluster)

@@ -101,7 +101,7 @@ def end_client(request: WriteRequest) -> HttpResponse:
     address, watch = request.GET.get("address", ""), request.GET.get("watch", "")
     stream_id, _, watch_id = watch.partition("/")
     if not address or (watch and not (stream_id.isdecimal() and watch_id.isdecimal())):
-        return plain(request, "This address names no client", "Choose one from the list.", 400)
+        return plain(request, "Invalid client address", "Choose one from the list.", 400)
     arguments = (
         ("clients cancel-watch", address, watch) if watch else ("clients disconnect", address)
     )

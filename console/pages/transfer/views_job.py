@@ -42,7 +42,7 @@ def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
         note(request, "stop job", f"job {found.pk}", cluster=request.cluster)
         messages.info(request, "It stops in a moment. What is written stays written.")
     else:
-        messages.info(request, f"Job {found.pk} had ended before: nothing to stop.")
+        messages.info(request, f"Job {found.pk} has already ended.")
     return redirect("key_job", request.cluster.slug, found.pk)
 
 

@@ -36,7 +36,7 @@ class Kind:
 
 
 USER = Kind("user", "It has no role yet.")
-ROLE = Kind("role", "It allows nothing yet.")
+ROLE = Kind("role", "It has no permissions yet.")
 
 Plan = Callable[[str, dict[str, str]], tuple[str, Callable[[], None]]]
 """A function that validates a name, adds to the form's errors, and returns the equivalent command

@@ -33,7 +33,7 @@ def users_context(request: ConsoleRequest, section: str, *titles: str) -> dict[s
     """Return `page_context` plus the account's rights to list and change users and roles."""
     cluster = request.cluster
     is_admin = request.role >= Role.ADMIN
-    reason = "The connection is read-only" if cluster.is_read_only else "This needs the role admin"
+    reason = "The connection is read-only" if cluster.is_read_only else "Requires the admin role"
     return {
         **page_context(section, *titles),
         "may_change": is_admin and not cluster.is_read_only,
@@ -56,7 +56,7 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
         except ClusterError as error:
             if auth.is_absent(error):
                 message = error.message.removeprefix("etcdserver: ")
-                return plain(request, "There is nothing of this name", f"{message}.", 404)
+                return plain(request, "Not found", f"{message}.", 404)
             operation = f"{view.__name__.replace('_', ' ').capitalize()}"
             return cluster_error(request, error, operation)
 
@@ -66,7 +66,9 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
 def refused(request: ConsoleRequest, error: Denied) -> HttpResponse:
     """Render the error page for a user without etcd's root role, with links to pages they can
     use."""
-    context = users_context(request, "users", "You may not see this", "Refused") | {"denied": error}
+    context = users_context(
+        request, "users", "You don't have permission to view this", "Refused"
+    ) | {"denied": error}
     return render(request, "users/refused.html", context, status=403)
 
 
@@ -82,7 +84,7 @@ def text_of(field: str) -> str:
     try:
         return bytes_of(field).decode()
     except UnicodeDecodeError:
-        raise BadAddress("the name is no UTF-8 text") from None
+        raise BadAddress("the name is not valid UTF-8") from None
 
 
 def new_name(field: str, errors: dict[str, str]) -> str:
@@ -93,7 +95,7 @@ def new_name(field: str, errors: dict[str, str]) -> str:
         errors["name"] = sentence(error)
         return name
     if not name:
-        errors["name"] = "A name is needed."
+        errors["name"] = "Enter a name."
     elif len(name.encode()) > NAME_BYTES_MAX:
         errors["name"] = f"At most {NAME_BYTES_MAX} bytes."
     return name
@@ -102,11 +104,11 @@ def new_name(field: str, errors: dict[str, str]) -> str:
 def new_password(request: ConsoleRequest, errors: dict[str, str]) -> str:
     password = request.POST.get("password", "")
     if not password:
-        errors["password"] = "A password is needed."
+        errors["password"] = "Enter a password."
     elif len(password.encode()) > PASSWORD_BYTES_MAX:
-        errors["password"] = f"At most {PASSWORD_BYTES_MAX} bytes: the server takes no more."
+        errors["password"] = f"At most {PASSWORD_BYTES_MAX} bytes are allowed."
     elif password != request.POST.get("again", ""):
-        errors["again"] = "The two passwords are not the same."
+        errors["again"] = "The passwords don't match."
     return password
 
 
@@ -114,7 +116,7 @@ def permission_of(fields: Any, errors: dict[str, str]) -> Permission | None:
     """Parse a permission from form fields. If they are invalid, add to `errors` and return None."""
     kind = fields.get("kind", "")
     if kind not in KINDS:
-        errors["kind"] = "Choose what it allows."
+        errors["kind"] = "Choose an access level."
     key_and_end = range_of(fields, errors)
     return Permission(kind, *key_and_end) if key_and_end and not errors else None
 
@@ -132,7 +134,7 @@ def range_of(fields: Any, errors: dict[str, str]) -> tuple[bytes, bytes] | None:
 def refusal(error: ClusterError) -> str:
     """The server's error message, as a sentence."""
     text = error.message.removeprefix("etcdserver: ") or error.code
-    return f"The cluster refused: {text}."
+    return f"The cluster rejected the request: {text}."
 
 
 def directory_of(request: ConsoleRequest) -> Directory:

@@ -194,7 +194,7 @@ def _posted_permission(request: ConsoleRequest) -> Permission:
     permission = Permission(kind, key, end)
     if not key or permission.span.is_empty:
         # Older servers accept such bounds and newer ones reject them (spec/auth.md §4).
-        raise BadAddress("the bounds mean no range")
+        raise BadAddress("the range is not valid")
     return permission
 
 
@@ -211,7 +211,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         if (granted.key, granted.range_end) == key_and_end
     ]
     if not matching:
-        raise BadAddress("the range is none that this role has")
+        raise BadAddress("the role has no permission on this range")
     permission = matching[0]
     command = commands.revoke_permission(ctl(request), name, permission)
     if request.method == "POST":

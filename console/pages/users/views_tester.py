@@ -80,9 +80,9 @@ def tester(request: ConsoleRequest) -> HttpResponse:
     if "shape" not in request.GET:
         return render(request, "users/tester.html", context)
     if not form.user_name:
-        errors["user"] = "Choose whose permission it is about."
+        errors["user"] = "Choose a user."
     if form.verb not in VERBS:
-        errors["verb"] = "Choose what is to be done."
+        errors["verb"] = "Choose an operation."
     key_and_end = range_of(request.GET, errors)
     if key_and_end and not errors:
         context["span"] = span = span_of(*key_and_end)
@@ -124,7 +124,7 @@ def txn_tester(request: ConsoleRequest) -> HttpResponse:
     context = _page_context(request, "txn", user_name, errors) | {"txn_text": text}
     if "txn" in request.GET:
         if not user_name:
-            errors["user"] = "Choose whose permission it is about."
+            errors["user"] = "Choose a user."
         try:
             requirements = requirements_of_txn(text)
         except NotATransaction as error:

@@ -146,7 +146,7 @@ def user_password(request: WriteRequest) -> HttpResponse:
                 auth.change_password(request.writer, name, password)
             if is_own and "keep" in request.POST:
                 _store_password(request, password)
-            messages.success(request, f"Set the password of {show(name.encode())}.")
+            messages.success(request, f"Password changed for {show(name.encode())}.")
             return redirect(USER.page(request, name))
     context = users_context(request, "users", "Set password", show(name.encode()), "Password") | {
         "etcd_user": etcd_user,

@@ -33,7 +33,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
     scope = scope_of(request.GET)
     first, last = (number_of(request.GET.get(name, "")) for name in ("from", "to"))
     if scope.errors:
-        return plain(request, "This address names no export", "; ".join(scope.errors), 400)
+        return plain(request, "Invalid export link", "; ".join(scope.errors), 400)
     newest = max(request.reader.newest_revision(keys) for keys in scope.ranges)
     first, until = max(1, first), min(last or newest, newest)
     scans = [request.reader.scan(keys, start=first, until=until) for keys in scope.ranges]

@@ -60,7 +60,7 @@ def test_cluster_is_added_tested_and_removed_by_keyboard(
     keys.field("Endpoints", served.client_url)
     keys.to("checkbox", "Read-only")
     keys.press("Space")
-    keys.button("Test the connection")
+    keys.button("Test connection")
     expect(page.locator("#probe")).to_contain_text("answers")
     keys.button("Add cluster")
     expect(page.locator(".toast")).to_contain_text("by keys")
@@ -419,5 +419,5 @@ def test_skip_link_palette_shortcuts_help_and_theme_work_by_keyboard(
     expect(page.locator("html")).to_have_attribute("data-theme", "light")
     keys.menu("Theme")
     with page.expect_response("**/theme"):
-        keys.button("As the system")
+        keys.button("System")
     expect(page.locator("html")).not_to_have_attribute("data-theme", "light")

@@ -83,7 +83,7 @@ def test_writes_succeed_while_all_members_are_defragmented(tab: Visit, store, th
     with BackgroundWriter(store) as writer:
         tab.open(MAINTENANCE_URL)
         page.get_by_role("link", name="Defragment all members").click()
-        page.get_by_label("Skip members with less free").fill("0")
+        page.get_by_label("Skip members with free space").fill("0")
         before = writer.written
         page.get_by_role("button", name="Defragment all members").click()
         expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
@@ -181,7 +181,7 @@ def test_size_scan_explains_a_large_database(tab: Visit, store) -> None:
     expect(page.locator("#prefixes")).to_contain_text("/big/hot/")
     expect(page.locator(".findings")).to_contain_text("is rewritten often")
     tab.assert_accessible_in_all_layouts()
-    page.get_by_role("navigation", name="Depth of prefixes").get_by_role("link", name="1").click()
+    page.get_by_role("navigation", name="Prefix depth").get_by_role("link", name="1").click()
     expect(page.locator("#prefixes")).not_to_contain_text("/big/hot/")
     page.get_by_role("link", name="Plan a compaction").first.click()
     expect(page.locator("h1")).to_have_text("Compact existing cluster")
@@ -221,10 +221,10 @@ def test_key_is_restored_from_a_snapshot(tab: Visit, store, three) -> None:
     page = tab.page
     save_a_snapshot(tab)
     store.delete(b"/snapshot/key")
-    page.get_by_role("link", name="Look into the snapshot of").first.click()
-    page.get_by_role("button", name="Open the snapshot").click()
+    page.get_by_role("link", name="Browse the snapshot of").first.click()
+    page.get_by_role("button", name="Open snapshot").click()
     expect_job(page)
-    page.get_by_role("link", name="Look into it").click()
+    page.get_by_role("link", name="Browse", exact=True).click()
     page.get_by_role("searchbox", name="Prefix").fill("/snapshot/")
     page.keyboard.press("Enter")
     expect(page.locator("#kept tbody tr")).to_have_count(1)

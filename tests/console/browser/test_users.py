@@ -191,7 +191,7 @@ def as_rita(tab: Visit, three: list[ServerProcess]) -> None:
     tab.open("/clusters/new")
     page.get_by_label("Name", exact=True).fill("ours")
     page.get_by_label("Endpoints").fill(" ".join(server.client_url for server in three))
-    page.get_by_text("Sign-in to etcd").click()
+    page.get_by_text("etcd credentials").click()
     page.get_by_label("Ask each person for their own etcd user").check()
     page.get_by_role("button", name="Add cluster").click()
     expect(page.locator("input#user")).to_be_focused()

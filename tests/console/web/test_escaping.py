@@ -133,7 +133,7 @@ def test_cluster_names_with_invisible_characters_are_rejected(
     for name in ("\u202eeno", "a\x07b", "\u200b"):
         answer = as_admin.post(reverse("new_cluster"), {"name": name, **fields})
         assert answer.status_code == 422
-        assert "cannot be seen" in answer.text
+        assert "invisible characters" in answer.text
     answer = as_admin.post(reverse("new_cluster"), {"name": "<script>alert(1)", **fields})
     assert answer.status_code == 302
     slug = Cluster.objects.exclude(slug="one").get().slug

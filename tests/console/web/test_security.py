@@ -113,7 +113,7 @@ def test_secrets_of_a_connection_are_encrypted_and_never_shown(
         ("http://h:99999", "the port is not a number"),
         ("http://h:1/path", "only scheme, host and port"),
         ("http://u:p@h:1", "only scheme, host and port"),
-        ("http://h:1 https://h:2", "Either all endpoints are https"),
+        ("http://h:1 https://h:2", "Use the same scheme"),
         ("", "required"),
     ],
 )

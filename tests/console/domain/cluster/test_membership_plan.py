@@ -34,10 +34,10 @@ def unmet(plan) -> list[str]:
     [
         (Quorum(1, 1), 1, 0, "the next failure stops the cluster"),
         (Quorum(2, 2), 2, 0, "the next failure stops writes"),
-        (Quorum(3, 3), 2, 1, "the next failure is survived, and the one after it stops writes"),
+        (Quorum(3, 3), 2, 1, "tolerates 1 failure"),
         (Quorum(3, 2), 2, 0, "the next failure stops writes"),
-        (Quorum(3, 1), 2, -1, "too few voters are known to run"),
-        (Quorum(5, 5), 3, 2, "the next failure is survived, and 1 more after it"),
+        (Quorum(3, 1), 2, -1, "too few voters are known to be running"),
+        (Quorum(5, 5), 3, 2, "tolerates 2 failures"),
     ],
 )
 def test_quorum_depends_on_the_number_of_voters(
@@ -148,14 +148,14 @@ def test_only_healthy_voters_can_become_leader() -> None:
 @pytest.mark.parametrize(
     ("urls", "why"),
     [
-        ([], "One address per line"),
+        ([], "one address per line"),
         (["http://h:2380", "https://[::1]:2380"], ""),
-        (["h:2380"], "does not begin with"),
+        (["h:2380"], "must start with"),
         (["http://h"], "has no port"),
         (["http://h:99999"], "is not a valid address"),
         (["http://h:1/path"], "host and port only"),
         (["http://u@h:1"], "host and port only"),
-        (["ftp://h:1"], "does not begin with"),
+        (["ftp://h:1"], "must start with"),
     ],
 )
 def test_invalid_peer_urls_are_rejected_with_a_reason(urls: list[str], why: str) -> None:

@@ -79,7 +79,7 @@ def test_sso_user_without_a_role_is_rejected_and_audited() -> None:
 def test_sso_does_not_take_over_an_account_with_a_password() -> None:
     local_account = Account.objects.create("bob", "a long password", is_admin=True)
     response = sign_in("bob")
-    assert response.status_code == 403 and "another account" in response.text
+    assert response.status_code == 403 and "already exists" in response.text
     local_account.refresh_from_db()
     assert local_account.is_admin and not local_account.identity
 
@@ -121,7 +121,7 @@ def test_sso_callback_without_a_started_sign_in_is_rejected() -> None:
 def test_unreachable_sso_provider_is_reported(settings: Any) -> None:
     settings.OIDC_ISSUER = "http://127.0.0.1:1"
     response = Browser().get(reverse("sso_start"))
-    assert response.status_code == 502 and "does not answer" in response.text
+    assert response.status_code == 502 and "t responding" in response.text
 
 
 def test_highest_role_of_a_users_groups_applies() -> None:

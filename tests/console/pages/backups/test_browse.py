@@ -243,7 +243,7 @@ def test_job_that_opens_a_backup_ends_on_abort_or_console_restart(
     job = jobs.create_for(cluster, olga, Job.Kind.OPEN, open_job.stages("x.db"))
     work.execute(job.pk, open_job.Dependencies(read_and_abort))
     job.refresh_from_db()
-    assert (job.state, job.detail) == ("aborted", "Stopped as asked.")
+    assert (job.state, job.detail) == ("aborted", "Stopped by request.")
     assert not index_path(path).exists()
     job = jobs.create_for(cluster, olga, Job.Kind.OPEN, open_job.stages("x.db"))
     job.steps[0]["state"] = "running"

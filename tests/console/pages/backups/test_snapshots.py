@@ -241,7 +241,7 @@ def test_snapshot_job_can_be_aborted(cluster, olga, directory, monkeypatch) -> N
     monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
     stream = FakeStream([b"a" * 60, lambda: Job.objects.update(abort_asked=True), b"b" * 40])
     job = save(cluster, olga, stream)
-    assert (job.state, job.detail) == ("aborted", "Stopped as asked.")
+    assert (job.state, job.detail) == ("aborted", "Stopped by request.")
     assert job.steps[0]["state"] == "aborted"
     assert files(directory) == []
     assert stream.is_cancelled

@@ -233,7 +233,7 @@ def test_rewind_and_range_deletion_in_production_require_the_cluster_name(
     store.put(prefix + b"a", b"w")
     for view, more in (("rewind", {"to": str(old)}), ("delete_range", {})):
         page = as_editor.get(url(view), {"prefix": show(prefix), **more}).text
-        assert "marked production" in page
+        assert "a production cluster" in page
         for typed in ("", "other"):
             fields = {**hidden(page), "step": "start", "confirm": typed}
             assert as_editor.post(url(view), fields).status_code == 422

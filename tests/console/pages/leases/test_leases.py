@@ -106,10 +106,10 @@ def test_granted_ttl_above_the_requested_one_is_shown(as_editor) -> None:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"ttl": "0"}, "Seconds from 1"),
-        ({"ttl": "-5"}, "Seconds from 1"),
-        ({"ttl": "9000000001"}, "Seconds from 1"),
-        ({"ttl": "x"}, "Seconds from 1"),
+        ({"ttl": "0"}, "Enter 1 to"),
+        ({"ttl": "-5"}, "Enter 1 to"),
+        ({"ttl": "9000000001"}, "Enter 1 to"),
+        ({"ttl": "x"}, "Enter 1 to"),
         ({"ttl": "60", "id": "zz"}, "hexadecimal"),
     ],
 )

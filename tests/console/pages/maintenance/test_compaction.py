@@ -105,7 +105,7 @@ def test_compaction_in_production_requires_the_cluster_name(
     form = {"step": "start", "revision": revision, "confirm": "two"}
     response = as_operator.post(url, form)
     assert response.status_code == 422
-    assert "nothing was done" in response.text
+    assert "Nothing was changed" in response.text
     assert not AuditRow.objects.exists()
     assert as_operator.post(url, form | {"confirm": "one"}).status_code == 302
 

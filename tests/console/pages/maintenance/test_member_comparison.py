@@ -189,7 +189,7 @@ def test_key_comparison_shows_every_member_even_if_one_is_down(olga, three, pref
 @pytest.mark.processes
 def test_key_comparison_explains_an_empty_invalid_or_nonexistent_key(olga, three) -> None:
     url = reverse("compare_key", args=["three"])
-    assert "Which key?" in olga.get(url).text
+    assert "Enter a key" in olga.get(url).text
     assert olga.get(url, {"key": "\\xzz"}).status_code == 400
     text = olga.get(url, {"key": "/nothing/here"}).text
     assert cell(text, "Key") == ["does not exist"] * 9

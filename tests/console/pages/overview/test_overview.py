@@ -219,7 +219,7 @@ def test_data_pages_explain_that_the_cluster_is_unreachable(dead_cluster: Cluste
     for page in DATA_PAGES:
         response = browser.get(f"/c/dead/{page.format(revision=2)}")
         text = plain(response.text)
-        is_found = response.status_code == 503 and "The cluster does not respond" in text
+        is_found = response.status_code == 503 and "t responding" in text
         # The palette works without the cluster.
         assert is_found or page.startswith("go"), page
 
