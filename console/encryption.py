@@ -30,7 +30,8 @@ def decrypt(stored: str) -> str:
         return _fernet().decrypt(stored.encode()).decode()
     except InvalidToken:
         raise SecretLost(
-            "a stored secret was encrypted with a different key: enter it again in the connection settings"
+            "a stored secret was encrypted with a different key: enter "
+            "it again in the connection settings"
         ) from None
 
 

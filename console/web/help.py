@@ -29,7 +29,8 @@ AREAS: dict[str, tuple[str, ...]] = {
     ),
     "locks": (
         "Each client that joins a lock or election through an etcd client library creates "
-        "a key with its lease. The oldest key holds the lock; when its lease ends, the next one follows.",
+        "a key with its lease. The oldest key holds the lock; when "
+        "its lease ends, the next one follows.",
     ),
     "leases": (
         "A lease is a countdown that a client keeps renewing. When it expires or is revoked, all "
@@ -73,7 +74,8 @@ AREAS: dict[str, tuple[str, ...]] = {
     ),
     "accounts": (
         "Console accounts and their roles for each cluster. Viewers can read "
-        "and watch. Editors can also change keys and leases, operators can also manage the cluster, "
+        "and watch. Editors can also change keys and leases, "
+        "operators can also manage the cluster, "
         "and admins can also manage its users.",
     ),
     "palette": (

@@ -339,7 +339,8 @@ def _check_quorum(
         summary = f"{cause} response from {missing}. {effect}"
         advice = (
             f"Check {missing}: start stopped members, and repair the network to running ones. "
-            "Only if a majority is permanently lost, continue with the data of a remaining member or "
+            "Only if a majority is permanently lost, continue with "
+            "the data of a remaining member or "
             "restore a backup."
         )
         return Finding("quorum-lost", Severity.DANGER, title, summary, advice)

@@ -330,7 +330,10 @@ def _leadership(health: Health) -> list[Check]:
 
 
 def _no_quorum_text(count: Quorum) -> str:
-    return f"Only {count.up} of {count.voters} voters are known to be running; {count.needed} are required"
+    return (
+        f"Only {count.up} of {count.voters} voters are known to be "
+        f"running; {count.needed} are required"
+    )
 
 
 def _synced_percent(health: Health, row: MemberHealth) -> int:

@@ -123,7 +123,10 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     if len({result.compacted for result in answered}) > 1:
         return (
             "warn",
-            "The members are compacted to different revisions, so their hashes can't be compared yet.",
+            (
+                "The members are compacted to different revisions, so "
+                "their hashes can't be compared yet."
+            ),
         )
     if len({result.hash for result in answered}) > 1:
         return "danger", "The members hold different data."

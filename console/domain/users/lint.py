@@ -143,7 +143,10 @@ def _of_roles(directory: Directory) -> Iterator[Finding]:
                 yield Finding("root-permissions", NOTE, what, "Revoke them.", role=role.name)
             continue
         if role.name.lower() in GUESTS:
-            what = f"Clients that don't sign in don't get the role {name}. Only etcd v2 worked that way."
+            what = (
+                f"Clients that don't sign in don't get the role {name}. "
+                "Only etcd v2 worked that way."
+            )
             remedy = "Delete it unless users need it."
             yield Finding("guest", WARN, what, remedy, role=role.name)
         if decide([role], WRITE, EVERYTHING).is_allowed:

@@ -52,7 +52,10 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
     except worker.Busy:
         messages.info(
             request,
-            "Backup uploaded. You can open it once the console has finished reading another snapshot.",
+            (
+                "Backup uploaded. You can open it once the console has "
+                "finished reading another snapshot."
+            ),
         )
         return redirect(_browse_url(request, name))
     runner.launch(job)
@@ -82,7 +85,10 @@ def remove_upload(request: ConsoleRequest) -> HttpResponse:
     except ArchiveError as error:
         return plain(request, "Backup not found", f"{error}.", 404)
     if not uploads.is_upload(path.name):
-        text = "Only uploaded backups can be removed here. Saved snapshots follow the retention settings."
+        text = (
+            "Only uploaded backups can be removed here. Saved snapshots "
+            "follow the retention settings."
+        )
         return plain(request, "This file can't be removed", text, 400)
     if request.method == "POST":
         backup_index.drop(path)

@@ -42,7 +42,8 @@ def disarm(request: WriteRequest) -> HttpResponse:
             errors["confirm"] = WRONG_NAME
         if failed and "anyway" not in params:
             errors["anyway"] = (
-                "A check failed, so nothing was changed. Fix the problem, or select the checkbox to continue."
+                "A check failed, so nothing was changed. Fix the problem, "
+                "or select the checkbox to continue."
             )
         if params.get("step") == "start" and not errors:
             return _disarm(request, alarm, checks)

@@ -298,7 +298,7 @@ def test_read_only_connection_cannot_change_members(as_operator, cluster, three)
     member_id = next(iter(ids(three).values()))
     response = as_operator.post(page("remove_member"), {"member": member_id, "reason": "x"})
     assert response.status_code == 403
-    assert "remove…" not in as_operator.get(page("members")).text
+    assert "Remove…" not in as_operator.get(page("members")).text
 
 
 def test_member_pages_ignore_an_external_next_url(as_operator, three) -> None:

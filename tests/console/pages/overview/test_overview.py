@@ -311,6 +311,7 @@ def test_operations_pages_explain_that_the_cluster_is_unreachable(dead_cluster: 
             w in text
             for w in (
                 "does not respond",
+                "isn't responding",
                 "does not answer",
                 "No member",
                 "No voting member",
