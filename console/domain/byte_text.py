@@ -53,7 +53,7 @@ def parse(text: str) -> bytes:
         parts.append(text[end : found.start()].encode())
         end = found.end()
         if found[3]:
-            raise ValueError(r"a backslash is written \\, a byte \xNN")
+            raise ValueError(r"enter a backslash as \\ and a byte as \xNN")
         parts.append(bytes([int(found[1], 16)]) if found[1] else b"\\")
     parts.append(text[end:].encode())
     return b"".join(parts)

@@ -25,7 +25,7 @@ WAIT_SECONDS = 0.8
 HOUR_SECONDS = 3600
 SLOT_SECONDS = 120
 SPARK_WIDTH, SPARK_HEIGHT = 84, 20
-UNKNOWN = Verdict(Severity.WARN, "Unknown", "The members haven't been asked yet.", is_known=False)
+UNKNOWN = Verdict(Severity.WARN, "Unknown", "Waiting for the first health check.", is_known=False)
 
 
 @dataclass(frozen=True, slots=True)

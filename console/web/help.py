@@ -146,7 +146,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "its changes get the same revision; if one fails, nothing is changed.",
     ),
     "favourite": (
-        "The search field (Ctrl K) lists your favourites and the keys you opened last. Other "
+        "The search field (Ctrl K) lists your favorites and recently opened keys. Other "
         "accounts don't see them.",
     ),
     "clients": (

@@ -26,7 +26,7 @@ def key_of(request: HttpRequest) -> bytes:
     """Return the key in a request's URL. Raises BadAddress if it is missing or empty."""
     key = bytes_of(request.GET.get("key", ""))
     if not key:
-        raise BadAddress("this address names no key")
+        raise BadAddress("the URL doesn't specify a key")
     return key
 
 
@@ -104,5 +104,5 @@ HEX_ID = re.compile(r"-?[0-9a-f]{1,16}", re.IGNORECASE | re.ASCII)
 def lease_id(text: str) -> int:
     """Parse a lease ID in etcdctl's format: hexadecimal, possibly negative. Raises BadAddress."""
     if not HEX_ID.fullmatch(text) or not -INT64_MAX - 1 <= int(text, 16) <= INT64_MAX:
-        raise BadAddress("a lease id is a hexadecimal number, as etcdctl lease list shows it")
+        raise BadAddress("a lease ID must be hexadecimal, as shown by etcdctl lease list")
     return int(text, 16)

@@ -111,7 +111,7 @@
       [
         "Everywhere",
         [
-          [["Ctrl", "K"], "Go to anything by name"],
+          [["Ctrl", "K"], "Search or jump to a page"],
           [["?"], "Keyboard shortcuts"],
           [["Esc"], "Close a dialog or menu, leave a field"],
         ],

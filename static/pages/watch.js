@@ -11,7 +11,7 @@
   // Close codes after which the htmx extension reconnects automatically.
   const RETRIED = [1006, 1011, 1012, 1013];
   const STOPPED = {
-    4400: "stopped: no such range",
+    4400: "stopped: invalid range",
     4401: "stopped: the session has ended, sign in again",
     4403: "stopped: permission denied",
   };
@@ -95,7 +95,7 @@
     if (!pause) return;
     const paused = !isPaused();
     pause.setAttribute("aria-pressed", String(paused));
-    pause.querySelector(".label").textContent = paused ? "Go on" : "Pause";
+    pause.querySelector(".label").textContent = paused ? "Resume" : "Pause";
     if (socket) socket.send(JSON.stringify({ pause: paused }));
   });
 

@@ -84,7 +84,7 @@ class Draft:
         """Return the validation error of each invalid form field, by field name."""
         found: dict[str, str] = {}
         if not self.key_text:
-            found["key"] = "A key has at least one byte."
+            found["key"] = "Enter a key."
         else:
             try:
                 parse(self.key_text)
@@ -94,7 +94,7 @@ class Draft:
             why = lease_error(self.lease_text)
             found |= {"lease": why} if why else {}
         if self.duration_text and not parse_seconds(self.duration_text):
-            found["lasts"] = "Seconds, or a number with m, h or d."
+            found["lasts"] = "Enter seconds, or a duration such as 10m, 2h or 1d."
         elif self.duration_text and self.lease_text:
             found["lasts"] = "Choose either a lease or a duration."
         return found
@@ -109,4 +109,4 @@ def lease_error(text: str) -> str:
     with suppress(ValueError):
         if 0 < int(text, 16) <= INT64_MAX:
             return ""
-    return "A lease id is a hexadecimal number, as etcdctl lease list shows it."
+    return "Enter the lease ID in hexadecimal, as shown by etcdctl lease list."

@@ -103,7 +103,7 @@ def _read(row: Row, parse_row: Callable[[dict[str, str]], object]) -> object:
 def _guard(fields: dict[str, str]) -> Guard:
     target, sign, text = fields["target"], fields["sign"], fields["given"].strip()
     if target not in TARGETS or sign not in SIGNS:
-        raise ValueError("there is no such comparison")
+        raise ValueError("unknown comparison")
     key = parse(fields["key"])
     if target == "value":
         return Guard(key, target, sign, submitted_bytes(fields["given"]))
@@ -112,7 +112,7 @@ def _guard(fields: dict[str, str]) -> Guard:
             raise ValueError(why.rstrip("."))
         return Guard(key, target, sign, int(text or "0", 16))
     if not text.isascii() or not text.isdecimal() or int(text) > INT64_MAX:
-        raise ValueError(f"{target} is compared with a whole number")
+        raise ValueError(f"{target} must be compared with a whole number")
     return Guard(key, target, sign, int(text))
 
 
@@ -127,7 +127,7 @@ def _operation(fields: dict[str, str]) -> Operation:
         return Delete(key, end)
     if fields["op"] == "get":
         return Get(key, end, limit=GET_LIMIT if end else 0)
-    raise ValueError("there is no such operation")
+    raise ValueError("unknown operation")
 
 
 def _put(key: bytes, fields: dict[str, str]) -> Put:

@@ -88,7 +88,7 @@ def unusual_range(permission: Permission) -> tuple[str, str, str, str] | None:
 
 def _unusual_end(key: bytes, end: bytes) -> tuple[str, str, str, str] | None:
     bound = prefix_end(key)
-    remedy = f"To cover all keys that begin with {show(key)}, use the end {show(bound)}."
+    remedy = f"To cover all keys that start with {show(key)}, use the end {show(bound)}."
     if end.startswith(key):
         what = f"The end {show(end)} is inside the prefix {show(key)}, so only a part is covered."
         return "ends-inside", WARN, what, remedy

@@ -95,7 +95,7 @@ def why_not_editable(value: bytes) -> str:
     except UnicodeDecodeError as error:
         return f"byte {error.start} is not UTF-8"
     if b"\0" in value:
-        return "it contains a NUL byte, which a web form cannot carry"
+        return "it contains a NUL byte, which a web form can't submit"
     return "it has mixed line endings or a lone carriage return, which a web form would rewrite"
 
 

@@ -141,7 +141,7 @@ def _blocks(entries: Iterator[Entry], seen: set[bytes]) -> Iterator[list[Entry]]
     for entry in entries:
         digest = _key_digest(entry.key)
         if digest in seen:
-            raise KeyFileError(f"line {entry.line}: this key stands in the file twice")
+            raise KeyFileError(f"line {entry.line}: duplicate key")
         if len(seen) == ENTRIES_MAX:
             raise KeyFileError(f"more than {ENTRIES_MAX} entries: split the file")
         seen.add(digest)

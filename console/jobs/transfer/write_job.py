@@ -60,9 +60,9 @@ class _KeysJob(Worker):
         try:
             self.process(step)
         except KeyFileError as error:
-            raise Stopped(f"The file: {error}.") from None
+            raise Stopped(f"Invalid file: {error}.") from None
         except FileNotFoundError:
-            raise Stopped("The file is not here any more: send it again.") from None
+            raise Stopped("The file is no longer available. Upload it again.") from None
         except ClusterError as error:
             raise Stopped(f"Reading failed: {error.code}: {error.message}") from None
         return ""
@@ -193,7 +193,7 @@ def _is_applied(reader: Reader, batch: list[Change]) -> bool:
 
 
 def _failure_text(result: BatchResult) -> str:
-    outcome = " Whether it was written is not known." if result.state == "unknown" else ""
+    outcome = " It may or may not have been written." if result.state == "unknown" else ""
     return f"Batch {result.number} failed: {result.detail}.{outcome}"
 
 

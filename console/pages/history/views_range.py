@@ -157,7 +157,7 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         "revision": revision,
     }
     if not 0 < revision < 2**63:
-        return plain(request, "This is no revision", "Revisions are numbered from 1.", 400)
+        return plain(request, "Invalid revision", "Revisions start at 1.", 400)
     with attempt(f"Reading revision {revision}", **page):
         newest, compacted = request.reader.retained(EVERYTHING)
         is_retained = compacted < revision <= newest

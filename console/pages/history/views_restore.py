@@ -25,7 +25,7 @@ def restore_key(request: WriteRequest) -> HttpResponse:
     name, revision = key_of(request), number_of(request.GET.get("rev", ""))
     base = number_of(request.POST.get("base", ""))
     page = key_context(name) | {"tab": "history", "revision": revision}
-    operation = f"Putting back the key {show(name)} as of revision {revision}"
+    operation = f"Restoring the key {show(name)} as of revision {revision}"
     more = {"newest_url": key_url(request.cluster, name)}
     with attempt(operation, **page, **more):
         old, newest = request.reader.key(name, revision)

@@ -18,10 +18,10 @@ def range_of(request: ConsoleRequest) -> tuple[KeyRange, dict[str, str], bytes]:
     if "start" in fields:
         start, end = bytes_of(fields["start"]), bytes_of(fields.get("end", ""))
         if not start or not end:
-            raise BadAddress("a range has a first key and an end")
+            raise BadAddress("a range needs a start and an end")
         return KeyRange(start, end), {"start": show(start), "end": show(end)}, b""
     if "prefix" not in fields:
-        raise BadAddress("this address names no range")
+        raise BadAddress("the URL doesn't specify a range")
     prefix = bytes_of(fields["prefix"])
     return prefix_range(prefix), {"prefix": show(prefix)}, prefix
 

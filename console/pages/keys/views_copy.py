@@ -56,11 +56,11 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
         if request.method != "POST":
             return render(request, "keys/copy.html", page)
         if not base:
-            return plain(request, "This form is incomplete", "It says no revision.", 400)
+            return plain(request, "This form is incomplete", "The revision is missing.", 400)
         return _apply(request, found, base, page)
     except ClusterError as error:
         if error.code == "NOT_FOUND":  # spec/kv.md P2: nothing was written
-            page["errors"] = {"lease": "There is no lease with this id on the cluster."}
+            page["errors"] = {"lease": "No lease with this ID exists on the cluster."}
             return render(request, "keys/copy.html", page, status=422)
         if request.method == "POST" and "found" in page:
             return form_again(request, "keys/copy.html", error, page)
@@ -121,5 +121,5 @@ def _new_name(text: str, old: bytes) -> tuple[bytes, dict[str, str]]:
     except BadAddress as error:
         return b"", {"new": sentence(error)}
     if not new:
-        return new, {"new": "A key has at least one byte."}
-    return new, {"new": "This is the name it has."} if new == old else {}
+        return new, {"new": "Enter a key."}
+    return new, {"new": "Enter a different name."} if new == old else {}

@@ -90,7 +90,7 @@ def raw(request: ConsoleRequest) -> HttpResponse:
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     found, _ = reader.key(name, view_options.revision)
     if found is None:
-        return plain(request, "There is no such key", show(name), 404)
+        return plain(request, "Key not found", show(name), 404)
     note_read(request, "download value", show(name), f"revision {found.mod_revision}")
     response = HttpResponse(found.value, content_type="application/octet-stream")
     return as_download(response, file_name(name))
@@ -108,8 +108,8 @@ def favourite(request: ConsoleRequest) -> HttpResponse:
         if not can_store(name):
             return plain(request, "This key is too long to be a favorite", "", 400)
         if favourites.count() >= FAVOURITES_MAX:
-            message = f"There are {FAVOURITES_MAX} already. Remove one from them first."
-            return plain(request, "Too many favourites", message, 409)
+            message = f"You can have up to {FAVOURITES_MAX} favorites. Remove one first."
+            return plain(request, "Too many favorites", message, 409)
         VisitedKey.objects.update_or_create(
             defaults={"at": timezone.now(), "is_favourite": True},
             account=request.user,

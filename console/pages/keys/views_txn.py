@@ -22,10 +22,10 @@ from kvserver.client.batches import OPS_MAX
 from kvserver.client.txn import Txn
 
 LEVELS = (
-    "It only reads.",
-    "It puts keys.",
-    "It may delete keys.",
-    "It may delete a whole range of keys.",
+    "This transaction only reads.",
+    "This transaction writes keys.",
+    "This transaction may delete keys.",
+    "This transaction may delete a range of keys.",
 )
 
 
@@ -49,7 +49,7 @@ def build_txn(request: WriteRequest) -> HttpResponse:
         text = f"More than {OPS_MAX} lines." if too_many else ""
         return _form(request, form, page | {"error": text}, 422)
     if not txn.operations:
-        return _form(request, form, page | {"error": "There is nothing to do yet."}, 422)
+        return _form(request, form, page | {"error": "Add at least one operation."}, 422)
     if step == "review":
         return _review(request, form, txn, page)
     if danger(txn) >= 3 and not is_confirmed(request):

@@ -43,7 +43,7 @@ def upload_value(request: WriteRequest) -> HttpResponse:
     try:
         key, base = parse(page["key_text"]), number_of(page["base"] or "0")
         if not key:
-            errors["key"] = "A key has at least one byte."
+            errors["key"] = "Enter a key."
     except ValueError as error:
         errors["key"] = sentence(error)
     if errors or file is None:
@@ -62,7 +62,9 @@ def _put(
         return form_again(request, "keys/upload.html", error, page)
     if not written.is_done:
         reason = (
-            "It has been changed meanwhile." if base else "There is a key of this name already."
+            "The key has changed since you opened this page."
+            if base
+            else "A key with this name already exists."
         )
         errors = {"key": f"{reason} Nothing was written."}
         return render(request, "keys/upload.html", page | {"errors": errors}, status=409)

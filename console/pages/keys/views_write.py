@@ -143,7 +143,7 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
         written = put_key(request, action, draft.put, base=draft.base, target=draft.key_text)
     except ClusterError as error:
         if error.code == "NOT_FOUND":  # spec/kv.md P2: nothing was written
-            errors = {"lease": "There is no lease with this id on the cluster."}
+            errors = {"lease": "No lease with this ID exists on the cluster."}
             context = {**page, "draft": draft, "errors": errors}
             return render(request, "keys/form.html", context, status=422)
         return _failed(request, draft, error, page)
@@ -253,7 +253,7 @@ def delete_key(request: WriteRequest) -> HttpResponse:
 
 def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any]) -> HttpResponse:
     if not base:
-        return plain(request, "This form is incomplete", "It does not say which revision.", 400)
+        return plain(request, "This form is incomplete", "The revision is missing.", 400)
     with attempt(f"Deleting the key {show(name)}", **page):
         written = remove_key(request, "delete key", name, base=base)
     if not written.is_done:
@@ -275,14 +275,14 @@ def undo_put(request: WriteRequest) -> HttpResponse:
     try:
         written = _undo(request, name, mod, to)
     except Compacted:
-        messages.error(request, f"{show(name)}: the earlier value has been compacted away.")
+        messages.error(request, f"{show(name)}: the earlier value has been compacted.")
         return redirect(key_url(request.cluster, name))
     except ClusterError as error:
         return cluster_error(request, error, f"Undoing the write to {show(name)}", **page)
     if not written.is_done:
-        messages.error(request, f"{show(name)} changed again: nothing was undone.")
+        messages.error(request, f"{show(name)} has changed again, so nothing was undone.")
     else:
-        messages.success(request, f"Undone: {show(name)} is as it was before.")
+        messages.success(request, f"Undone: {show(name)} is back to its previous state.")
         if not to:  # the key is deleted, so show its folder
             return redirect(list_url(request.cluster, base_of(name, SEPARATOR)))
     return redirect(key_url(request.cluster, name))

@@ -54,7 +54,7 @@ def groups(
     visited = () if words or cluster is None else visited_targets(account, cluster)[:VISITED_SHOWN]
     all_groups = [
         Group("Go to", _revision_and_lease_targets(cluster, query.strip()) if cluster else ()),
-        Group("Favourites and recent keys", visited),
+        Group("Favorites and recent keys", visited),
         Group("Pages", _matching(_pages(account, cluster, role), words)),
         Group("Clusters", _matching(_clusters(clusters, cluster), words)),
     ]

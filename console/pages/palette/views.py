@@ -69,17 +69,19 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
         prefix = bytes_of(query)
         part = within_own_ranges(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
     except BadAddress as error:
-        return {"trouble": f"Not looked for as a key: {error}."}
+        return {"trouble": f"Keys weren't searched: {error}."}
     except Denied:
-        return {"trouble": f"You may not read the keys that begin with {show(prefix)}."}
+        return {
+            "trouble": f"You don't have permission to read keys that start with {show(prefix)}."
+        }
     except ClusterError as error:
-        return {"trouble": f"Keys were not found: {error.code} {error.message}", "retry": query}
+        return {"trouble": f"Key search failed: {error.code} {error.message}", "retry": query}
     targets = [
         Target(show(key.key), key_url(cluster, key.key), "keys", _note(key.key, prefix), True)
         for key in part.keys
     ]
     if part.count > 1:
-        label = f"All {part.count} keys that begin with {show(prefix)}"
+        label = f"All {part.count} keys that start with {show(prefix)}"
         targets.append(Target(label, list_url(cluster, prefix), "search"))
     if part.count < KEYS_SHOWN:
         # Add matching visited keys, which a short scan of a large cluster could miss.

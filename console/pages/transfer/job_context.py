@@ -16,7 +16,7 @@ from console.web.key_urls import list_url, page_url
 DONE_SHOWN = 20
 FAILED_SHOWN = 100
 """Maximum number of unwritten batches that the page lists."""
-ENDED = {"done": "done", "stopped": "stopped", "aborted": "stopped as asked"}
+ENDED = {"done": "done", "stopped": "stopped", "aborted": "stopped"}
 
 
 def fragment(job: Job) -> str:
@@ -49,7 +49,7 @@ def job_context(job: Job) -> dict[str, Any]:
         "kind": _kind(job),
         "about": _description(job),
         "state": state,
-        "headline": "partly done" if is_partly_done else ENDED.get(state, state),
+        "headline": "partially completed" if is_partly_done else ENDED.get(state, state),
         "level": "warn" if is_partly_done else LEVELS.get(state, ""),
         "is_running": state == Job.State.RUNNING,
         "is_compare": job.kind == Job.Kind.COMPARE,

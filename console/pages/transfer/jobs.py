@@ -31,9 +31,12 @@ def busy(request: ConsoleRequest) -> HttpResponse:
     running_text = (
         f" {running.get_kind_display()} {running.pk} of {running.account_name}" if running else ""
     )
-    text = f"One import or rewind a cluster at a time.{running_text} runs. Nothing was begun."
+    text = (
+        f"A cluster can run one import or rewind at a time.{running_text} "
+        "is running. Nothing was started."
+    )
     back = reverse("key_job", args=[request.cluster.slug, running.pk]) if running else ""
-    return plain(request, "Another one runs already", text, 409, back=back)
+    return plain(request, "Another job is already running", text, 409, back=back)
 
 
 def planned(request: ConsoleRequest, text: str) -> Job | None:

@@ -33,7 +33,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
     prefix = bytes_of(request.GET.get("prefix", ""))
     kind = request.GET.get("format", "ndjson")
     if kind not in FORMATS:
-        return plain(request, "There is no such format", "It is ndjson or yaml.", 400)
+        return plain(request, "Unknown format", "Choose ndjson or yaml.", 400)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     keys = prefix_range(prefix)
     with attempt("Exporting keys", section="keys"):

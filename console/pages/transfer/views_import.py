@@ -84,7 +84,7 @@ def import_keys(request: WriteRequest) -> HttpResponse:
 def _upload(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     upload = request.FILES.get("file")
     if upload is None or not upload.size:
-        raise KeyFileError("no file was sent, or an empty one")
+        raise KeyFileError("the file is missing or empty")
     if upload.size > FILE_BYTES_MAX:
         raise KeyFileError(f"the file is larger than {FILE_BYTES_MAX // 2**20} MiB")
     name = upload.name or ""
@@ -123,9 +123,9 @@ def _with_form_options(request: ConsoleRequest, source: Source) -> Source:
 def _pending_import(request: ConsoleRequest) -> dict[str, Any]:
     pending: dict[str, Any] = request.session.get(SESSION_KEY) or {}
     if pending.get("cluster") != request.cluster.pk:
-        raise KeyFileError("the file is not here any more: send it again")
+        raise KeyFileError("the file is no longer available: upload it again")
     if not Source(**pending["source"]).path.exists():
-        raise KeyFileError("the file is not here any more: send it again")
+        raise KeyFileError("the file is no longer available: upload it again")
     return pending
 
 
@@ -147,7 +147,7 @@ def _stored_plan(request: ConsoleRequest) -> tuple[Source, Plan]:
     pending = _pending_import(request)
     job = planned(request, request.GET.get("plan") or request.POST.get("plan", ""))
     if job is None or job.pk != pending["job"]:
-        raise Http404("There is no such plan in this session.")
+        raise Http404("This preview was not found in your session.")
     return Source(**pending["source"]), kept_plan(job)
 
 
@@ -195,14 +195,14 @@ def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     pending = _pending_import(request)
     source = _with_form_options(request, Source(**pending["source"]))
     if source.is_copy:  # a comparison in another tab has replaced the upload
-        raise KeyFileError("the file is not here any more: send it again")
+        raise KeyFileError("the file is no longer available: upload it again")
     try:
         base = number_of(request.POST.get("base", ""))
         total = number_of(request.POST.get("changes", ""))
     except BadAddress:
         base = total = 0
     if not base:
-        raise KeyFileError("the form does not say which revision was compared")
+        raise KeyFileError("the compared revision is missing from the form")
     if not is_confirmed(request):
         plan = _stored_plan(request)[1] if pending["job"] else _compare(request, source)
         return _show(request, page, source, plan, confirm_error=WRONG_NAME)
@@ -322,7 +322,7 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
             (candidate for candidate in _backups(request) if str(candidate.pk) == name), None
         )
         if backup is None:
-            raise KeyFileError("this backup is not here any more")
+            raise KeyFileError("this backup is no longer available")
         keys = keys_in_backup(str(snapshot_job.archive().path(backup.file)), prefix)
         text = f"backup {backup.file.rpartition('/')[2]}"
     else:
@@ -330,7 +330,7 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
             (candidate for candidate in _clusters(request) if candidate.slug == name), None
         )
         if cluster is None:
-            raise KeyFileError("choose where the keys come from")
+            raise KeyFileError("choose a source")
         if cluster.asks_sign_in:
             cluster.credentials = recall(request.session, cluster)
             if cluster.credentials is None:

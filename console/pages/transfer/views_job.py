@@ -40,7 +40,7 @@ def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     was_running = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
     if was_running:
         note(request, "stop job", f"job {found.pk}", cluster=request.cluster)
-        messages.info(request, "It stops in a moment. What is written stays written.")
+        messages.info(request, "The job is stopping. Keys that were already written are kept.")
     else:
         messages.info(request, f"Job {found.pk} has already ended.")
     return redirect("key_job", request.cluster.slug, found.pk)
@@ -84,5 +84,5 @@ def _successor(request: ConsoleRequest, pk: int) -> Job | None:
 def job_of(request: ConsoleRequest, pk: int) -> Job:
     found = visible_jobs(request.cluster, request.user).filter(lane=Job.Lane.KEYS, pk=pk).first()
     if found is None:
-        raise Http404("There is no such import or rewind on this cluster.")
+        raise Http404("This import or rewind was not found on this cluster.")
     return found

@@ -105,7 +105,7 @@ def _rewind(
         return _show(request, target, plan, page, planned_by=job.pk, **extra)
     key_count = _key_count(request.reader, target)
     if key_count > KEYS_MAX:
-        text = f"There are more than {KEYS_MAX} keys in it. Choose a longer prefix."
+        text = f"There are more than {KEYS_MAX} keys in this range. Choose a longer prefix."
         return plain(request, "This range is too large for one rewind", text, 422)
     if key_count > AT_ONCE_KEYS_MAX:
         if step == "compare":
@@ -134,7 +134,7 @@ def _compare_by_job(
 def _comparison_job(request: ConsoleRequest, target: Rewind) -> Job:
     job = planned(request, request.GET.get("plan") or request.POST.get("plan", ""))
     if job is None or job.result.get("rewind") != target.to_json():
-        raise Http404("There is no such plan for this range.")
+        raise Http404("This preview was not found for this range.")
     return job
 
 

@@ -106,7 +106,7 @@ def scope_of(query: QueryDict) -> Scope:
     ]
     ranges = tuple(dict.fromkeys(keys for keys in requested if keys is not None))
     if len(ranges) > RANGES_MAX:
-        parser.errors.append(f"more than {RANGES_MAX} ranges cannot be watched at once")
+        parser.errors.append(f"more than {RANGES_MAX} ranges can't be watched at once")
     return Scope(
         ranges[:RANGES_MAX],
         parser(lambda: _kind(query.get("show", "all")), "all"),
@@ -132,7 +132,7 @@ class _ParameterParser:
 
 def _kind(text: str) -> str:
     if text not in KINDS:
-        raise BadAddress(f"{text[:20]!r} is no kind of events")
+        raise BadAddress(f"{text[:20]!r} is not an event type")
     return text
 
 
@@ -145,5 +145,5 @@ def _exact(key: str, end: str) -> KeyRange:
         return one_key(bytes_of(key))
     keys = KeyRange(bytes_of(key) or FROM_NUL, bytes_of(end))
     if keys.has_end and keys.start >= keys.end:
-        raise BadAddress("a range is empty: its end is not behind its first key")
+        raise BadAddress("a range is empty: its end must come after its start")
     return keys

@@ -88,7 +88,7 @@ def test_edit_conflict_shows_all_three_versions(tab: Visit, served_store: Store)
         expect(page.get_by_role("region", name=name, exact=True)).to_have_text(text)
     tab.assert_accessible()
     assert served_store.get(b"/race").value == b"theirs\n"
-    page.get_by_role("button", name="Put yours over theirs").click()
+    page.get_by_role("button", name="Overwrite with yours").click()
     expect(page.locator("pre.value")).to_have_text("mine\n")
     tab.ignore_errors("409 .Conflict")
 

@@ -165,7 +165,7 @@ def test_edit_conflict_is_resolved_by_keyboard(keys: Keyboard, served_store: Sto
     keys.press("Enter")
     expect_state(page, "changed")
     keys.to("region", "Theirs", exact=True)
-    keys.button("Review both put together")
+    keys.button("Review merged version")
     expect(page.get_by_role("button", name="Save", exact=True)).to_be_focused()
     keys.press("Enter")
     expect(page.locator("pre.value")).to_have_text("theirs\nb\nc\nmine\n")
@@ -184,7 +184,7 @@ def test_range_is_deleted_and_restored_by_keyboard(keys: Keyboard, served_store:
     expect(page.locator("#command-curl")).to_be_visible()
     keys.button("Delete range")
     expect(page.locator("h1")).to_contain_text("3 keys deleted")
-    keys.link("Bring them back")
+    keys.link("Restore keys")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     keys.radio("Attach the earlier leases", "Keep current leases")
     keys.button("Rewind range")
@@ -211,14 +211,14 @@ def test_keys_are_exported_and_imported_by_keyboard(keys: Keyboard, served_store
         keys.press("Enter")
     file = {"name": "keys.ndjson", "mimeType": "", "buffer": exported.replace(b'"1"', b'"2"')}
     chooser.value.set_files(file)
-    keys.radio("Stay as they are", "Are changed to the file's value")
+    keys.radio("Skip: only add new keys", "Overwrite with the file's value")
     keys.press("ArrowUp")
     keys.button("Compare with the cluster")
     expect_facts(page, created=0, changed=1)
     keys.button("Import keys")
     expect_job(page)
     assert served_store.get(b"/hand-out/a").value == b"2"
-    keys.link("Back to the keys")
+    keys.link("Back to keys")
     expect(page.locator("h1")).to_have_text("Keys")
 
 

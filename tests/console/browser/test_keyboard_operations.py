@@ -258,7 +258,7 @@ def test_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
     keys.choose("Member to replace", "m2")
     keys.field("Name of the new member", "m5")
     keys.field("Peer addresses", "http://127.0.0.1:1")
-    keys.button("Show the steps")
+    keys.button("Show steps")
     keys.link("Remove m2")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     keys.submit()  # Cancel returns to the assistant

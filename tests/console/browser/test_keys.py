@@ -303,7 +303,7 @@ def test_range_is_deleted_with_a_plan_and_restored(tab: Visit, keys: Store) -> N
     expect(page.locator("h1")).to_contain_text("3 keys deleted")
     tab.assert_accessible()
     assert keys.get(b"/range/1") is None
-    page.get_by_role("link", name="Bring them back").click()
+    page.get_by_role("link", name="Restore keys").click()
     expect_facts(page, created=3)
     page.get_by_role("button", name="Rewind range").click()
     expect_job(page)

@@ -101,7 +101,7 @@ def test_assistant_replaces_a_failed_member(tab: Visit, three, base: Path) -> No
     page.get_by_label("Member to replace").select_option(label="m2 · down")
     page.get_by_label("Name of the new member").fill("m3")
     page.get_by_label(re.compile("^Peer addresses")).fill(peer)
-    page.get_by_role("button", name="Show the steps").click()
+    page.get_by_role("button", name="Show steps").click()
     steps = page.locator("#steps")
     steps.get_by_role("link", name="Remove m2").click()
     expect(page.locator(".quorum")).to_contain_text("Failures tolerated")

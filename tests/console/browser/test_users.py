@@ -99,7 +99,7 @@ def test_role_is_created_tested_and_enforced_by_mouse(
 ) -> None:
     page = tab.page
     tab.open("/c/local/users")
-    expect(page.locator("main")).to_contain_text("Nothing here yet")
+    expect(page.locator("main")).to_contain_text("No users yet")
     create_user(page, "root")
     page.get_by_label("Grant role").select_option("root")
     page.get_by_role("button", name="Grant role…").click()

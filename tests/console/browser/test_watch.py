@@ -176,7 +176,7 @@ def test_paused_view_keeps_new_events_in_a_buffer(tab: Visit, served_store) -> N
     expect(page.locator("#watch-counts")).to_contain_text("paused: 2 waiting")
     expect(page.locator(ROWS)).to_have_count(0)
     tab.assert_accessible()
-    page.get_by_role("button", name="Go on").click()
+    page.get_by_role("button", name="Resume").click()
     expect(page.locator(ROWS)).to_have_count(2)
 
 
@@ -234,6 +234,6 @@ def test_watch_page_shows_the_newest_events_without_scripts(
         expect(tab.page.locator(ROWS)).to_have_count(1)
         expect(tab.page.get_by_role("button", name="Pause")).to_be_hidden()
         served_store.put(b"/plain/b", b"v")
-        tab.page.get_by_role("link", name="Look again").click()
+        tab.page.get_by_role("link", name="Reload").click()
         expect(tab.page.locator(ROWS)).to_have_count(2)
         tab.assert_no_errors()

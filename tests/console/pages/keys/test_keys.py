@@ -165,7 +165,7 @@ def test_key_list_omits_values_if_they_are_too_large(as_viewer, store, prefix) -
         store.put(prefix + b"%02d" % number, b"x" * 1_040_000)
     text = listed(as_viewer, prefix)
     assert len(keys_on(text)) == 33
-    assert "keys only" in text
+    assert "only keys are shown" in text
     for number in range(33):
         store.delete(prefix + b"%02d" % number)
 

@@ -142,7 +142,7 @@ def test_edits_of_different_lines_are_merged(as_editor, store: Store, prefix) ->
     assert review.status_code == 200
     assert store.get(prefix).value == b"ONE\ntwo\nthree\nfour\n"  # the merge is only proposed
     fields["value"] = "mine\ntwo\nthree\nfour\n"
-    assert "put together" not in as_editor.post(url("edit_key", prefix), fields).text
+    assert "merged version" not in as_editor.post(url("edit_key", prefix), fields).text
 
 
 LINES = st.lists(st.sampled_from(["a\n", "b\n", "c\n"]), max_size=6).map("".join)
@@ -319,7 +319,7 @@ def test_rewind_skips_and_reports_a_batch_with_a_conflict(
     store.put(prefix + b"3", b"somebody else's")
     done = as_editor.post(url("rewind"), {**hidden(page), "step": "start"}, follow=True)
     text = plain(done.text)
-    assert "partly done" in text
+    assert "partially completed" in text
     assert "4 keys written" in text
     assert f"conflict changed: {show(prefix)}3" in text
     values = [store.get(prefix + b"%d" % number).value for number in range(6)]

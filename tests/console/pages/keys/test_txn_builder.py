@@ -127,7 +127,7 @@ def test_range_deletion_in_a_transaction_requires_confirmation_in_production(
     store.put(prefix + b"a", b"v")
     fields = line("then", op="delete", key=prefix.decode(), span="prefix")
     review = plain(send(as_editor, fields, "review").text)
-    assert "a whole range" in review
+    assert "delete a range of keys" in review
     assert f"[{prefix.decode()}, {prefix.decode()[:-1]}0)" in review
     assert send(as_editor, fields, "start", confirm="no").status_code == 422
     assert store.get(prefix + b"a") is not None

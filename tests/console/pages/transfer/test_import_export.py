@@ -219,7 +219,7 @@ def test_production_import_requires_the_clusters_name(
     assert store.get(prefix) is None
     assert apply(as_editor, plan, confirm="one").status_code == 200
     assert store.get(prefix).value == b"v"
-    assert "send it again" in apply(as_editor, plan, confirm="one").text  # file deleted
+    assert "no longer available" in apply(as_editor, plan, confirm="one").text  # file deleted
 
 
 def test_rejected_import_file_is_deleted(as_editor, prefix, tmp_path, monkeypatch) -> None:
