@@ -18,6 +18,7 @@ from console.cluster_api import ClusterError, Denied
 from console.domain.durations import parse_seconds
 from console.domain.records import LeaseTime
 from console.domain.roles import Role
+from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, sentence
 from console.web.key_urls import BadAddress, lease_id, number_of
@@ -36,6 +37,7 @@ def leases(request: ConsoleRequest) -> HttpResponse:
     }
     skip = number_of(request.GET.get("skip", ""))
     try:
+        sampler.check_quorum(request.cluster)
         listed = request.reader.leases(skip, PAGE_LEASES)
     except Denied as error:
         return render(request, "leases/list.html", {**page, "denied": error}, status=403)
