@@ -186,8 +186,8 @@ def test_password_change_ends_other_sessions(ada, client: Browser) -> None:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"current": "wrong", "new": "another good one", "again": "another good one"}, "present"),
-        ({"current": PASSWORD, "new": "another good one", "again": "different one"}, "differ"),
+        ({"current": "wrong", "new": "another good one", "again": "another good one"}, "incorrect"),
+        ({"current": PASSWORD, "new": "another good one", "again": "different one"}, "t match"),
         ({"current": PASSWORD, "new": "short", "again": "short"}, "too short"),
         ({"current": PASSWORD, "new": "password123", "again": "password123"}, "too common"),
     ],
