@@ -74,7 +74,7 @@ def test_key_is_created_edited_undone_and_deleted_by_mouse(tab: Visit, served_st
     assert served_store.get(b"/made/\xff here") is None
 
 
-def test_edit_conflict_shows_all_three_versions(tab: Visit, served_store: Store) -> None:
+def test_edit_conflict_shows_old_current_and_edited_value(tab: Visit, served_store: Store) -> None:
     served_store.put(b"/race", b"base\n")
     page = tab.page
     tab.open("/c/local/key/edit?key=/race")
@@ -162,7 +162,7 @@ def test_theme_changes_without_a_reload(tab: Visit) -> None:
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
 
 
-def test_incomplete_prefix_shows_a_hint(tab: Visit) -> None:
+def test_incomplete_key_prefix_shows_a_hint(tab: Visit) -> None:
     page = tab.page
     tab.open("/c/local/keys")
     box = page.get_by_label("Prefix")

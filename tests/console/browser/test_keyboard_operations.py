@@ -250,7 +250,7 @@ def wait_until_enabled(page: Page, verb: str) -> None:
     wait_until(is_enabled, SECONDS_MAX, f"{verb} is offered")
 
 
-def test_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
+def test_member_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
     keys: MainContentKeyboard, page: Page
 ) -> None:
     keys.open("/c/local/members")

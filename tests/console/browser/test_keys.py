@@ -125,7 +125,7 @@ def test_earlier_revision_is_selected_in_the_display_options(tab: Visit, keys: S
     keys.delete(b"/tree/moving")
 
 
-def test_phone_shows_one_pane_at_a_time(
+def test_phone_shows_either_the_key_tree_or_the_key_but_not_both(
     chromium: Browser,
     served: ServeProcess,
     signed_in,
@@ -206,7 +206,7 @@ def test_key_is_renamed_and_duplicated(tab: Visit, keys: Store) -> None:
     assert keys.get(b"/named/one") is None
 
 
-def test_range_is_deleted_with_a_plan_and_restored(tab: Visit, keys: Store) -> None:
+def test_key_range_is_deleted_after_a_preview_and_then_restored(tab: Visit, keys: Store) -> None:
     page = tab.page
     for number in range(3):
         keys.put(b"/range/%d" % number, b"v")

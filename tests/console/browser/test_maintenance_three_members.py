@@ -144,7 +144,7 @@ def test_alarm_is_explained_and_disarmed_with_the_mouse(tab: Visit, store, reque
     expect(page.locator(".alarms")).to_have_count(0)
 
 
-def test_key_is_read_from_every_member(tab: Visit, store, three) -> None:
+def test_comparison_page_reads_a_key_from_every_member(tab: Visit, store, three) -> None:
     store.put(b"/compared/key", b"<script>alert(1)</script>")
     page = tab.page
     make_leader(three, three[0])  # the killed member must not be the leader
@@ -166,7 +166,7 @@ def test_key_is_read_from_every_member(tab: Visit, store, three) -> None:
         wait_until_in_sync(three)
 
 
-def test_size_scan_explains_a_large_database(tab: Visit, store) -> None:
+def test_size_analysis_shows_why_a_database_is_large(tab: Visit, store) -> None:
     for i in range(150):
         store.put(b"/big/hot/key", b"%d" % (i % 10) * 2000)
     page = tab.page

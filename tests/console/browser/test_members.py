@@ -88,7 +88,7 @@ def test_stopped_member_is_shown_on_every_page(tab: Visit, three) -> None:
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
 
 
-def test_assistant_replaces_a_failed_member(tab: Visit, three, base: Path) -> None:
+def test_replacement_assistant_replaces_a_failed_member(tab: Visit, three, base: Path) -> None:
     page = tab.page
     three[2].kill()
     peer = f"http://127.0.0.1:{free_port()}"

@@ -142,7 +142,7 @@ def test_shortcut_sheet_lists_the_shortcuts_of_the_page(tab: Visit) -> None:
     expect(lines.filter(has_text="Edit")).to_have_count(0)
 
 
-def test_help_describes_the_page(tab: Visit) -> None:
+def test_help_describes_the_current_page(tab: Visit) -> None:
     tab.open("/c/local/leases")
     page = tab.page
     page.get_by_label("Help: what is this page?").click()

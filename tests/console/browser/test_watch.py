@@ -133,7 +133,7 @@ def test_invalid_new_range_keeps_the_watch_running(
         assert [text for text in tab.errors if "400" not in text] == []
 
 
-def test_expired_session_keeps_the_shown_events(
+def test_watch_page_keeps_its_events_when_the_session_expires(
     chromium: Browser,
     served: ServeProcess,
     signed_in,
@@ -165,7 +165,7 @@ def test_watch_beyond_the_account_limit_shows_the_reason(
         tab.assert_no_errors()
 
 
-def test_paused_view_keeps_new_events_in_a_buffer(tab: Visit, served_store) -> None:
+def test_paused_watch_page_buffers_new_events(tab: Visit, served_store) -> None:
     tab.open("/c/local/watch?prefix=/paused/")
     page = tab.page
     expect(page.locator(CHIP)).to_have_text("live")

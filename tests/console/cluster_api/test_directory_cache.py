@@ -41,7 +41,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAuth:
     return fake_auth
 
 
-def test_next_page_continues_reading_users(fake: FakeAuth) -> None:
+def test_next_request_continues_reading_an_incomplete_user_list(fake: FakeAuth) -> None:
     directories = DirectoryCache()
     first = directories.read(READER, calls_max=10)
     assert (len(first.roles), len(first.users)) == (5, 4)  # u1 is gone
@@ -57,7 +57,7 @@ def test_next_page_continues_reading_users(fake: FakeAuth) -> None:
 
 
 @pytest.mark.parametrize("revision", [(8, 0), (7, 1)])
-def test_change_of_a_user_invalidates_the_cache(fake: FakeAuth, revision) -> None:
+def test_change_of_a_user_invalidates_the_cached_user_list(fake: FakeAuth, revision) -> None:
     directories = DirectoryCache()
     directories.read(READER, calls_max=100)
     fake.revision = revision

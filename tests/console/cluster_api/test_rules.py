@@ -33,12 +33,12 @@ def with_schema(schema: dict[str, Any]) -> bytes:
         b"\xff",
     ],
 )
-def test_rule_that_members_reject_is_not_shown(value: bytes) -> None:
+def test_prefix_rule_that_members_would_reject_is_not_shown(value: bytes) -> None:
     assert shown(value, b"{prefix: a/, max_keys: 0}") == ["at most 0 keys"]
 
 
 @pytest.mark.processes
-def test_only_rules_whose_schema_compiles_are_shown() -> None:
+def test_only_prefix_rules_whose_schema_compiles_are_shown() -> None:
     assert shown(with_schema({"type": "object"})) == ["matches a JSON Schema"]
     assert shown(with_schema({"type": "nothing"})) == []
     assert shown(with_schema({"allOf": [{"$ref": "#"}, {"$ref": "#"}]})) == []
@@ -51,6 +51,6 @@ def test_schema_that_compiles_too_slowly_is_not_shown(monkeypatch: pytest.Monkey
     assert shown(with_schema({"properties": patterns})) == []
 
 
-def test_rules_after_the_time_limit_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefix_rules_not_checked_in_time_are_not_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rules, "CHECK_SECONDS_MAX", -1.0)
     assert shown(b"{prefix: a/, format: json}", b"{prefix: a/, max_keys: 1}") == ["valid JSON"]

@@ -63,7 +63,7 @@ def test_get_and_list_commands_find_the_key(tool, store, prefix: bytes, data: by
     assert "here-it-is" in run(tool.list(key, limit=5))
 
 
-def test_put_command_keeps_the_lease_if_the_page_does(tool, store, prefix: bytes) -> None:
+def test_shown_put_command_keeps_the_lease_if_the_edit_does(tool, store, prefix: bytes) -> None:
     lease = store.grant_lease(600)
     revision = store.put(prefix, b"one", lease)
     run(tool.put(prefix, b"two", base=revision, keeps_lease=True))
@@ -80,5 +80,5 @@ def test_strings_are_quoted_as_in_go() -> None:
     assert go_string(b'a"b\\c\xff') == r'"a\"b\\c\xff"'
 
 
-def test_command_contains_the_user_but_not_the_password() -> None:
+def test_shown_command_contains_the_user_but_not_the_password() -> None:
     assert "--user=rita" in Etcdctl(("http://h:1",), "rita").get(b"k")

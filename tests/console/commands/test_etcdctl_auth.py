@@ -95,7 +95,7 @@ def test_user_and_role_commands_work_with_unusual_names(tool, admin, name: str) 
     assert users() == []
 
 
-def test_command_contains_no_password(tool, admin, monkeypatch) -> None:
+def test_shown_command_contains_no_password(tool, admin, monkeypatch) -> None:
     # etcdctl treats a colon in the name as the beginning of a password.
     monkeypatch.setenv("PASSWORD", "pw")
     command = commands.add_user(tool, "a:b", has_password=True)

@@ -60,7 +60,7 @@ def test_equivalent_get_command_finds_the_key(tool, store: Store, prefix, execut
 
 
 @pytest.mark.parametrize("execute", [by_curl, by_python])
-def test_guarded_write_code_succeeds_only_at_the_expected_revision(
+def test_generated_code_for_a_conditional_write_succeeds_only_at_the_expected_revision(
     tool, store: Store, prefix, execute
 ) -> None:
     value = b"it's \xff\n"
@@ -115,7 +115,7 @@ def test_operands_become_fields_of_the_gateway_call(tool) -> None:
 
 @pytest.mark.parametrize("name", ["it's", "-dash"])
 @pytest.mark.parametrize("key", [b"-dash", b"\xfe"])
-def test_permission_call_has_the_range_of_the_command(tool, name, key) -> None:
+def test_gateway_call_and_etcdctl_command_grant_the_same_range(tool, name, key) -> None:
     permission = Permission("read", key, b"\xff\xff")
     by_curl(tool.line("role add", name))
     by_curl(grant_permission(tool, name, permission))
@@ -157,7 +157,7 @@ def test_command_without_a_gateway_call_has_no_python_or_curl_code() -> None:
     assert Etcdctl(("http://h:1",)).line("snapshot save", "f").calls == ()
 
 
-def test_txn_has_the_danger_level_of_its_most_dangerous_operation() -> None:
+def test_txn_needs_the_same_confirmation_as_its_most_dangerous_operation() -> None:
     read, put, single, many = Get(b"a"), Put(b"a", b"v"), Delete(b"a"), Delete(b"a", b"b")
     assert danger(Txn((), (read,))) == 0
     assert danger(Txn((), (read, put))) == 1

@@ -48,7 +48,7 @@ def test_invalid_escape_is_rejected(text: str) -> None:
         parse(text)
 
 
-def test_bytes_are_plain_only_if_they_need_no_escapes() -> None:
+def test_bytes_count_as_plain_text_only_if_they_need_no_escapes() -> None:
     assert is_plain("ü".encode())
     assert not is_plain(b"\xff")
     assert not is_plain(b"a\\")

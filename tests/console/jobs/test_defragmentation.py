@@ -193,7 +193,7 @@ def test_defragmentation_continues_only_when_all_members_respond(cluster, operat
     assert fake.pauses == 5
 
 
-def test_unhealthy_cluster_ends_the_job(cluster, operator, fake) -> None:
+def test_unhealthy_cluster_ends_the_defragmentation_job(cluster, operator, fake) -> None:
     fake.at[3] = lambda: fake.down.add(2)
     job = start(cluster, operator, fake)
     assert run(job, fake) == {"m1": "not run", "m2": "not run", "m3": "done"}
@@ -216,7 +216,9 @@ def test_member_with_few_free_pages_is_not_defragmented(cluster, operator, fake)
         (OutcomeUnknown("DEADLINE_EXCEEDED", "deadline", "e"), "unknown", "sent"),
     ],
 )
-def test_error_of_the_server_ends_the_job(cluster, operator, fake, error, state, outcome) -> None:
+def test_server_error_ends_the_defragmentation_job(
+    cluster, operator, fake, error, state, outcome
+) -> None:
     fake.at[2] = error
     job = start(cluster, operator, fake)
     assert run(job, fake) == {"m1": "not run", "m2": state, "m3": "done"}
@@ -246,7 +248,7 @@ def test_permission_is_checked_before_each_member_is_defragmented(
     assert job.state == "stopped"
 
 
-def test_cluster_has_one_job_at_a_time(cluster, operator, fake) -> None:
+def test_only_one_job_runs_at_a_time_on_a_cluster(cluster, operator, fake) -> None:
     job = start(cluster, operator, fake)
     with pytest.raises(jobs.Busy):
         start(cluster, operator, fake)
@@ -296,7 +298,7 @@ def test_job_of_another_cluster_is_not_found(cluster, operator, fake) -> None:
         ([(None, 0)], "danger"),
     ],
 )
-def test_hashes_are_compared_at_one_compact_revision(hashes, level) -> None:
+def test_member_hashes_are_compared_only_at_equal_compact_revisions(hashes, level) -> None:
     assert verdict([MemberHash("m", h, c) for h, c in hashes])[0] == level
 
 
@@ -304,5 +306,5 @@ def test_hashes_are_compared_at_one_compact_revision(hashes, level) -> None:
     ("newest", "compacted", "proposed"),
     [(100_000, 5, 90_000), (100, 0, 50), (100, 90, 95), (7, 6, 7), (7, 7, 0), (1, 0, 1)],
 )
-def test_proposed_compact_revision_is_in_the_history(newest, compacted, proposed) -> None:
+def test_suggested_compact_revision_is_in_the_retained_history(newest, compacted, proposed) -> None:
     assert proposed_revision(newest, compacted) == proposed

@@ -62,7 +62,7 @@ def is_complete(job_page: Page) -> bool:
     return set(states(job_page)) == {"done", "batch-done"}
 
 
-def test_plan_of_a_large_import_is_computed_by_a_job(
+def test_preview_of_a_large_import_is_computed_by_a_job(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(views_import, "AT_ONCE_BYTES_MAX", 10)
@@ -96,7 +96,7 @@ def test_import_plan_is_visible_only_to_its_creator(
     assert as_admin.get(address, {"plan": "x"}).status_code == 404
 
 
-def test_plan_of_a_large_rewind_is_computed_by_a_job(
+def test_preview_of_a_large_rollback_to_a_revision_is_computed_by_a_job(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(views_rewind, "AT_ONCE_KEYS_MAX", 3)
@@ -254,7 +254,7 @@ def test_job_list_links_to_the_job(as_admin, store, prefix) -> None:
     assert answer.headers["Location"] == reverse("key_job", args=["one", job.pk])
 
 
-def test_plan_stored_as_json_is_restored_except_for_large_values(prefix) -> None:
+def test_import_plan_survives_a_json_round_trip_except_for_large_values(prefix) -> None:
     # 64-bit numbers and binary data are restored exactly; large values aren't stored.
     plan = Plan(2**62 + 1)
     plan.add(b"\xff", "change", Change(b"\xff", 2**62 + 3, b"\x00", 2**62 + 5, keeps_lease=True))

@@ -72,7 +72,7 @@ def fine(cluster: Cluster, second: int, **fields) -> None:
     )
 
 
-def test_old_samples_are_thinned_to_their_worst_values(offline_cluster: Cluster) -> None:
+def test_old_samples_are_merged_and_keep_their_worst_values(offline_cluster: Cluster) -> None:
     old = NOW - FINE_KEPT_SECONDS - COARSE_SECONDS
     for i in range(5):
         fine(offline_cluster, old + 10 * i, db_size_bytes=i, applied_lag=9 - i, is_up=i > 2)
@@ -87,7 +87,7 @@ def test_old_samples_are_thinned_to_their_worst_values(offline_cluster: Cluster)
     assert not Sample.objects.exists()
 
 
-def test_unreachable_cluster_does_not_delay_other_samples(
+def test_unreachable_cluster_does_not_delay_the_sampling_of_other_clusters(
     cluster: Cluster, offline_cluster: Cluster, store, monkeypatch
 ) -> None:
     monkeypatch.setattr(recorder.connections, "close_all", lambda: None)

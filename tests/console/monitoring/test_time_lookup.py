@@ -56,7 +56,7 @@ def test_time_after_the_last_sample_maps_to_a_range_up_to_the_newest_revision(
     assert moment(cluster, 5000).latest == 900
 
 
-def test_revision_of_a_thinned_sample_applies_only_from_its_end(cluster: Cluster) -> None:
+def test_revision_of_a_downsampled_interval_applies_only_from_its_end(cluster: Cluster) -> None:
     sample(cluster, 0, 5, grain=300)
     sample(cluster, 300, 60, grain=300)
     assert moment(cluster, 400).revision == 5
@@ -129,7 +129,7 @@ def test_page_can_be_shown_as_of_a_time(as_viewer, cluster, store: Store, prefix
 @pytest.mark.parametrize(
     "page", ["", "/audit", "/c/two/keys", "//evil.example/c/one/keys", "http://x/c/one/keys", "//["]
 )
-def test_time_form_only_leads_to_pages_of_this_cluster(as_viewer, page: str) -> None:
+def test_time_picker_redirects_only_to_pages_of_the_same_cluster(as_viewer, page: str) -> None:
     assert ask(as_viewer, page, "2026-11-29T12:00").status_code == 400
 
 

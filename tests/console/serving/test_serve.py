@@ -261,7 +261,7 @@ def test_no_migration_is_missing(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
 )
-def test_port_is_taken_while_a_program_listens(family: socket.AddressFamily, host: str) -> None:
+def test_port_counts_as_taken_only_while_in_use(family: socket.AddressFamily, host: str) -> None:
     with socket.create_server((host, 0), family=family) as listener:
         port = listener.getsockname()[1]
         assert taken(host, port)

@@ -169,7 +169,7 @@ def test_every_route_declares_the_expected_access_rule(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ROUTES)
-def test_view_takes_a_write_request_only_if_its_rule_writes(name: str) -> None:
+def test_view_has_the_write_request_type_only_if_its_access_rule_allows_writes(name: str) -> None:
     # mypy then rejects a write in any other view.
     annotation = ROUTES[name].callback.__annotations__["request"]
     assert (annotation == "WriteRequest") == rule_of(name).writes
@@ -240,7 +240,7 @@ def problem(rule: Rule, who: str, status: int, location: str) -> str:
 
 
 @pytest.mark.parametrize("who", PEOPLE)
-def test_each_role_has_the_access_that_the_rule_defines(
+def test_each_role_can_open_exactly_the_routes_that_the_access_rules_allow_it(
     who: str, cluster: Cluster, accounts
 ) -> None:
     # An account without a role doesn't even learn that the cluster exists.

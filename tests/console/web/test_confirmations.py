@@ -117,12 +117,12 @@ ON_THE_PAGE = [name for name, action in DANGER_LEVELS.items() if action.level >=
 PLANS = [name for name, action in DANGER_LEVELS.items() if action.level >= 3]
 
 
-def test_every_post_route_has_a_danger_level() -> None:
+def test_every_post_route_declares_how_dangerous_it_is() -> None:
     posted = {name for name in ROUTES if "POST" in rule_of(name).methods}
     assert posted == DANGER_LEVELS.keys()
 
 
-def test_every_write_to_a_cluster_has_a_danger_level_above_zero() -> None:
+def test_no_route_that_writes_to_a_cluster_is_declared_harmless() -> None:
     writing = {name for name in ROUTES if rule_of(name).writes}
     assert writing == {
         name for name, action in DANGER_LEVELS.items() if action.level > CONSOLE_ONLY
@@ -254,7 +254,7 @@ def required_auth_state(request, name: str) -> None:
 
 @pytest.mark.parametrize("name", ON_THE_PAGE)
 @pytest.mark.usefixtures("required_auth_state")
-def test_page_requires_the_confirmation_of_its_danger_level(
+def test_page_requires_the_confirmation_that_matches_how_dangerous_its_action_is(
     name: str, admin, objects, production
 ) -> None:
     level = DANGER_LEVELS[name].level
@@ -289,7 +289,7 @@ def test_dangerous_action_in_production_requires_the_cluster_name(
 
 @pytest.mark.parametrize("name", [name for name in PLANS if DANGER_LEVELS[name].level == 4])
 @pytest.mark.usefixtures("required_auth_state")
-def test_highest_danger_level_requires_a_reason(name: str, admin, objects) -> None:
+def test_most_dangerous_actions_require_a_reason(name: str, admin, objects) -> None:
     fields = fields_of(confirming(shown(admin, name, objects)), name, objects)
     answer = admin.post(address(name, objects), {**fields, "confirm": "one", "reason": " "})
     assert answer.status_code == 422

@@ -31,7 +31,7 @@ async def read(response: FileDownload, blocks: int = 10**6) -> int:
     return total
 
 
-async def test_next_block_is_read_after_the_previous_one_was_sent() -> None:
+async def test_download_reads_the_next_block_only_after_sending_the_previous_one() -> None:
     taken: list[int] = []
     reasons: list[str] = []
     response = FileDownload(chunks(100, taken), 100 * 64 * 1024, "x.db", reasons.append)
@@ -41,7 +41,7 @@ async def test_next_block_is_read_after_the_previous_one_was_sent() -> None:
     assert reasons == [DISCONNECTED]
 
 
-async def test_complete_download_reports_its_end_once() -> None:
+async def test_complete_download_calls_its_completion_callback_once() -> None:
     reasons: list[str] = []
     response = FileDownload(chunks(5, []), 5 * 64 * 1024, "x.db", reasons.append)
     assert await read(response) == 5 * 64 * 1024

@@ -22,7 +22,7 @@ def database() -> str:
     return serializers.serialize("json", [*AuditRow.objects.all(), *Job.objects.all()])
 
 
-def test_written_values_are_not_in_the_audit(as_editor, store: Store, prefix: bytes) -> None:
+def test_written_values_are_not_in_the_audit_log(as_editor, store: Store, prefix: bytes) -> None:
     cluster = Cluster.objects.get()
     text = show(prefix)
     new = as_editor.post(reverse("new_key", args=["one"]), {"key": text, "value": SECRET})
@@ -40,7 +40,7 @@ def test_written_values_are_not_in_the_audit(as_editor, store: Store, prefix: by
     assert "hunter2" not in database()
 
 
-def test_compared_values_are_not_in_a_job(
+def test_import_preview_job_stores_no_values_in_the_console_database(
     as_editor, store: Store, prefix: bytes, settings, tmp_path, monkeypatch
 ) -> None:
     settings.CONSOLE_DIR = tmp_path

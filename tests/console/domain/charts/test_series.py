@@ -51,7 +51,7 @@ def test_unresponsive_member_causes_a_gap_in_the_chart() -> None:
     assert values(worst) == [1, None, 9] and worst.newest == 9
 
 
-def test_growth_rate_is_spread_over_a_gap_and_never_negative() -> None:
+def test_growth_rate_is_averaged_over_missing_samples_and_never_negative() -> None:
     line = Line("r", ((0, 10.0), (10, 20.0), (20, None), (30, 60.0), (40, 5.0), (50, 5.0)))
     assert values(rate(line, 10)) == [None, 1.0, None, 2.0, None, 0.0]
 
@@ -138,6 +138,6 @@ def test_member_that_missed_a_poll_is_not_counted_as_responding() -> None:
     assert answering("answer", rows, span).points == ((0, 1), (30, 0))
 
 
-def test_free_share_of_the_database_is_computed() -> None:
+def test_unused_fraction_of_the_database_file_is_computed() -> None:
     assert free_percent(sample(0, db_size_bytes=200, db_in_use_bytes=50)) == 75
     assert free_percent(sample(0, db_size_bytes=0, db_in_use_bytes=0)) == 0

@@ -119,7 +119,7 @@ def test_last_voter_cannot_be_removed() -> None:
     assert plan_remove(found, row(found, 2)).is_ready
 
 
-def test_removing_the_leader_recommends_a_transfer_first() -> None:
+def test_plan_to_remove_the_leader_recommends_a_leadership_transfer_first() -> None:
     found = health(member(1), member(2), member(3))
     plan = plan_remove(found, row(found, 1))
     assert plan.is_ready
@@ -163,7 +163,7 @@ def test_invalid_peer_urls_are_rejected_with_a_reason(urls: list[str], why: str)
     assert why in found if why else found == ""
 
 
-def test_flags_of_a_new_member_contain_all_members() -> None:
+def test_start_flags_for_a_new_member_list_all_members() -> None:
     added = member(4, started=False)
     flags = start_flags("m4", added.peer_urls, [member(1), member(2), added], added)
     assert flags["initial-cluster"] == "m1=http://h1:2380,m2=http://h2:2380,m4=http://h4:2380"

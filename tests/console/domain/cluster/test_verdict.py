@@ -24,7 +24,7 @@ FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))
         ([responding(1, db_quota_bytes=1100)], Severity.WARN, "free_space"),
     ],
 )
-def test_most_serious_finding_links_to_its_page(
+def test_most_serious_health_problem_links_to_its_page(
     members: list[Member], severity: Severity, page: str
 ) -> None:
     verdict = verdict_for(health_of(members), {})

@@ -31,7 +31,7 @@ KEYS = st.sampled_from([b"/a/1", b"/a/2", b"/b/1", b"c"])
     st.integers(0, 42),
     st.integers(0, 42),
 )
-def test_estimate_equals_what_a_compaction_removes(changes, first, at) -> None:
+def test_estimate_of_freed_space_equals_what_a_compaction_removes(changes, first, at) -> None:
     # Also after an earlier compaction, which leaves one version of each key.
     events = history(changes)
     first = min(first, at)
@@ -86,7 +86,7 @@ def test_keys_are_grouped_by_prefixes_that_end_with_a_slash() -> None:
     assert group_of(b"/", 2) == b""
 
 
-def test_too_many_prefix_groups_are_merged_with_the_same_total() -> None:
+def test_excess_key_prefix_groups_are_merged_without_changing_the_total_size() -> None:
     groups: Groups[Freed] = Groups(Freed, Freed.add, depth=2, groups_max=10)
     for i in range(100):
         groups.of(b"/%d/%d/x" % (i % 5, i)).versions += 1
@@ -99,7 +99,7 @@ def test_too_many_prefix_groups_are_merged_with_the_same_total() -> None:
     assert {k: v.versions for k, v in groups.sums.items()} == {b"": 120}
 
 
-def test_merging_prefix_groups_adds_their_sums() -> None:
+def test_merging_key_prefix_groups_adds_up_their_statistics() -> None:
     fine = {b"/a/b/": Freed(1), b"/a/c/": Freed(2), b"/d/": Freed(4)}
     coarse = rolled_up(fine, 1, Freed, Freed.add)
     assert {k: v.versions for k, v in coarse.items()} == {b"/a/": 3, b"/d/": 4}

@@ -48,14 +48,14 @@ def test_unusual_permission_ranges_are_reported(key: bytes, end: bytes, rule: st
     assert (found and found[0]) == rule
 
 
-def test_prefix_without_a_separator_lists_what_else_it_covers() -> None:
+def test_warning_about_a_prefix_without_a_separator_lists_what_else_it_covers() -> None:
     found = unusual_range(permission(b"/app", b"/apq"))
     assert found is not None
     assert "/app2, /app-old" in found[2]
     assert "the prefix /app/" in found[3]
 
 
-def test_correct_role_causes_no_finding() -> None:
+def test_correct_role_causes_no_warning() -> None:
     assert of_role(permission(b"/a/", b"/a0"), permission(b"/b/", b"/b0", "readwrite")) == set()
 
 
@@ -70,7 +70,7 @@ def test_redundant_and_overlapping_permissions_are_reported() -> None:
     )
 
 
-def test_questionable_roles_are_reported() -> None:
+def test_empty_unused_guest_and_all_access_roles_are_reported() -> None:
     assert of_role() == {"no-permissions"}
     assert of_role(permission(b"/a/", b"/a0"), held=False) == {"unused"}
     assert of_role(permission(b"\x00", b"\x00")) == {"reads-everything"}
@@ -78,7 +78,7 @@ def test_questionable_roles_are_reported() -> None:
     assert of_role(permission(b"/a/", b"/a0"), name="guest") == {"guest"}
 
 
-def test_permissions_of_the_root_role_have_no_effect() -> None:
+def test_permissions_of_the_root_role_are_reported_as_having_no_effect() -> None:
     # Newer servers list one permission with an empty key (spec/auth.md §3 "Role name root").
     users = (ROOT_USER,)
     granted = EtcdRole("root", (permission(b"/a", b""),))
@@ -87,7 +87,7 @@ def test_permissions_of_the_root_role_have_no_effect() -> None:
     assert rules(Directory(users, (listed,))) == set()
 
 
-def test_questionable_users_are_reported() -> None:
+def test_missing_root_and_users_with_no_or_needless_roles_are_reported() -> None:
     reader = EtcdRole("r", (permission(b"/a/", b"/a0"),))
 
     def of(*users: EtcdUser) -> set[str]:
@@ -112,7 +112,7 @@ def test_disabled_auth_is_reported_and_findings_are_sorted_by_severity() -> None
     assert rules(Directory((), ()), is_enabled=False) == set()
 
 
-def test_incomplete_user_list_causes_no_finding() -> None:
+def test_incomplete_user_list_causes_no_false_warning() -> None:
     directory = Directory((EtcdUser("u"),), (EtcdRole("r", (permission(b"/a/", b"/a0"),)),), 5)
     assert rules(directory) == {"no-roles"}
 

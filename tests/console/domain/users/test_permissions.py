@@ -106,7 +106,7 @@ def test_permission_decisions_match_the_reference_model(held, wire, right: str) 
 
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
-def test_pieces_of_a_permission_decision_cover_the_whole_range(held, wire, right: str) -> None:
+def test_allowed_and_denied_subranges_cover_the_requested_range(held, wire, right: str) -> None:
     span = span_of(*wire)
     decision = decide(held, right, span)
     at: bytes | None = span.start
@@ -152,7 +152,7 @@ def test_merged_ranges_contain_the_same_keys(several, key: bytes) -> None:
 
 @NO_DEADLINE
 @given(wires())
-def test_range_converted_to_a_shape_and_back_has_the_same_keys(wire) -> None:
+def test_range_converted_to_form_fields_and_back_has_the_same_keys(wire) -> None:
     span = span_of(*wire)
     assert span_of(*request_range(span)) == span
     fields = shape_fields(span)
@@ -174,7 +174,7 @@ def test_range_converted_to_a_shape_and_back_has_the_same_keys(wire) -> None:
         ("all", b"ignored", b"", (b"\x00", b"\x00")),
     ],
 )
-def test_each_range_shape_has_the_expected_key_and_range_end(
+def test_each_way_to_enter_a_range_gives_the_expected_key_and_range_end(
     shape: str, key: bytes, end: bytes, wire
 ) -> None:
     assert bounds(shape, key, end) == wire
@@ -210,7 +210,7 @@ def test_adjacent_ranges_of_two_roles_are_combined_and_a_gap_is_reported() -> No
     assert gap.nearest_missing == Span(b"c", b"d")
 
 
-def test_permission_with_the_farthest_end_is_chosen() -> None:
+def test_of_overlapping_permissions_the_one_that_reaches_farthest_is_cited() -> None:
     held = [role("near", ("read", b"a", b"c")), role("far", ("read", b"a", b"e"))]
     decision = decide(held, READ, Span(b"b", b"d"))
     assert [(piece.span, piece.grant and piece.grant.role) for piece in decision.pieces] == [
@@ -234,7 +234,7 @@ def test_root_may_do_everything_without_a_permission() -> None:
     assert readable([EtcdRole("root")]) == (Span(b"", None),)
 
 
-def test_previous_value_requires_read_permission() -> None:
+def test_request_with_prev_kv_requires_read_permission() -> None:
     held = [role("w", ("write", b"k", b""))]
     span = span_of(b"k", b"")  # spec/auth.md case 7
     assert evaluate(held, requirements_of("put", span)).is_allowed
@@ -311,7 +311,7 @@ def test_users_with_access_to_a_range_are_determined() -> None:
         *[("3.7.0-rc.1", False), ("3.7.1", True), ("3.8.0", True), ("", True), ("who knows", True)],
     ],
 )
-def test_permission_for_an_open_ended_watch_depends_on_the_release(
+def test_permission_for_an_open_ended_watch_depends_on_the_etcd_version(
     version: str, checks_range: bool
 ) -> None:
     # spec/watch.md A2

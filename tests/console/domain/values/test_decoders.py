@@ -48,7 +48,7 @@ def test_value_that_is_not_editable_has_a_reason(value: bytes, why: str) -> None
         (b"", ["text", "hex"]),
     ],
 )
-def test_most_specific_decoder_is_chosen(value: bytes, names: list[str]) -> None:
+def test_most_specific_decoder_is_chosen_for_a_value(value: bytes, names: list[str]) -> None:
     assert [decoder.name for decoder in fitting(value)] == names
 
 

@@ -20,7 +20,7 @@ NUMBER_META = ENVELOPE + b"\x08\x07"
 @example(b"[" * 5000)
 @example(b"- " * 5000)
 @example(b"\x0a" + b"\x7f" * 130)
-def test_every_matching_decoder_succeeds(value: bytes) -> None:
+def test_every_decoder_that_matches_a_random_value_can_decode_it(value: bytes) -> None:
     found = fitting(value)
     assert found[-1] is DECODERS[-1]
     for decoder in found:

@@ -29,7 +29,7 @@ def test_kubernetes_object_is_shown_as_yaml() -> None:
     assert decoded.html is not None
 
 
-def test_values_of_a_secret_are_shown_only_on_request() -> None:
+def test_values_of_a_kubernetes_secret_are_shown_only_on_request() -> None:
     data = {"password": "aHVudGVyMg==", "key": "//4="}
     secret = {"kind": "Secret", "apiVersion": "v1", "metadata": {"name": "db"}, "data": data}
     first, second, *_ = fitting(encode(secret))

@@ -97,7 +97,7 @@ def test_correct_password_is_throttled_after_too_many_failed_attempts(
         "/" + "a" * 5000,
     ],
 )
-def test_external_next_url_leads_to_the_start_page(ada, client: Browser, next_url) -> None:
+def test_sign_in_ignores_an_external_next_url(ada, client: Browser, next_url) -> None:
     """Includes words without a slash, which Django's `redirect` would treat as view names."""
     assert sign_in(client, next=next_url).headers["Location"] == "/"
     assert client.get("/login", {"next": next_url}).headers["Location"] == "/"
@@ -111,7 +111,7 @@ def fail_sign_in(browser: Browser, times: int, name: str = "ada") -> list[int]:
     return [response.status_code for response in answers]
 
 
-def test_known_browser_signs_in_while_its_address_and_account_are_blocked(ada, long_waits) -> None:
+def test_previously_used_browser_bypasses_address_and_account_throttling(ada, long_waits) -> None:
     known, unknown_browser = Browser(), Browser()
     sign_in(known)
     known.post("/logout")
@@ -124,7 +124,7 @@ def test_known_browser_signs_in_while_its_address_and_account_are_blocked(ada, l
     assert sign_in(known).status_code == 302
 
 
-def test_known_browser_is_throttled_without_locking_out_other_browsers(ada, long_waits) -> None:
+def test_throttling_a_previously_used_browser_does_not_lock_out_others(ada, long_waits) -> None:
     known = Browser()
     sign_in(known)
     known.post("/logout")

@@ -96,7 +96,7 @@ def entry(key: bytes, revision: int) -> Entry:
     return Entry(key, b"%017d" % revision, revision, revision, 1, 0, 5)
 
 
-def test_backup_index_contains_only_live_keys(tmp_path) -> None:
+def test_index_of_a_backup_omits_deleted_keys(tmp_path) -> None:
     snapshot = tmp_path / "a.db"
     snapshot.write_bytes(b"x")
     progress: list[int] = []

@@ -305,7 +305,7 @@ def aged(*days: int) -> list[SavedSnapshot]:
         ([], 3, 3, []),
     ],
 )
-def test_retention_deletes_by_number_and_age_but_never_the_last(kept, count, days, removed) -> None:
+def test_retention_by_count_and_age_never_deletes_all_snapshots(kept, count, days, removed) -> None:
     assert to_remove(kept, count, days, DAY) == removed
 
 
@@ -418,7 +418,7 @@ def test_failed_scheduled_snapshot_is_retried_before_the_next_interval(cluster, 
     assert schedule.next_at < now() + timedelta(minutes=16)
 
 
-def test_archive_rejects_paths_outside_its_directory(tmp_path) -> None:
+def test_snapshot_archive_rejects_paths_outside_its_directory(tmp_path) -> None:
     archive = Archive(tmp_path / "kept")
     for name in ("../outside.db", "/etc/passwd", "one/../../outside.db"):
         with pytest.raises(ArchiveError, match="not in the snapshot directory"):

@@ -166,7 +166,7 @@ def test_file_name_of_an_upload_is_sanitized(file_name: str) -> None:
     assert uploads.ends_at(name) == datetime(2026, 12, 6, 13, 5, 0, tzinfo=UTC)
 
 
-def test_rejected_request_body_is_discarded() -> None:
+def test_body_of_a_rejected_upload_is_discarded_without_being_buffered() -> None:
     from console.serving.bodies import Discarded
 
     sink = Discarded()

@@ -49,14 +49,14 @@ def test_cluster_list_shows_only_clusters_that_the_account_has_a_role_on(
     assert "dead" not in text
 
 
-def test_start_page_depends_on_the_number_of_clusters(cluster: Cluster) -> None:
+def test_start_page_is_the_cluster_list_only_with_several_clusters(cluster: Cluster) -> None:
     browser = browser_of(make_account("root"))
     assert browser.get("/").headers["Location"] == reverse("overview", args=["one"])
     Cluster.objects.create(slug="two", name="two", endpoints="http://127.0.0.1:1")
     assert browser.get("/").headers["Location"] == reverse("clusters")
 
 
-def test_recovery_page_shows_restore_commands_only_on_request(dead: Cluster) -> None:
+def test_disaster_recovery_page_shows_restore_commands_only_on_request(dead: Cluster) -> None:
     browser, url = browser_of(make_account("root")), reverse("recovery", args=["dead"])
     text = plain(browser.get(url).text)
     assert "1. Bring members back" in text
@@ -64,7 +64,7 @@ def test_recovery_page_shows_restore_commands_only_on_request(dead: Cluster) -> 
     assert "kvutl snapshot restore" in plain(browser.get(f"{url}?restore").text)
 
 
-def test_healthy_cluster_needs_no_recovery(cluster: Cluster) -> None:
+def test_recovery_page_says_that_a_healthy_cluster_needs_no_recovery(cluster: Cluster) -> None:
     text = browser_of(make_account("root")).get(reverse("recovery", args=["one"])).text
     assert "has-quorum" in states(text)
 

@@ -117,7 +117,9 @@ def test_any_two_versions_can_be_compared(as_viewer, store, prefix) -> None:
         assert "same −old +new" in text
 
 
-def test_comparison_with_a_deletion_is_explained(as_viewer, store, prefix) -> None:
+def test_comparison_with_a_deleted_version_shows_the_key_as_absent(
+    as_viewer, store, prefix
+) -> None:
     a, b = store.put(prefix, b"one"), store.delete(prefix)
     text = get(as_viewer, prefix, a=a, b=b)
     assert texts(text, "[data-state=absent-in-comparison] b") == [str(b)]
@@ -162,7 +164,7 @@ def restore(browser: Browser, key: bytes, rev: int, fields: dict[str, object]):
     return browser.post(key_url(Cluster(slug="one"), key, "restore_key", rev=rev), fields)
 
 
-def test_old_version_is_restored_by_a_guarded_transaction(as_editor, store: Store, prefix) -> None:
+def test_old_version_is_restored_by_compare_and_swap(as_editor, store: Store, prefix) -> None:
     old, base = store.put(prefix, b"\x00\xff old"), store.put(prefix, b"new")
     assert states(get(as_editor, prefix, "restore_key", rev=old)) == ["overwrites"]
     assert store.get(prefix).value == b"new", "a GET writes nothing"
@@ -194,7 +196,7 @@ def test_deleted_key_is_restored_as_a_new_one(as_editor, store, prefix) -> None:
 
 
 @pytest.mark.parametrize("choice", ["keep", "old", "none"])
-def test_lease_of_a_restored_version_is_chosen_explicitly(as_editor, store, prefix, choice) -> None:
+def test_user_chooses_the_lease_of_a_restored_version(as_editor, store, prefix, choice) -> None:
     first, second = store.grant_lease(600), store.grant_lease(600)
     old = store.put(prefix, b"old", first)
     base = store.put(prefix, b"new", second)
@@ -268,7 +270,7 @@ def test_values_of_secrets_stay_hidden_in_the_history(as_viewer, store, prefix) 
         assert "68 75 6e 74" not in page
 
 
-def test_range_history_falls_back_to_mod_revisions_after_a_timeout(
+def test_range_history_lists_keys_by_mod_revision_if_reading_the_events_times_out(
     as_viewer, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
@@ -308,7 +310,7 @@ def test_list_of_deleted_keys_omits_recreated_keys(as_editor, store, prefix) -> 
     assert "no-deleted-keys" in states(range_page(as_editor, prefix, show="deleted"))
 
 
-def test_revision_page_shows_all_keys_before_and_after(as_viewer, store, prefix) -> None:
+def test_revision_page_shows_old_and_new_values_of_changed_keys(as_viewer, store, prefix) -> None:
     store.put(prefix + b"a", b"old\n")
     store.put(prefix + b"c", b"gone\n")
     ops = [
@@ -373,7 +375,7 @@ def test_incomplete_history_marks_no_version_as_current() -> None:
 
 
 @pytest.mark.parametrize(("compacted", "newest"), [(0, 1), (0, 10**12), (7, 7), (7, 8)])
-def test_history_bar_places_all_revision_ticks_within_its_bounds(
+def test_history_timeline_draws_all_revisions_within_its_bounds(
     compacted: int, newest: int
 ) -> None:
     bar = window(compacted, newest, range(max(1, newest - 3), newest + 2))
@@ -381,5 +383,5 @@ def test_history_bar_places_all_revision_ticks_within_its_bounds(
     assert bool(bar.ticks) == (newest > compacted)
 
 
-def test_reader_has_no_put_method() -> None:
+def test_read_only_cluster_client_has_no_put_method() -> None:
     assert not hasattr(gateway.Reader, "put")

@@ -79,7 +79,7 @@ def test_all_pages_of_a_key_list_show_the_same_revision(as_viewer, store: Store,
     assert seen == [show(name) for name in names]
 
 
-def test_pinned_revision_is_shown_with_a_link_to_the_newest(as_viewer, store, prefix):
+def test_key_list_at_a_fixed_revision_links_to_the_newest_revision(as_viewer, store, prefix):
     for number in range(PAGE_KEYS + 1):
         store.put(prefix + b"%03d" % number, b"v")
     first = listed(as_viewer, prefix)
@@ -236,7 +236,7 @@ def test_downloads_are_attachments_in_a_sandbox(as_viewer, store, prefix) -> Non
     assert response["X-Content-Type-Options"] == "nosniff"
 
 
-def test_equivalent_command_is_shown(as_viewer, server, store, prefix) -> None:
+def test_page_shows_the_equivalent_etcdctl_command(as_viewer, server, store, prefix) -> None:
     store.put(prefix, b"v")
     text = plain(page_of(as_viewer, prefix).text)
     assert f"etcdctl --endpoints={server.client_url} get {show(prefix)}" in text
@@ -358,7 +358,7 @@ def edit(browser: Browser, key: bytes, value: str, base: int, step: str = "put",
     return post_to(browser, key, "edit_key", fields)
 
 
-def test_editing_shows_the_diff_and_then_puts(as_editor, store, prefix) -> None:
+def test_edit_shows_a_diff_before_it_writes_the_value(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"one\ntwo\n")
     form = page_of(as_editor, prefix, "edit_key").text
     assert f'name="base" value="{base}"' in form
@@ -410,7 +410,7 @@ def test_lease_is_detached_only_if_selected(as_editor, store, prefix) -> None:
     assert store.get(prefix).lease == 0
 
 
-def test_concurrent_change_is_a_conflict_with_three_versions(as_editor, store, prefix) -> None:
+def test_edit_conflict_shows_the_old_current_and_edited_value(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"base line\n")
     theirs = store.put(prefix, b"their line\n")
     response = edit(as_editor, prefix, "your line\n", base)
@@ -425,7 +425,7 @@ def test_concurrent_change_is_a_conflict_with_three_versions(as_editor, store, p
     assert (row.outcome, row.revision_before) == ("conflict", base)
 
 
-def test_overwriting_after_a_conflict_is_guarded_too(as_editor, store, prefix) -> None:
+def test_overwrite_after_a_conflict_detects_another_conflict(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"base\n")
     store.put(prefix, b"theirs\n")
     text = edit(as_editor, prefix, "yours\n", base).text
@@ -445,7 +445,9 @@ def test_edit_of_a_concurrently_deleted_key_does_not_recreate_it(as_editor, stor
 
 
 @pytest.mark.also_on_etcd
-def test_conflict_with_a_compacted_original_is_shown(as_editor, store, prefix) -> None:
+def test_edit_conflict_is_shown_even_if_the_old_value_is_compacted(
+    as_editor, store, prefix
+) -> None:
     base = store.put(prefix, b"base")
     store.put(prefix, b"theirs")
     store.compact(store.revision())
@@ -528,7 +530,7 @@ def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
     assert store.raft_index() == before
 
 
-def test_reader_has_no_write_methods() -> None:
+def test_read_only_cluster_client_has_no_write_methods() -> None:
     writes = set(vars(Writer)) - set(vars(Reader)) - {"__doc__", "__module__"}
     assert {"put", "delete"} <= writes
     assert not any(hasattr(Reader, name) for name in ("put", "delete", "_guarded"))
@@ -537,7 +539,7 @@ def test_reader_has_no_write_methods() -> None:
     assert ".write(" not in inspect.getsource(Reader)
 
 
-def test_rules_and_owner_of_a_key_are_shown(as_viewer, store: Store, prefix) -> None:
+def test_key_page_shows_its_prefix_rules_and_owner(as_viewer, store: Store, prefix) -> None:
     rule = b"keydeck/rules/shown"
     store.put(prefix + b"a", b"1")
     store.put(rule, b"{prefix: %s, format: json, owner: payments, note: ask first}" % prefix)

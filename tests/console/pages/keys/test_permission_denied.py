@@ -71,7 +71,7 @@ def test_overview_works_with_limited_permissions(browser) -> None:
     assert "m0" in response.text
 
 
-def test_lost_encryption_key_is_explained(browser, settings, tmp_path) -> None:
+def test_lost_encryption_key_of_the_credentials_is_explained(browser, settings, tmp_path) -> None:
     clients.close()
     settings.ENCRYPTION_KEY_FILE = tmp_path / "another"
     secrets._fernet.cache_clear()
@@ -91,7 +91,7 @@ def test_denied_watch_is_explained(browser) -> None:
     assert "/pub/a" in response.text
 
 
-def test_feed_of_a_denied_range_stops_with_a_reason(browser) -> None:
+def test_watch_of_a_denied_range_stops_with_a_reason(browser) -> None:
     feed = Reader(Cluster.objects.get()).feed(
         [(prefix_range(b"/secret/"), 1)], puts=True, deletes=True, kept_max=10
     )

@@ -173,7 +173,7 @@ def test_overlapping_edits_need_a_manual_merge(theirs, yours, merged) -> None:
 # --- delete a range -------------------------------------------------------------------------------
 
 
-def test_range_deletion_shows_bounds_count_and_sample(as_editor, store: Store, prefix) -> None:
+def test_range_deletion_previews_bounds_count_and_sample(as_editor, store: Store, prefix) -> None:
     for number in range(30):
         store.put(prefix + b"%02d" % number, b"v")
     outside = prefix[:-1] + b"0"  # the first key beyond the prefix
@@ -201,14 +201,14 @@ def test_range_deletion_shows_bounds_count_and_sample(as_editor, store: Store, p
     store.delete(outside)
 
 
-def test_range_deletion_shows_the_leases_of_its_sample(as_editor, store: Store, prefix) -> None:
+def test_range_deletion_previews_the_leases_of_sample_keys(as_editor, store: Store, prefix) -> None:
     lease = store.grant_lease(3600)
     store.put(prefix + b"held", b"v", lease)
     page = as_editor.get(url("delete_range"), {"prefix": show(prefix)})
     assert f"{lease:x}" in page.text
 
 
-def test_range_changed_since_the_plan_is_not_deleted(as_editor, store, prefix) -> None:
+def test_range_changed_since_the_preview_is_not_deleted(as_editor, store, prefix) -> None:
     store.put(prefix + b"a", b"v")
     page = as_editor.get(url("delete_range"), {"prefix": show(prefix)}).text
     store.put(prefix + b"b", b"new")
@@ -259,7 +259,7 @@ def test_range_to_delete_can_be_given_by_start_and_end(as_editor, store, prefix)
 
 
 @pytest.mark.also_on_etcd
-def test_rewind_restores_changed_and_deleted_keys_and_removes_new_ones(
+def test_rewind_to_a_revision_restores_changed_and_deleted_keys_and_removes_new_ones(
     as_editor, store: Store, prefix
 ) -> None:
     lease = store.grant_lease(3600)
@@ -287,7 +287,7 @@ def test_rewind_restores_changed_and_deleted_keys_and_removes_new_ones(
     assert store.get(prefix + b"gone") is None
 
 
-def test_rewind_keeps_the_current_lease(as_editor, store: Store, prefix) -> None:
+def test_rewind_to_a_revision_keeps_current_leases(as_editor, store: Store, prefix) -> None:
     lease = store.grant_lease(3600)
     to = store.put(prefix + b"held", b"old", lease)
     store.put(prefix + b"held", b"new", lease)
@@ -297,7 +297,7 @@ def test_rewind_keeps_the_current_lease(as_editor, store: Store, prefix) -> None
     assert (found.value, found.lease) == (b"old", lease)
 
 
-def test_rewind_restores_existing_leases_only_if_selected(as_editor, store, prefix) -> None:
+def test_rewind_to_a_revision_restores_leases_only_on_request(as_editor, store, prefix) -> None:
     lease = store.grant_lease(3600)
     to = store.put(prefix + b"a", b"v", lease)
     store.put(prefix + b"a", b"w")
@@ -306,7 +306,7 @@ def test_rewind_restores_existing_leases_only_if_selected(as_editor, store, pref
     assert store.get(prefix + b"a").lease == lease
 
 
-def test_rewind_skips_and_reports_a_batch_with_a_conflict(
+def test_rewind_to_a_revision_skips_and_reports_concurrently_changed_batches(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(batches, "OPS_MAX", 2)
@@ -328,7 +328,7 @@ def test_rewind_skips_and_reports_a_batch_with_a_conflict(
 
 
 @pytest.mark.also_on_etcd
-def test_rewind_before_the_compact_revision_is_explained(as_editor, store, prefix) -> None:
+def test_rewind_to_a_compacted_revision_shows_an_explanation(as_editor, store, prefix) -> None:
     old = store.put(prefix, b"v")
     store.put(prefix, b"w")
     store.compact(store.revision())
@@ -336,7 +336,7 @@ def test_rewind_before_the_compact_revision_is_explained(as_editor, store, prefi
     assert response.status_code == 410
 
 
-def test_rewind_of_too_many_keys_is_rejected(as_editor, store, prefix, monkeypatch) -> None:
+def test_rewind_to_a_revision_rejects_too_many_keys(as_editor, store, prefix, monkeypatch) -> None:
     monkeypatch.setattr("console.pages.transfer.views_rewind.KEYS_MAX", 2)
     for number in range(3):
         store.put(prefix + b"%d" % number, b"v")
@@ -354,7 +354,7 @@ STORES = st.dictionaries(st.binary(min_size=1, max_size=2), st.integers(1, 3), m
 
 @settings(deadline=None, derandomize=True)
 @given(STORES, STORES)
-def test_rewind_differences_match_the_states_at_both_revisions(old, now) -> None:
+def test_changes_planned_by_a_rewind_equal_the_difference_between_both_revisions(old, now) -> None:
     def read_part(keys: KeyRange, limit: int, revision: int) -> Part:
         state = old if revision == 1 else now
         inside = sorted(key for key in state if key in keys)

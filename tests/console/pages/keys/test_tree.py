@@ -73,14 +73,14 @@ KEYS = st.lists(
 @given(
     KEYS, st.sampled_from([b"", b"/", b"a", b"/a/", b"\xff"]), st.sampled_from([b"/", b"a", b"//"])
 )
-def test_tree_level_matches_the_keys(keys, prefix, separator) -> None:
+def test_key_tree_level_lists_exactly_its_keys_and_folders(keys, prefix, separator) -> None:
     model = Model(keys)
     pages = all_pages(model, prefix, separator)
     assert rows_of(pages) == expected(keys, prefix, separator)
     assert pages[0].total == sum(1 for key in model.keys if key.startswith(prefix))
 
 
-def test_level_of_large_folders_needs_one_call_per_folder() -> None:
+def test_listing_large_folders_needs_one_etcd_call_per_folder() -> None:
     keys = [b"/f%02d/%04d" % (f, n) for f in range(30) for n in range(500)]
     model = Model(keys)
     page = read_branch(model, b"", b"/")
@@ -168,7 +168,7 @@ def test_folder_url_shows_its_parents(as_viewer, store, prefix) -> None:
 
 
 @pytest.mark.parametrize("width", [20, 400], ids=["few", "many"])
-def test_every_tree_page_needs_a_bounded_number_of_calls(
+def test_every_tree_page_needs_a_bounded_number_of_etcd_calls(
     as_viewer, store, prefix, calls, width
 ) -> None:
     for number in range(width):
@@ -187,7 +187,7 @@ def test_every_tree_page_needs_a_bounded_number_of_calls(
     assert seen == [f"{number:04d}/" for number in range(width)]
 
 
-def test_deep_path_needs_a_limited_number_of_calls(as_viewer, store, prefix, calls) -> None:
+def test_deep_folder_needs_a_limited_number_of_etcd_calls(as_viewer, store, prefix, calls) -> None:
     deep = prefix + b"d/" * 60
     store.put(deep + b"x", b"v")
     calls.clear()
@@ -196,7 +196,7 @@ def test_deep_path_needs_a_limited_number_of_calls(as_viewer, store, prefix, cal
     assert "50 folders above" in text
 
 
-def test_tree_shows_unusual_keys_without_writing_folder_markers(
+def test_tree_shows_unusual_keys_and_writes_no_placeholder_keys_for_folders(
     as_viewer, store: Store, prefix
 ) -> None:
     """Folders are derived from key names, so browsing writes nothing."""
@@ -217,7 +217,7 @@ def test_tree_shows_unusual_keys_without_writing_folder_markers(
     assert store.raft_index() == before
 
 
-def test_list_without_a_separator_is_flat(as_viewer, store, prefix, calls) -> None:
+def test_key_list_without_a_folder_separator_is_flat(as_viewer, store, prefix, calls) -> None:
     store.put(prefix + b"a/b/c", b"v")
     calls.clear()
     text = get_keys_page(as_viewer, prefix=show(prefix), sep="none")
@@ -261,7 +261,7 @@ def test_tree_request_with_invalid_parameters_is_rejected(as_viewer, params) -> 
     assert as_viewer.get(url, params, headers={"HX-Request": "true"}).status_code == 400
 
 
-def test_key_page_can_load_its_tree(as_viewer, store, prefix) -> None:
+def test_key_page_loads_the_key_tree_with_its_key_selected(as_viewer, store, prefix) -> None:
     store.put(prefix + b"a/x", b"v")
     page = as_viewer.get(reverse("key", args=["one"]), {"key": show(prefix + b"a/x")})
     text = compact(page.text)

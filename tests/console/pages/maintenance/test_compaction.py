@@ -163,7 +163,7 @@ def test_disarming_one_alarm_leaves_the_other_active(as_operator, store, nospace
     assert as_operator.post(disarm, form).status_code == 400
 
 
-def test_failed_check_prevents_disarming_until_overridden(
+def test_alarm_that_would_be_raised_again_is_disarmed_only_with_an_override(
     as_operator, store, nospace_alarms, monkeypatch
 ):
     from console.domain.maintenance.preflight import Check

@@ -118,7 +118,7 @@ def test_defragmentation_of_an_unknown_member_is_rejected(as_operator) -> None:
         assert response.status_code == 400
 
 
-def test_defragmentation_skips_members_below_the_threshold(as_operator, store) -> None:
+def test_defragmentation_skips_members_with_too_little_space_to_free(as_operator, store) -> None:
     form = {"step": "start", "threshold": "100"}
     as_operator.post(reverse("defragment_all", args=["one"]), form)
     job = Job.objects.get()

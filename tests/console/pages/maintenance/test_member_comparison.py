@@ -57,7 +57,7 @@ def test_members_with_equal_values_are_reported_as_consistent() -> None:
     assert summarize(rows, 9)[0] == "ok"
 
 
-def test_different_value_at_the_same_revision_is_marked() -> None:
+def test_member_with_a_different_value_at_the_same_revision_is_marked() -> None:
     good, bad = member_answer(9, b"v"), member_answer(9, b"w")
     rows = compare_readings(
         [reading("a", good, good), reading("b", good, bad), reading("c", good, good)]
@@ -110,7 +110,7 @@ def test_key_comparison_names_the_members_whose_reads_failed() -> None:
     assert summarize(compare_readings([reading("m2", failed, failed)]), 0)[0] == "danger"
 
 
-def test_space_check_rates_each_member_against_its_quota() -> None:
+def test_space_check_compares_the_database_size_of_each_member_with_its_quota() -> None:
     def member(i: int, size: int, quota: int) -> Member:
         status = MemberStatus("3.6.0", size, size, quota, 1, 2, 50, 50, 9, False, ())
         return Member(i, f"m{i}", False, (), status)

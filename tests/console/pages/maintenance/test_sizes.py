@@ -36,7 +36,7 @@ def key(name: bytes, value: bytes = b"v", version: int = 1, lease: int = 0) -> K
     return Key(name, value, 2, 5, version, lease)
 
 
-def test_size_scan_counts_live_keys_and_old_versions() -> None:
+def test_size_analysis_counts_live_keys_and_old_versions() -> None:
     weight = PrefixUsage()
     weight.live(key(b"/a", b"12345"))
     weight.live(key(b"/b", b"", version=3))
@@ -56,7 +56,7 @@ def file(size: int, in_use: int, quota: int = 0) -> FileSizes:
     return FileSizes("m0", Sizes(size * MIB, in_use * MIB), quota * MIB)
 
 
-def test_size_findings_name_the_largest_prefix() -> None:
+def test_size_analysis_names_the_largest_prefix() -> None:
     groups = [
         (b"/blobs/", PrefixUsage(live_keys=3, live_bytes=6 * MIB)),
         (b"/a/", PrefixUsage(live_bytes=MIB)),
@@ -66,7 +66,7 @@ def test_size_findings_name_the_largest_prefix() -> None:
     assert numbers(first.description) == [85, 3]
 
 
-def test_each_size_finding_suggests_an_action() -> None:
+def test_each_problem_found_by_the_size_analysis_suggests_an_action() -> None:
     assert findings([file(100, 95)], [(b"/a/", PrefixUsage(live_keys=5, live_bytes=MIB))], 9) == []
     [quota] = findings([file(90, 90, 100)], [], 0)
     assert (quota.level, quota.action) == ("warn", "compact")
@@ -85,7 +85,7 @@ def test_each_size_finding_suggests_an_action() -> None:
     assert (forgotten.action, forgotten.prefix) == ("keys", b"/a/")
 
 
-def test_most_severe_size_finding_comes_first() -> None:
+def test_size_analysis_lists_the_most_severe_problem_first() -> None:
     old = PrefixUsage(live_keys=20, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     found = findings([file(300, 100), file(95, 95, 100)], [(b"/a/", old)], 900)
     assert [finding.level for finding in found] == ["warn", "warn", "warn", "info"]
@@ -148,7 +148,7 @@ def walked(pages: FakeReader) -> tuple[list[bytes], Walk]:
     return [key.key for page in key_walk for key in page], key_walk
 
 
-def test_walk_returns_every_key_once_at_one_revision() -> None:
+def test_paged_key_scan_returns_every_key_once_at_one_revision() -> None:
     values = {b"%05d" % i: b"x" * 50 for i in range(2500)}
     pages = FakeReader(values)
     keys, key_walk = walked(pages)
@@ -164,13 +164,13 @@ def test_walk_returns_every_key_once_at_one_revision() -> None:
     assert walked(FakeReader({}))[0] == []
 
 
-def test_walk_shrinks_pages_to_fit_and_reads_an_oversized_key_without_its_value() -> None:
+def test_key_scan_shrinks_its_pages_and_reads_an_oversized_key_without_its_value() -> None:
     values = {b"%03d" % i: b"x" * 100 for i in range(50)} | {b"025!": b"x" * 9000}
     keys, _ = walked(FakeReader(values, limit_bytes=1000))
     assert keys == sorted(values)
 
 
-def test_walk_continues_after_a_compaction_and_reports_it() -> None:
+def test_paged_key_scan_continues_after_a_compaction_and_reports_it() -> None:
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     pages.compacts_at = 2
     keys, key_walk = walked(pages)
@@ -214,7 +214,7 @@ def scan(cluster, olga, dependencies: Dependencies) -> Job:
 EVENTS = history([(b"/a/x", b"1"), (b"/a/x", b"22"), (b"/b/y", b"1"), (b"/b/y", None)])
 
 
-def test_size_scan_stores_its_sums(cluster, olga) -> None:
+def test_size_analysis_job_stores_its_totals(cluster, olga) -> None:
     pages = FakeReader({b"/a/x": b"22", b"plain": b"1"})
     job = scan(cluster, olga, dependencies(EVENTS, pages))
     assert job.state == "done"
@@ -229,7 +229,7 @@ def test_size_scan_stores_its_sums(cluster, olga) -> None:
     assert usage_by_prefix(job, 0)[b""].writes == 4
 
 
-def test_stopped_size_scan_shows_its_partial_result(cluster, olga, monkeypatch) -> None:
+def test_stopped_size_analysis_shows_its_partial_result(cluster, olga, monkeypatch) -> None:
     monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     real = pages._range
@@ -247,7 +247,7 @@ def test_stopped_size_scan_shows_its_partial_result(cluster, olga, monkeypatch) 
     assert "partly-scanned" in states(browser_of(olga).get(reverse("sizes", args=["one"])))
 
 
-def test_unreachable_cluster_ends_the_size_scan_with_its_error(cluster, olga) -> None:
+def test_unreachable_cluster_ends_the_size_analysis_with_an_error(cluster, olga) -> None:
     def gone(start: int, until: int):
         raise ClusterError("UNAVAILABLE", "connection refused", "e")
 
@@ -257,7 +257,7 @@ def test_unreachable_cluster_ends_the_size_scan_with_its_error(cluster, olga) ->
     assert usage_by_prefix(job, 0)[b""].live_keys == 1
 
 
-def test_stalled_replay_ends_the_size_scan(cluster, olga) -> None:
+def test_size_analysis_ends_if_reading_the_history_makes_no_progress(cluster, olga) -> None:
     def silent(start: int, until: int):
         return [], lambda: History((), start, 0, start - 1, until, 0, False)
 
@@ -266,7 +266,7 @@ def test_stalled_replay_ends_the_size_scan(cluster, olga) -> None:
     assert numbers(job.steps[2]["detail"]) == [1, 9]
 
 
-def test_size_scan_replays_the_history_in_consecutive_blocks(cluster, olga) -> None:
+def test_size_analysis_reads_the_history_in_several_requests_without_gaps(cluster, olga) -> None:
     requests = []
 
     def blocks(start: int, until: int):
@@ -281,14 +281,14 @@ def test_size_scan_replays_the_history_in_consecutive_blocks(cluster, olga) -> N
     assert job.result["read_to"] == 9
 
 
-def test_limits_of_a_size_scan_are_enforced_and_shown(cluster, olga, monkeypatch) -> None:
+def test_limits_of_a_size_analysis_are_enforced_and_shown(cluster, olga, monkeypatch) -> None:
     monkeypatch.setattr(sizes_job, "KEYS_MAX", 100)
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     job = scan(cluster, olga, dependencies(EVENTS, pages))
     assert numbers(job.steps[1]["detail"]) == [100, 2500]
 
 
-def test_restarted_console_marks_a_size_scan_as_interrupted(cluster, olga) -> None:
+def test_restarted_console_marks_a_size_analysis_as_interrupted(cluster, olga) -> None:
     job = jobs.create_for(cluster, olga, Job.Kind.SIZES, stages())
     job.steps[1]["state"] = "running"
     job.save()
@@ -298,7 +298,7 @@ def test_restarted_console_marks_a_size_scan_as_interrupted(cluster, olga) -> No
     assert [s["state"] for s in job.steps] == ["not run", "interrupted", "not run", "not run"]
 
 
-def test_size_scan_can_run_during_a_defragmentation(cluster, olga) -> None:
+def test_size_analysis_can_run_during_a_defragmentation(cluster, olga) -> None:
     jobs.create_for(cluster, olga, Job.Kind.ROLLING, [])
     jobs.create_for(cluster, olga, Job.Kind.SIZES, stages())
     with pytest.raises(jobs.Busy):
@@ -307,7 +307,7 @@ def test_size_scan_can_run_during_a_defragmentation(cluster, olga) -> None:
         jobs.create_for(cluster, olga, Job.Kind.DEFRAGMENT, [])
 
 
-def test_results_of_old_size_scans_are_deleted(cluster, olga) -> None:
+def test_results_of_old_size_analyses_are_deleted(cluster, olga) -> None:
     scans = [
         scan(cluster, olga, dependencies(EVENTS, FakeReader({})))
         for _ in range(sizes_job.SCANS_KEPT + 2)
@@ -317,7 +317,7 @@ def test_results_of_old_size_scans_are_deleted(cluster, olga) -> None:
 
 
 @pytest.mark.also_on_etcd
-def test_size_scan_of_a_real_cluster_reports_usage_by_prefix(
+def test_size_analysis_of_a_real_cluster_reports_usage_by_prefix(
     cluster, olga, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
@@ -348,7 +348,7 @@ def test_size_scan_of_a_real_cluster_reports_usage_by_prefix(
 
 
 @pytest.mark.also_on_etcd
-def test_walk_returns_all_keys_of_a_real_member(cluster, store, prefix) -> None:
+def test_paged_key_scan_returns_all_keys_of_a_real_member(cluster, store, prefix) -> None:
     names = [prefix + b"%03d" % i for i in range(250)]
     for name in names:
         store.put(name, b"x" * 10)
@@ -385,7 +385,7 @@ def sample(cluster, at, revision: int, in_use: int, member: str = "1") -> None:
     )
 
 
-def test_samples_provide_database_growth_and_compaction_suggestions(cluster) -> None:
+def test_monitoring_samples_give_the_database_growth_and_revisions_to_compact(cluster) -> None:
     assert revisions_before(cluster) == []
     assert sizes_in_use(cluster) == []
     for hours_ago, revision, in_use in ((30, 100, 10), (25, 200, 20), (2, 900, 40), (0.5, 950, 70)):
@@ -398,5 +398,5 @@ def test_samples_provide_database_growth_and_compaction_suggestions(cluster) -> 
     assert found is not None and found.days_left is not None
 
 
-def test_missing_size_scan_is_explained(cluster, olga) -> None:
+def test_sizes_page_explains_that_there_is_no_size_analysis_yet(cluster, olga) -> None:
     assert "No scan yet" in browser_of(olga).get(reverse("sizes", args=["one"])).text

@@ -46,7 +46,9 @@ def test_clients_and_watches_are_listed_and_a_watch_can_be_cancelled(
     assert as_admin.post(end).status_code >= 400
 
 
-def test_busiest_keys_are_counted(as_admin, server: ServerProcess, store: Store, prefix) -> None:
+def test_clients_page_counts_the_requests_of_the_busiest_keys(
+    as_admin, server: ServerProcess, store: Store, prefix
+) -> None:
     waiting = as_admin.get(KEYS).text
     assert "counting" in states(waiting)
     is_over = threading.Event()

@@ -82,7 +82,7 @@ def test_persistent_problem_and_its_resolution_are_each_notified_once(target, mo
     assert target.has_failed is False
 
 
-def test_target_for_critical_problems_receives_no_warnings(target, monkeypatch) -> None:
+def test_receiver_of_critical_notifications_gets_no_warnings(target, monkeypatch) -> None:
     NotificationTarget.objects.update(level_min=2)
     driver = NotifierDriver(monkeypatch)
     assert driver.run(DOWN) == []

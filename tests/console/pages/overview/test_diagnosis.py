@@ -198,7 +198,7 @@ def test_failing_members_are_diagnosed(
         tools.expect("no-response", "member-unknown")
 
 
-def test_cluster_with_authentication_is_diagnosed_through_one_port(
+def test_cluster_with_authentication_is_diagnosed_through_a_tunnel_to_one_member(
     kind: str, tmp_path: Path, connect: Callable[..., Tools]
 ) -> None:
     flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", "--bcrypt-cost=4"]

@@ -62,7 +62,7 @@ def test_member_id_is_complete_and_hexadecimal(as_viewer, store) -> None:
     assert cell(text, "ID") == [f"{response.members[0].ID:x}"]
 
 
-def test_overview_poll_returns_only_the_live_region(as_viewer) -> None:
+def test_overview_poll_returns_only_the_updating_part_of_the_page(as_viewer) -> None:
     page = as_viewer.get(reverse("overview", args=["one"])).text
     part = as_viewer.get(reverse("overview_live", args=["one"])).text
     assert 'id="health-sentence"' in part
@@ -338,7 +338,7 @@ def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
         assert "The cluster has no leader" in response.text
 
 
-def test_concurrent_pages_share_one_poll(cluster: Cluster, monkeypatch) -> None:
+def test_concurrent_pages_share_one_cluster_status_poll(cluster: Cluster, monkeypatch) -> None:
     from console.monitoring import sampler as module
 
     calls = []
@@ -352,7 +352,7 @@ def test_concurrent_pages_share_one_poll(cluster: Cluster, monkeypatch) -> None:
     assert len(calls) == 2
 
 
-def test_alarms_are_shown_from_status(as_viewer, store) -> None:
+def test_overview_shows_the_alarms_of_the_status_response(as_viewer, store) -> None:
     """Status includes the alarms, and an Alarm request would write to the Raft log
     (spec/maintenance.md §3)."""
     from kvserver.proto import rpc_pb2

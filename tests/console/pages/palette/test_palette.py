@@ -138,7 +138,7 @@ def test_palette_is_a_full_page_without_scripts(as_viewer, store: Store, prefix:
     assert "No matches" in as_viewer.get(reverse("palette"), {"q": prefix.decode() + "zz"}).text
 
 
-def test_palette_without_a_cluster_has_few_entries(db) -> None:
+def test_palette_without_a_cluster_offers_only_the_cluster_list_and_password_change(db) -> None:
     account = make_account("nobody")
     assert [group.label for group in groups(account, [], None, "")] == ["Pages"]
     assert list(options(browser_of(account))) == ["Clusters", "Change password"]

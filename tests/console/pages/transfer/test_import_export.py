@@ -137,7 +137,7 @@ def test_export_can_be_imported_into_another_cluster(
 
 
 @pytest.mark.also_on_etcd
-def test_export_reads_one_revision(as_viewer, store: Store, prefix, monkeypatch) -> None:
+def test_export_reads_keys_at_one_revision(as_viewer, store: Store, prefix, monkeypatch) -> None:
     monkeypatch.setattr("console.pages.transfer.views_export.PAGE_KEYS", 2)
     for number in range(6):
         store.put(prefix + b"%d" % number, b"old")
@@ -246,7 +246,7 @@ def test_upload_of_another_session_is_not_found(as_editor, as_admin, store, pref
 
 
 @pytest.mark.parametrize("base", ["", "0", "x", "²", "9" * 30])
-def test_import_without_a_revision_writes_nothing(as_editor, store, prefix, base) -> None:
+def test_import_without_its_preview_revision_writes_nothing(as_editor, store, prefix, base) -> None:
     plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
     assert apply(as_editor, plan, base=base).status_code == 422
     assert store.get(prefix) is None

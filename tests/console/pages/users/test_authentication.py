@@ -77,7 +77,7 @@ def test_connection_works_after_authentication_is_enabled(
 
 
 @pytest.mark.parametrize("missing", ["user", "role", "own"])
-def test_failed_check_prevents_enabling_authentication(
+def test_failed_safety_check_prevents_enabling_authentication(
     admin,
     auth_admin,
     cluster: Cluster,
@@ -104,7 +104,7 @@ def test_failed_check_prevents_enabling_authentication(
     assert not AuditRow.objects.exists()
 
 
-def test_enabling_authentication_requires_a_reason_and_in_production_the_name(
+def test_enabling_auth_requires_a_reason_and_in_production_the_cluster_name(
     admin,
     auth_admin,
     cluster: Cluster,

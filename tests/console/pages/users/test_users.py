@@ -90,7 +90,7 @@ def test_role_is_created_tested_and_used_for_a_login(
     assert not any("s3cret" in f"{row.__dict__}" for row in AuditRow.objects.all())
 
 
-def test_matrix_shows_roles_of_users_with_links(admin: Browser, auth_admin) -> None:
+def test_user_role_matrix_shows_roles_of_users_with_links(admin: Browser, auth_admin) -> None:
     auth_admin.role("reader", (0, b"/a/", b"/a0"))
     auth_admin.role("writer", (1, b"/a/", b"/a0"))
     auth_admin.user("amy", "reader")
@@ -119,7 +119,7 @@ def test_many_users_are_paginated(admin: Browser, auth_admin) -> None:
     assert texts(second, ".matrix tbody th a") == ["u50", "u51"]
 
 
-def test_many_users_are_read_in_parts_with_progress(
+def test_long_user_list_is_loaded_in_parts_and_shows_its_progress(
     admin: Browser, auth_admin, monkeypatch
 ) -> None:
     """etcd returns one user or role per call: each page reads a limited number and the next one
@@ -291,7 +291,7 @@ def test_deleting_the_root_user_shows_the_servers_error(admin, auth_admin, clust
         ({"shape": "prefix", "key": r"\xff\x00"}, r"under \xff\x00", (b"\xff\0", b"\xff\1")),
     ],
 )
-def test_permission_of_every_range_shape_is_described_granted_and_revoked(
+def test_permission_for_every_kind_of_range_is_described_granted_and_revoked(
     admin, auth_admin, cluster, query, description: str, wire
 ) -> None:
     auth_admin.role("r")

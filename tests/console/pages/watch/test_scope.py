@@ -72,7 +72,7 @@ def test_number_of_watched_ranges_is_limited() -> None:
 
 
 @given(st.lists(RANGES, max_size=5, unique=True))
-def test_watch_scope_round_trips_through_its_url(requested: list[KeyRange]) -> None:
+def test_watched_ranges_and_filter_round_trip_through_the_url(requested: list[KeyRange]) -> None:
     query = QueryDict(mutable=True)
     for keys in requested:
         for name, value in pairs_of(keys):
@@ -124,7 +124,7 @@ def test_watch_with_changed_ranges_continues_without_gaps_or_duplicates(old, new
     st.integers(0, 2**63 - 1),
     st.tuples(*[st.integers(0, 2**53)] * 3),
 )
-def test_watch_position_survives_packing_and_unpacking(cursors, since, counted) -> None:
+def test_watch_resume_position_survives_encoding_and_decoding(cursors, since, counted) -> None:
     position = Position(tuple(Cursor(*cursor) for cursor in cursors), since, counted)
     assert unpack(pack(position)) == position
 
@@ -150,7 +150,7 @@ def test_invalid_watch_position_is_rejected(text: object) -> None:
         unpack(text)
 
 
-def test_watch_ranges_with_the_same_state_share_one_status_chip() -> None:
+def test_watch_ranges_with_the_same_state_share_one_status_label() -> None:
     live = (prefix_range(b"a"), Connection("live", 3))
     back = (prefix_range(b"b"), Connection("resuming", 7, "no endpoint answers"))
     gone = (one_key(b"c"), Connection("stopped", 9, "permission denied"))

@@ -421,7 +421,7 @@ async def test_invalid_messages_of_a_browser_are_ignored(server, store, prefix, 
     await watch.close()
 
 
-async def test_invalid_range_closes_the_socket_with_its_own_code(server: ServerProcess) -> None:
+async def test_invalid_range_closes_the_socket_with_a_dedicated_code(server: ServerProcess) -> None:
     session = await viewer(server)
     assert await closed_with(socket(session, "/ws/c/one/watch?key=b&end=a")) == 4400
 
@@ -537,7 +537,7 @@ def deliver(part: Part, *events: kv_pb2.Event) -> None:
     part.note(Events(list(events)))
 
 
-def test_feed_keeps_the_newest_events_and_counts_others() -> None:
+def test_event_buffer_keeps_the_newest_events_and_counts_the_dropped_ones() -> None:
     feed = feed_with(*(event(revision) for revision in range(2, 10_002)))
     assert feed.waiting == 10_000
     batch = feed.take()
@@ -548,14 +548,14 @@ def test_feed_keeps_the_newest_events_and_counts_others() -> None:
     assert not feed.take().has_rows
 
 
-def test_feed_is_limited_in_bytes(monkeypatch) -> None:
+def test_event_buffer_is_limited_in_bytes(monkeypatch) -> None:
     monkeypatch.setattr("console.cluster_api.feed.KEPT_BYTES_MAX", 2000)
     batch = feed_with(*(event(revision, 400) for revision in range(2, 7))).take()
     assert [kept.revision for kept in batch.events] == [5, 6]
     assert batch.left_out.events == 3
 
 
-def test_feed_batch_position_excludes_events_that_arrive_later() -> None:
+def test_event_that_arrives_after_a_batch_was_taken_is_in_the_next_batch() -> None:
     """An event that arrives after `take()` belongs to the next batch, so none is lost or
     repeated."""
     feed = feed_with(event(2))
@@ -565,7 +565,7 @@ def test_feed_batch_position_excludes_events_that_arrive_later() -> None:
     assert [kept.revision for kept in feed.take().events] == [3]
 
 
-def test_feed_drops_already_seen_and_filtered_events() -> None:
+def test_event_buffer_drops_duplicate_and_filtered_events() -> None:
     feed = feed_with(
         event(2), event(3), is_new=lambda key, revision: revision > 2, wants=lambda key: True
     )
