@@ -15,7 +15,7 @@ REQUESTS = 300
 """More requests than LMDB's 126 reader slots."""
 
 
-async def test_more_hashes_than_reader_slots_all_succeed(
+async def test_more_concurrent_hash_requests_than_lmdb_reader_slots_all_succeed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path) as member:

@@ -100,7 +100,7 @@ async def test_member_starts_on_a_directory_in_etcds_format(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("is_from_etcd", [False, True])
-async def test_member_starts_after_a_kill_at_any_step_of_a_conversion(
+async def test_member_starts_after_a_kill_at_any_step_of_converting_etcds_data_directory(
     is_from_etcd: bool, tmp_path: Path
 ) -> None:
     original, killed = tmp_path / "original", tmp_path / "killed"
@@ -123,7 +123,7 @@ async def test_member_starts_after_a_kill_at_any_step_of_a_conversion(
     assert step > 5
 
 
-async def test_conversion_on_a_full_disk_leaves_the_directory_as_it_was(
+async def test_data_directory_conversion_on_a_full_disk_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*arguments: object) -> None:
@@ -139,7 +139,7 @@ async def test_conversion_on_a_full_disk_leaves_the_directory_as_it_was(
     assert files(tmp_path) == before
 
 
-async def test_conversion_with_the_wrong_log_directory_is_refused(
+async def test_data_directory_conversion_with_the_wrong_wal_directory_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await create_data_dir(tmp_path)

@@ -63,7 +63,7 @@ def test_force_new_cluster_considers_committed_but_unapplied_member_changes() ->
     assert entries[:4] == log[:4]
 
 
-def test_learner_is_promoted_before_the_other_members_are_removed() -> None:
+def test_force_new_cluster_promotes_a_learner_before_removing_the_other_members() -> None:
     _, _, new = rewrite_for_new_cluster(
         OWN, HardState(2, 0, 5), [], ConfState((SECOND, THIRD), (OWN,)), 5
     )

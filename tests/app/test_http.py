@@ -286,7 +286,7 @@ async def test_the_peer_port_lists_the_members(tmp_path: Path) -> None:
         assert (await member.get("/health", address=peer))[0] == 404
 
 
-async def test_extensive_metrics_time_every_call(tmp_path: Path) -> None:
+async def test_extensive_metrics_record_the_duration_of_every_grpc_call(tmp_path: Path) -> None:
     """Only extensive metrics have a histogram of call durations (case 13)."""
     put = ("grpc_method", "Put"), ("grpc_service", "etcdserverpb.KV"), ("grpc_type", "unary")
     name = "grpc_server_handling_seconds_count"

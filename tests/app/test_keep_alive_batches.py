@@ -12,7 +12,7 @@ from tests.transport.running import H2Client, message
 TTLS = {1: 600, 2**63 - 1: 700, -5: 800}
 
 
-async def test_keep_alive_batch_is_answered_in_order_up_to_an_invalid_request(
+async def test_batched_keep_alives_are_answered_in_order_up_to_an_invalid_request(
     tmp_path: Path,
 ) -> None:
     leases = [*[1, 2**63 - 1] * 100, 404, 1, -5, 0, *[1] * 200]

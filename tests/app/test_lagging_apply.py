@@ -22,7 +22,7 @@ def one_entry_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("one_entry_per_slice")
-async def test_lease_requests_wait_for_committed_entries(tmp_path: Path) -> None:
+async def test_lease_requests_wait_until_committed_entries_are_applied(tmp_path: Path) -> None:
     """An unknown lease may be granted by an entry that isn't applied yet (spec/lease.md K7, T3)."""
     async with running(tmp_path) as member:
         puts = [

@@ -16,7 +16,7 @@ from kvserver.rpc.concurrency.local_client import LocalClient
 from tests.support.in_process import running
 
 
-async def test_failed_read_after_the_wait_releases_the_lock(
+async def test_lock_is_released_if_the_read_after_waiting_for_it_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     range_ = LocalClient.range_

@@ -36,7 +36,7 @@ async def put_keys(member: Member) -> None:
 
 
 @pytest.mark.parametrize("is_revoke", [False, True])
-async def test_requests_are_answered_during_a_long_deletion(
+async def test_requests_are_answered_while_many_keys_are_being_deleted(
     tmp_path: Path, is_revoke: bool
 ) -> None:
     async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
@@ -62,7 +62,7 @@ def pending(member: Member) -> int:
     return member.server._core.member.store.index.pending_count(b"", None)
 
 
-async def test_long_deletion_finishes_without_further_requests(
+async def test_deletion_of_many_keys_finishes_without_further_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.undo()
@@ -72,7 +72,7 @@ async def test_long_deletion_finishes_without_further_requests(
         await until(lambda: not pending(member))
 
 
-async def test_long_deletion_waits_while_too_many_are_unfinished(
+async def test_deletion_of_many_keys_waits_while_too_many_earlier_ones_are_unfinished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(apply_loop, "LONG_DELETES_MAX", 1)
@@ -82,7 +82,7 @@ async def test_long_deletion_waits_while_too_many_are_unfinished(
         assert (await member.kv.DeleteRange(DELETE)).deleted == pending(member) == 1200
 
 
-async def test_long_deletion_returns_all_previous_values(tmp_path: Path) -> None:
+async def test_deletion_of_many_keys_returns_all_previous_values(tmp_path: Path) -> None:
     async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         deleted = await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL, prev_kv=True))
@@ -142,7 +142,7 @@ async def test_burst_of_deletions_and_a_compaction_cancel_no_watcher(
         stream.cancel()
 
 
-async def test_wal_thread_can_run_while_a_long_deletion_is_sent_to_watchers(
+async def test_wal_thread_can_run_while_many_delete_events_are_sent_to_watchers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[WorkerThread] = []

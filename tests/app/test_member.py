@@ -253,7 +253,7 @@ async def test_hash_of_the_backend_changes_with_its_contents(tmp_path: Path) -> 
         assert hashes[0] != hashes[1] == again
 
 
-async def test_defragmentation_waits_for_a_flush_without_changes(tmp_path: Path) -> None:
+async def test_defragmentation_waits_for_a_flush_of_only_the_applied_index(tmp_path: Path) -> None:
     """A flush of only the applied position may be under way when everything is durable already."""
     async with running(tmp_path) as member:
         storage = member.server._core.storage
@@ -286,7 +286,7 @@ async def test_quota_is_checked_before_credentials(tmp_path: Path) -> None:
         assert code is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_error_whose_waiter_was_cancelled_does_not_stop_the_member(tmp_path: Path) -> None:
+async def test_error_of_a_cancelled_request_does_not_stop_the_member(tmp_path: Path) -> None:
     """asyncio reports the error of a future that is never awaited, as when a peer's connection
     closes while the peer is being removed."""
     async with running(tmp_path / "data") as member:

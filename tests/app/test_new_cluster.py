@@ -67,7 +67,7 @@ MEMBERS = (
 )
 
 
-def test_new_member_finds_itself_by_its_peer_urls() -> None:
+def test_new_member_finds_itself_in_the_member_list_by_its_peer_urls() -> None:
     cluster = {"a": ("http://a:1",), "b": ("http://b:2", "http://b:1")}
     assert match_members("b", cluster, 9, MEMBERS) == JoinedCluster(2, 9, MEMBERS)
 
@@ -171,7 +171,7 @@ async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> N
     assert await asyncio.to_thread(fetch_members, url, 1.0, None) is None
 
 
-async def test_attributes_are_published_later_if_the_leader_rejects_proposals(
+async def test_member_publishes_its_name_and_urls_later_if_the_leader_rejects_proposals(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as member:

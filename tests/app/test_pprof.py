@@ -115,7 +115,7 @@ def profiling() -> bool:
     return signal.getitimer(signal.ITIMER_PROF) != (0.0, 0.0)
 
 
-def test_profile_charges_each_thread_with_its_own_time() -> None:
+def test_profile_attributes_to_each_thread_its_own_cpu_time() -> None:
     main, other = threading.main_thread(), threading.Event()
     waiting = threading.Thread(target=other.wait, name="waits", daemon=True)
     waiting.start()
@@ -142,7 +142,7 @@ def test_profile_charges_each_thread_with_its_own_time() -> None:
     )
 
 
-def test_profiles_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_profiler_limits_the_number_and_depth_of_stacks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.observability.profiling.PROFILE_STACKS_MAX", 1)
     monkeypatch.setattr("kvserver.observability.profiling.PROFILE_DEPTH_MAX", 3)
     sampler = Sampler(lambda thread: 0.0)

@@ -157,7 +157,7 @@ def test_host_names_and_addresses_of_one_host_are_equal(tmp_path: Path) -> None:
         ([], ""),
     ],
 )
-def test_local_address_is_used_for_outgoing_connections(urls: list[str], host: str) -> None:
+def test_outgoing_connections_use_the_configured_local_address(urls: list[str], host: str) -> None:
     # The feature gate SetMemberLocalAddr (spec/config.md §2.8).
     assert local_host(urls) == host
 

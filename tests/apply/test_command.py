@@ -93,14 +93,14 @@ def test_command_with_any_id_and_body_round_trips(
     assert parsed.SerializeToString(deterministic=True) == data
 
 
-def test_header_encoder_does_not_reuse_old_bytes() -> None:
+def test_reused_header_encoder_encodes_each_new_request_id_correctly() -> None:
     encoder = RequestHeaderEncoder()
     for request_id in (PUT_ID, PUT_ID + 1, PUT_ID + 2**14, 2**63, PUT_ID):
         header = internal_pb2.InternalRaftRequest.FromString(encoder.encode(request_id)).header
         assert request_id == header.ID
 
 
-def test_legacy_attributes_are_distinguished_from_commands() -> None:
+def test_v2_member_attribute_requests_are_distinguished_from_v3_requests() -> None:
     # spec/raft-wire.md W7, test case 6.
     data = bytes.fromhex(
         "0884aabaf9f9c0e8b9890112035055541a0a2f302f76657273696f6e2205332e352e30"
@@ -123,7 +123,7 @@ def test_negative_varints_take_ten_bytes() -> None:
 
 
 @given(st.binary(max_size=40), st.binary(max_size=12))
-def test_put_of_any_member_is_decoded_as_protobuf_does(body: bytes, header: bytes) -> None:
+def test_put_entry_of_any_member_is_decoded_as_by_protobuf(body: bytes, header: bytes) -> None:
     # This includes extra fields, any field order and damaged bytes.
     data = b"\x22%c%b\xa2\x06%c\x08%b" % (len(body), body, len(header) + 1, header)
     try:
@@ -146,7 +146,7 @@ def test_entry_without_header_and_request_id_is_refused() -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "QGET", "SYNC"])
-def test_legacy_request_of_any_method_is_not_taken_for_a_command(method: str) -> None:
+def test_v2_request_of_any_method_is_not_mistaken_for_a_v3_request(method: str) -> None:
     # spec/raft-wire.md W7
     path = "" if method == "SYNC" else "/0/members"
     request = legacy_pb2.Request(ID=7, Method=method, Path=path, Val="", Time=1)

@@ -68,7 +68,7 @@ def test_write_that_just_fits_the_quota_succeeds_without_alarm(
 
 
 @pytest.mark.parametrize(("kind", "request_", "cost"), WRITES)
-def test_write_that_exceeds_the_quota_is_applied_and_reported(
+def test_write_that_exceeds_the_quota_is_applied_and_reported_as_out_of_space(
     applier: Applier, kind: Kind, request_: Any, cost: int
 ) -> None:
     """The proposing member had space for the write, so every member must apply it."""

@@ -29,7 +29,7 @@ def test_values_in_nested_transactions_are_not_logged() -> None:
     assert "\n" not in text
 
 
-def test_user_requests_are_redacted() -> None:
+def test_user_management_requests_are_logged_without_passwords() -> None:
     for request in (
         rpc_pb2.AuthUserAddRequest(name="n", password="sesame"),
         rpc_pb2.AuthUserChangePasswordRequest(name="n", hashedPassword="sesame"),
@@ -39,7 +39,7 @@ def test_user_requests_are_redacted() -> None:
         assert redacted(request) == ""
 
 
-def test_long_requests_are_truncated() -> None:
+def test_long_requests_are_truncated_in_the_log() -> None:
     text = redacted(rpc_pb2.RangeRequest(key=b"x" * 10_000))
     assert len(text) == TEXT_CHARACTERS_MAX + 1
 
@@ -57,6 +57,6 @@ def test_formatting_of_a_large_transaction_stops_at_the_length_limit() -> None:
         tracemalloc.stop()
 
 
-def test_long_key_is_cut_before_it_is_quoted() -> None:
+def test_long_key_is_truncated_in_the_logged_request() -> None:
     request = rpc_pb2.RangeRequest(key=b"k" * 1_000_000)
     assert redacted(request) == 'key: "' + "k" * (TEXT_CHARACTERS_MAX - 6) + "…"

@@ -16,7 +16,7 @@ from tests.auth.fakes import AuthSetup, FakeMember, call_of, make_access
 SECRET = b"0123456789abcdef" * 4
 
 
-def test_certificate_identifies_a_user_only_if_enabled_and_direct() -> None:
+def test_certificate_names_a_user_only_with_client_cert_auth_and_not_via_the_gateway() -> None:
     setup = AuthSetup()
     access = make_access(setup=setup)
     assert access.identity(call_of("alice")) == setup.identity("alice")
@@ -61,7 +61,7 @@ def test_gateway_rejects_client_certificates_with_a_user_name() -> None:
     assert access.gateway_refusal("") is None and access.gateway_refusal(None) is None
 
 
-def test_rules_that_only_depend_on_the_caller_are_enforced_before_the_handler() -> None:
+def test_access_rules_that_need_only_the_caller_are_enforced_before_the_handler() -> None:
     setup = AuthSetup()
     access = make_access(setup=setup)
     admin = "/etcdserverpb.Maintenance/Hash"
@@ -100,7 +100,7 @@ async def answered(member: FakeMember, setup: AuthSetup, call: Any) -> list[Any]
     return list(call.answers)
 
 
-async def test_lagging_member_waits_for_the_entry_of_a_token() -> None:
+async def test_lagging_member_waits_to_apply_the_login_that_issued_a_token() -> None:
     """A new token works at once on every member (spec/auth.md §9, case 26)."""
     setup, member = AuthSetup(), FakeMember(applied=5, committed=7)
     token = setup.store.authenticate("u", "x", 7)
@@ -115,7 +115,7 @@ async def test_lagging_member_waits_for_the_entry_of_a_token() -> None:
     assert await answered(member, setup, call) == [b"u"]
 
 
-async def test_unknown_token_is_rejected_after_its_index_is_applied() -> None:
+async def test_unknown_token_is_rejected_once_the_raft_index_in_it_is_applied() -> None:
     for token in ("x.7", "x.999999"):
         member = FakeMember(applied=5, committed=7)
         answers = await answered(member, AuthSetup(), call_of(None, token=token))
@@ -134,7 +134,7 @@ async def test_member_without_leader_rejects_unknown_tokens() -> None:
     assert answers == ["etcdserver: invalid auth token"]
 
 
-async def test_stream_waits_for_its_token_before_it_is_checked() -> None:
+async def test_stream_is_checked_only_after_the_login_of_its_token_is_applied() -> None:
     setup, member = AuthSetup(), FakeMember(applied=5, committed=7)
     access = make_access(member=member, setup=setup)
     await access.wait_for_token(call_of(None))
@@ -148,7 +148,7 @@ async def test_stream_waits_for_its_token_before_it_is_checked() -> None:
         access.permit_watch(call_of(None, token="x.7"), b"a", b"")
 
 
-def test_lease_without_keys_requires_a_user() -> None:
+def test_access_to_a_lease_without_keys_still_requires_a_user() -> None:
     access = make_access()
     with pytest.raises(errors.UserEmpty):
         access.permit_lease_keys(call_of(None), "write", [])
@@ -159,7 +159,7 @@ def test_lease_without_keys_requires_a_user() -> None:
     access.permit_lease_keys(call_of("root"), "write", [b"zz"])
 
 
-def test_identity_has_the_current_auth_revision() -> None:
+def test_identity_of_a_caller_has_the_current_auth_revision() -> None:
     setup = AuthSetup()
     access = make_access(setup=setup)
     token = setup.store.authenticate("u", "x", 3)
@@ -181,7 +181,7 @@ async def test_stream_continues_if_its_token_cannot_be_checked() -> None:
         access.permit_watch(call_of(None, token="x.9"), b"a", b"")
 
 
-async def test_call_with_a_jwt_of_a_later_revision_waits_and_is_then_refused() -> None:
+async def test_call_with_a_jwt_of_a_future_auth_revision_waits_and_is_then_refused() -> None:
     """The revision may be one that this member has not applied yet, or one that a restored backup
     never had."""
     setup = AuthSetup()

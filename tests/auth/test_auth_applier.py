@@ -82,7 +82,7 @@ def empty_applier() -> AuthApplier:
     return AuthApplier(store, setup.checker)
 
 
-def test_store_follows_auth_entries() -> None:
+def test_every_kind_of_auth_entry_is_applied_with_the_expected_response() -> None:
     applier = empty_applier()
     for kind, request, response in STEPS:
         body = applier.apply(kind, request, 77)

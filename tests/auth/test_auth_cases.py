@@ -59,7 +59,7 @@ def test_case_2_and_3_login_fails_if_auth_is_disabled_or_credentials_are_wrong(
         assert code == INVALID_ARGUMENT
 
 
-def test_case_4_simple_token_is_16_letters_and_an_index(session: AuthSession) -> None:
+def test_case_4_simple_token_consists_of_16_letters_and_a_raft_index(session: AuthSession) -> None:
     session.enable()
     reply = session.anonymous("Auth/Authenticate", name="u", password="up")
     assert re.fullmatch(r"[a-zA-Z]{16}\.\d+", reply.token)
@@ -383,7 +383,7 @@ def test_case_30_lock_requires_a_permission_for_its_name(session: AuthSession) -
     assert u.outcome("Lock/Unlock", key=locked.key) == "ok"
 
 
-def test_token_of_a_future_entry_is_rejected(session: AuthSession) -> None:
+def test_token_with_a_future_raft_index_is_rejected(session: AuthSession) -> None:
     """A token with an index beyond all committed entries can't be valid (§7.1)."""
     session.enable()
     future = session.with_token("QwErTyUiOpAsDfGh.999999999")

@@ -35,7 +35,7 @@ def enabled(server: ServerProcess) -> Iterator[tuple[AuthSession, Caller, Caller
         session.close()
 
 
-def test_everything_but_tokens_survives_a_restart(tmp_path: Path) -> None:
+def test_auth_state_except_tokens_survives_a_restart(tmp_path: Path) -> None:
     """Users and roles are restored from the tables after a clean stop, and from the log after a
     crash (case 27)."""
     server = keydeck_server(tmp_path / "data", flags=[FAST_HASHES])

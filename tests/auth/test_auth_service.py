@@ -132,7 +132,7 @@ async def test_authenticate_entry_contains_no_password(served: Served) -> None:
     assert identity.username == ""
 
 
-async def test_login_is_repeated_if_users_change_meanwhile(served: Served) -> None:
+async def test_login_is_checked_again_if_users_change_while_it_runs(served: Served) -> None:
     """The first password check used an outdated state (§7.1)."""
     changes = [lambda: served.store.add_role("one"), lambda: served.store.add_role("two")]
 
@@ -146,7 +146,7 @@ async def test_login_is_repeated_if_users_change_meanwhile(served: Served) -> No
     assert token.endswith(f".{served.member.applied_index - 1}")
 
 
-async def test_password_changed_during_a_login_is_used(served: Served) -> None:
+async def test_login_fails_if_the_password_is_changed_while_it_runs(served: Served) -> None:
     def change() -> None:
         served.member.before_apply = lambda: None
         served.store.change_password("u", hash_password("another", COST))
@@ -161,7 +161,7 @@ async def test_login_fails_if_auth_is_disabled_while_it_runs(served: Served) -> 
     assert await served.ask("Authenticate", login("u")) == errors.AuthNotEnabled.message
 
 
-async def test_login_of_an_unknown_user_compares_a_hash_like_a_wrong_password(
+async def test_login_of_an_unknown_user_runs_bcrypt_like_a_login_with_a_wrong_password(
     served: Served,
 ) -> None:
     """Both cases compare one hash, so the duration doesn't show whether the user exists."""

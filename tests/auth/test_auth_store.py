@@ -26,7 +26,7 @@ def test_new_auth_store_has_revision_one() -> None:
     assert tables.tables["auth"] == {b"authRevision": b"\0\0\0\0\0\0\0\x01"}
 
 
-def test_enabling_requires_a_root_user_with_the_root_role() -> None:
+def test_enabling_auth_requires_a_root_user_with_the_root_role() -> None:
     # Case 1; §3 "Preconditions of AuthEnable".
     store = make_store()
     with pytest.raises(errors.RootUserNotExist):
@@ -65,7 +65,7 @@ def test_changes_increase_the_auth_revision(store: AuthStore, name: str) -> None
     assert store.revision - before == growth
 
 
-def test_enabling_twice_does_not_change_the_revision() -> None:
+def test_enabling_auth_twice_does_not_change_the_auth_revision() -> None:
     store = AuthSetup().store
     revision = store.revision
     store.disable()
@@ -179,7 +179,7 @@ def test_index_in_a_simple_token_depends_on_the_cluster_version(store: AuthStore
     assert store.authenticate("u", "x", 7) == "x.7"
 
 
-def test_grant_replaces_only_the_first_permission_with_its_key(store: AuthStore) -> None:
+def test_grant_replaces_only_the_first_permission_with_the_same_key(store: AuthStore) -> None:
     store.grant_permission("r", permission(WRITE, b"a", b"b"))
     store.grant_permission("r", permission(WRITE, b"a"))
     store.grant_permission("r", permission(READ, b"a"))

@@ -55,7 +55,7 @@ def test_everything_is_allowed_while_auth_is_disabled() -> None:
     setup.checker.permit_keys(NOBODY, True, [b"zz"])
 
 
-def test_checks_of_data_requests_have_a_fixed_order() -> None:
+def test_kv_request_is_checked_for_user_then_auth_revision_then_permission() -> None:
     setup = AuthSetup()
     store = setup.store
     put = Put(key=b"zz")
@@ -74,7 +74,7 @@ def test_checks_of_data_requests_have_a_fixed_order() -> None:
     setup.checker.permit(Identity("u", store.revision + 1), Put(key=b"a1"))  # a lagging member
 
 
-def test_checks_of_admin_requests_have_a_fixed_order() -> None:
+def test_admin_request_is_checked_for_user_name_then_existence_then_root_role() -> None:
     setup = AuthSetup()
     with pytest.raises(errors.UserEmpty):
         setup.checker.permit_admin(NOBODY)
@@ -168,7 +168,7 @@ def test_case_9_nested_transactions_require_permissions() -> None:
     assert not allows(setup, txn(txn(compare=b"w")))
 
 
-def test_case_10_a_lease_is_protected_by_its_keys() -> None:
+def test_case_10_lease_access_requires_permissions_for_its_keys() -> None:
     setup = AuthSetup()
     setup.leases = {7: [b"a1", b"a3", b"zz"], 8: [b"a1", b"a3", b"a4"], 9: []}
     revoke = rpc_pb2.LeaseRevokeRequest
@@ -292,7 +292,7 @@ def test_transaction_is_allowed_if_all_its_operations_are(
 # At apply
 
 
-def test_every_log_operation_is_authorized_at_apply_or_before_its_proposal() -> None:
+def test_every_raft_entry_type_is_authorized_at_apply_or_before_its_proposal() -> None:
     """A new kind of operation fails this test until it is assigned to one of these groups."""
     setup = AuthSetup()
     applier = AuthApplier(setup.store, setup.checker)

@@ -95,7 +95,9 @@ def test_permission_check_of_an_inverted_range_matches_etcd(
 
 
 @given(st.lists(valid_ranges, max_size=6), valid_ranges)
-def test_range_is_covered_if_every_key_is(grants: list[KeyRange], requested: KeyRange) -> None:
+def test_intervals_cover_a_range_if_they_contain_every_key_of_it(
+    grants: list[KeyRange], requested: KeyRange
+) -> None:
     model = AuthModel(users={"u": {"r"}}, roles={"r": [(grant, 0) for grant in grants]})
     assert Intervals(grants).covers(*requested) is model.may("u", False, *requested)
 

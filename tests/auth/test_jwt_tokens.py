@@ -193,7 +193,7 @@ def test_member_with_only_the_public_key_can_verify(make: Make) -> None:
     assert private_only.resolve(token, 7, 0) == Identity("alice", 7)
 
 
-def test_jwt_of_a_later_revision_is_refused_until_the_store_has_it(make: Make) -> None:
+def test_jwt_of_a_future_auth_revision_is_refused_until_the_store_reaches_it(make: Make) -> None:
     tokens = make("jwt,sign-method=HS256,priv-key=secret")
     token = tokens.sign("alice", 7)
     assert token is not None
@@ -261,7 +261,7 @@ def test_public_key_can_be_in_a_certificate(make: Make, files: dict[str, bytes])
     assert tokens.sign("alice", 1)
 
 
-def test_long_token_is_only_parsed_if_its_signature_is_valid(
+def test_long_jwt_is_parsed_only_if_its_signature_is_valid(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tokens = make("jwt,sign-method=HS256,priv-key=secret")

@@ -52,7 +52,7 @@ def callers(enabled: Callers) -> Callers:
         "max_writes_per_second: 0, max_reads_per_second: 0",
     ],
 )
-def test_unauthorized_callers_get_the_same_errors_as_without_rules(
+def test_unauthorized_callers_get_the_same_errors_with_and_without_prefix_rules(
     callers: Callers, limit: str
 ) -> None:
     put = {"key": b"pay/new", "value": b"1"}
@@ -119,7 +119,7 @@ def test_only_root_can_change_prefix_rules(callers: Callers) -> None:
     assert root.outcome("Lease/LeaseRevoke", ID=lease) == "ok"
 
 
-def test_rule_for_a_user_applies_to_that_user_only(callers: Callers) -> None:
+def test_prefix_rule_for_a_user_applies_to_that_user_only(callers: Callers) -> None:
     callers.root("KV/Put", key=RULE, value=b"{user: u, max_value_bytes: 0}")
     assert "more than 0" in callers.user.outcome("KV/Put", key=b"a", value=b"v")
     assert callers.root.outcome("KV/Put", key=b"a", value=b"v") == "ok"

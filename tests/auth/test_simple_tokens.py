@@ -29,7 +29,7 @@ def resolves(tokens: SimpleTokens, token: str) -> bool:
         return False
 
 
-def test_token_contains_its_entrys_index(tokens: SimpleTokens) -> None:
+def test_token_contains_the_raft_index_of_its_login(tokens: SimpleTokens) -> None:
     token = tokens.assign("u", "QwErTyUiOpAsDfGh", 42)
     assert token == "QwErTyUiOpAsDfGh.42"
     assert tokens.resolve(token, 3, APPLIED) == Identity("u", 3)
@@ -66,7 +66,7 @@ def test_malformed_tokens_are_refused_at_once(tokens: SimpleTokens, token: str) 
     assert type(refused.value) is errors.InvalidAuthToken
 
 
-def test_token_of_an_unapplied_entry_can_be_awaited(
+def test_caller_can_wait_until_the_login_of_a_token_is_applied(
     tokens: SimpleTokens,
 ) -> None:
     """A caller that can't wait gets the error for an invalid token (spec/auth.md §9)."""

@@ -67,7 +67,7 @@ def begin(setup: AuthSetup) -> Callable[[], bytes]:
     return answer
 
 
-def test_permitted_sliced_read_returns_its_result() -> None:
+def test_permitted_read_that_runs_in_several_steps_returns_its_result() -> None:
     assert begin(AuthSetup())() == b"header secret"
 
 
@@ -79,7 +79,7 @@ def test_result_is_dropped_if_permissions_change_during_the_read() -> None:
         answer()
 
 
-def test_disabling_auth_during_a_read_allows_it() -> None:
+def test_read_succeeds_if_auth_is_disabled_while_it_runs() -> None:
     setup = AuthSetup()
     answer = begin(setup)
     setup.store.disable()

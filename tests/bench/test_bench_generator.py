@@ -45,7 +45,7 @@ def test_header_blocks_that_change_the_hpack_dynamic_table_are_detected() -> Non
     assert not keeps_table_unchanged(b"\x88\x3f\xe1\x1f")
 
 
-def test_encoded_calls_can_be_split_at_every_call_boundary() -> None:
+def test_buffer_of_encoded_calls_can_be_split_between_any_two_calls() -> None:
     bodies = requests.put_bodies(0, 5)
     script = Script(header_blocks("/a/B", "host:1"), bodies, 1)
     assert script.count == 5

@@ -80,7 +80,7 @@ def test_write_uses_an_endpoint_that_answers(client: Client) -> None:
     assert client.write(lambda s: s.kv.Put, put(b"once"), SECONDS_MAX).header.revision == first + 1
 
 
-def test_rejected_request_is_not_repeated_elsewhere(client: Client) -> None:
+def test_rejected_request_is_not_retried_on_another_endpoint(client: Client) -> None:
     with pytest.raises(CallFailed) as caught:
         client.read(
             lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"k", revision=10**9), SECONDS_MAX
@@ -105,7 +105,7 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead: Endpoint) -
     client.close()
 
 
-def test_fan_out_returns_one_result_per_member(
+def test_request_to_all_members_returns_one_result_per_member(
     client: Client, server: ServerProcess, dead: Endpoint
 ) -> None:
     answers = client.fan_out(

@@ -151,7 +151,7 @@ def test_diagnosis_gives_expected_findings_and_only_justified_advice(case: str) 
         (unconfirmed(LEADERLESS, silent(2, Cause.NOT_READY), silent(3, Cause.NOT_READY)), False),
     ],
 )
-def test_lost_quorum_is_certain_only_if_the_unseen_members_cannot_have_one(
+def test_quorum_counts_as_lost_only_if_the_unreachable_members_cannot_form_one(
     observation: Observation, may_be_cut_off: bool
 ) -> None:
     finding = diagnose(observation).quorum_finding
@@ -159,7 +159,7 @@ def test_lost_quorum_is_certain_only_if_the_unseen_members_cannot_have_one(
     assert ("cut off" in finding.summary) == may_be_cut_off
 
 
-def test_tolerated_failures_are_unknown_without_a_member_list() -> None:
+def test_fault_tolerance_is_unknown_without_a_member_list() -> None:
     assert diagnose(confirmed(replace(ENDPOINT, cause=Cause.CREDENTIALS))).survives == -1
 
 
@@ -213,7 +213,7 @@ def test_problem_of_one_member_has_a_finding_with_advice(
     assert command in health.problems[0].command
 
 
-def test_member_far_behind_the_others_has_not_caught_up() -> None:
+def test_member_far_behind_the_others_is_reported_as_lagging() -> None:
     health = health_of([responding(1, raft_index=9000, applied_index=9000), M2])
     assert [row.has_caught_up for row in health.rows] == [True, False]
 
@@ -225,7 +225,7 @@ def test_alarm_is_counted_once_and_not_taken_from_an_outdated_member() -> None:
     assert health_of([*full, responding(3, applied_index=101)]).alarms == ()
 
 
-def test_leader_and_revision_are_the_newest_reported() -> None:
+def test_diagnosis_uses_the_newest_leader_and_revision_that_any_member_reports() -> None:
     health = health_of([M1, responding(2, leader_id=2, raft_term=5, revision=51), M3])
     assert [row.is_leader for row in health.rows] == [False, True, False]
     assert (health.term, health.revision) == (5, 51)
@@ -240,7 +240,7 @@ def test_leader_and_revision_are_the_newest_reported() -> None:
         ([M1, responding(2, is_learner=True), silent(3, is_learner=True)], 1, 0),
     ],
 )
-def test_tolerated_failures_count_only_voters(
+def test_fault_tolerance_counts_only_voters(
     members: list[Member], voters: int, survives: int
 ) -> None:
     health = health_of(members)

@@ -15,7 +15,7 @@ LINES = st.lists(st.sampled_from("abc"), max_size=30)
 
 
 @given(LINES, LINES)
-def test_applying_the_hunks_gives_the_new_text(old: list[str], new: list[str]) -> None:
+def test_diff_applied_to_the_old_text_gives_the_new_text(old: list[str], new: list[str]) -> None:
     patched = list(old)
     for hunk in reversed(list(hunks(old, new))):
         kept = [line for sign, line in hunk.lines if sign != "-"]

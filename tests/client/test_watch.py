@@ -64,7 +64,7 @@ def replay(client: Client, key: bytes, end: bytes, until: int, **more) -> tuple[
     return result, [event.kv.mod_revision for batch in result.batches() for event in batch]
 
 
-def test_replay_of_a_range_without_events_ends(client: Client) -> None:
+def test_history_replay_of_a_range_without_events_terminates(client: Client) -> None:
     """Although no event matches, the replay completes instead of waiting for its timeout."""
     for _ in range(3):
         newest = put(client, b"other")

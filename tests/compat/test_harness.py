@@ -23,13 +23,13 @@ def test_same_seed_generates_the_same_operations() -> None:
     assert Generator(7).batch(300) != Generator(8).batch(300)
 
 
-def test_backported_behaviour_applies_to_later_patch_and_minor_releases() -> None:
+def test_backported_etcd_behaviour_is_expected_of_later_patch_and_minor_releases() -> None:
     since = ((3, 4, 27), (3, 5, 10))
     having = [differences.has(v, since) for v in ((3, 4, 26), (3, 4, 27), (3, 5, 9), (3, 7, 0))]
     assert having == [False, True, False, True]
 
 
-def test_difference_rules_cite_the_spec_and_apply_only_between_different_releases() -> None:
+def test_allowed_differences_cite_the_spec_and_apply_only_between_different_releases() -> None:
     assert all(rule.name.startswith("spec/") for rule in differences.RULES)
     always = [rule.name for rule in differences.between("3.5.1", "3.5.1")]
     assert always == ["spec/kv.md R8", "spec/lease.md E1"]

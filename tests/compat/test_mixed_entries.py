@@ -89,7 +89,7 @@ def test_request_that_etcd_cannot_parse_is_rejected_by_all_members(members: list
     assert_equal(members)
 
 
-def test_repeated_grants_give_the_same_permissions_on_all_members(members: list[Member]) -> None:
+def test_repeated_permission_grants_give_equal_roles_on_all_members(members: list[Member]) -> None:
     grant(members[0], 0, b"/app/")
     grant(members[0], 2, b"/app/", b"/app0")
     grant(members[1], 0, b"/app/", b"/app0")

@@ -79,7 +79,7 @@ def test_flag_value_may_contain_equals_signs_and_start_with_a_dash() -> None:
     assert config.quota_backend_bytes == -1
 
 
-def test_variables_set_options_without_a_flag() -> None:
+def test_environment_variables_set_options_without_a_flag() -> None:
     """See spec/config.md §1 rules 2, 3."""
     env = {"ETCD_MAX_WALS": "7", "ETCD_PRE_VOTE": "f", "ETCD_GRPC_KEEPALIVE_MIN_TIME": "100ms"}
     config = loaded("--name=x", env=env)
@@ -89,7 +89,7 @@ def test_variables_set_options_without_a_flag() -> None:
 
 
 @pytest.mark.parametrize("value", ["a", "b"])
-def test_variable_and_flag_of_one_option_conflict(
+def test_setting_an_option_by_both_environment_variable_and_flag_is_an_error(
     capsys: pytest.CaptureFixture[str], value: str
 ) -> None:
     """They conflict even if both values are equal (case 1)."""
@@ -101,18 +101,18 @@ def test_variable_and_flag_of_one_option_conflict(
     )
 
 
-def test_empty_variable_counts_as_not_set() -> None:
+def test_empty_environment_variable_counts_as_not_set() -> None:
     assert loaded("--name=b", env={"ETCD_NAME": ""}).name == "b"
 
 
-def test_invalid_variable_exits_with_1(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_environment_variable_exits_with_1(capsys: pytest.CaptureFixture[str]) -> None:
     """See spec/config.md case 30."""
     code, text = rejected(capsys, env={"ETCD_QUOTA_BACKEND_BYTES": "abc"})
     assert code == 1
     assert 'invalid value "abc" for ETCD_QUOTA_BACKEND_BYTES: parse error' in text
 
 
-def test_unknown_variables_cause_a_warning(capfd: pytest.CaptureFixture[str]) -> None:
+def test_unknown_environment_variables_cause_a_warning(capfd: pytest.CaptureFixture[str]) -> None:
     """Kubernetes injects such variables for a Service named etcd (case 5)."""
     lines = logged(capfd, env={"ETCD_BOGUS": "1", "ETCD_PORT": "tcp://1", "ETCD_NAME": "n"})
     unknown = [
@@ -193,7 +193,7 @@ def test_invalid_flag_exits_with_2(
     assert "Usage:" in text
 
 
-def test_invalid_value_of_a_flag_without_effect_is_rejected(
+def test_invalid_value_is_rejected_even_for_an_ignored_flag(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     code, text = rejected(capsys, "--v2-deprecation=not-yet")
@@ -221,7 +221,9 @@ OUTDATED = {
 
 
 @pytest.mark.parametrize("name", OUTDATED)
-def test_outdated_variable_causes_a_warning(capfd: pytest.CaptureFixture[str], name: str) -> None:
+def test_outdated_environment_variable_causes_a_warning(
+    capfd: pytest.CaptureFixture[str], name: str
+) -> None:
     variable = "ETCD_" + name.upper().replace("-", "_")
     lines = logged(capfd, "--data-dir=d", env={variable: OUTDATED[name]})
     assert [variable in json.dumps(line) for line in lines if line["level"] == "warn"] == [True]
@@ -237,7 +239,7 @@ def test_outdated_and_unknown_keys_of_a_file_cause_a_warning(
     assert all(f'"{name}"' in warnings or f" {name}:" in warnings for name in keys), warnings
 
 
-def test_unknown_feature_gate_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_for_an_unknown_feature_gate_names_it(capsys: pytest.CaptureFixture[str]) -> None:
     assert "unrecognized feature gate: Nope" in rejected(capsys, "--feature-gates=Nope=true")[1]
 
 
@@ -292,7 +294,7 @@ def test_older_flags_set_feature_gates() -> None:
     assert not loaded(*both).has_feature("InitialCorruptCheck")
 
 
-def test_feature_gates_have_defaults_that_meta_gates_override() -> None:
+def test_all_alpha_and_all_beta_override_the_defaults_of_feature_gates() -> None:
     """Alpha gates are off by default and beta gates on; two meta gates set all of a kind (§2.8)."""
     defaults = loaded().feature_gates
     assert [name for name, is_on in defaults.items() if is_on] == [

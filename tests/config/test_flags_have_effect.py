@@ -54,14 +54,14 @@ def test_every_flag_is_used() -> None:
     assert unread == []
 
 
-def test_flags_listed_as_exceptions_are_not_read_elsewhere() -> None:
+def test_exception_lists_of_the_unused_flag_check_are_up_to_date() -> None:
     for name in USED_OTHERWISE:
         assert not readers(FLAGS[name].field, in_config=False), name
     for name in READ_IN_CONFIG:
         assert readers(FLAGS[name].field, in_config=True), name
 
 
-def test_flags_without_effect_match_the_specification() -> None:
+def test_list_of_ignored_flags_matches_the_specification() -> None:
     """spec/config.md §8 marks them "skip" or doesn't list them."""
     assert {name for name, flag in FLAGS.items() if flag.warning} == {
         "backend-bbolt-freelist-type", "discovery-fallback", "memory-mlock",

@@ -69,7 +69,7 @@ def discovered(
         registry.close()
 
 
-def test_first_three_members_form_the_cluster_and_the_fourth_is_rejected(
+def test_discovery_for_size_three_admits_three_members_and_rejects_the_fourth(
     service: ServerProcess,
 ) -> None:
     token = token_of_size(service, "3")

@@ -52,7 +52,7 @@ def discovered_config(
         )
 
 
-def test_srv_record_of_this_member_gets_its_name(tmp_path: Path) -> None:
+def test_srv_record_of_the_local_member_gets_the_configured_member_name(tmp_path: Path) -> None:
     found = discovered_config(tmp_path, TWO)
     assert found.initial_cluster == {
         "me": ("http://a.example.com:2380",),

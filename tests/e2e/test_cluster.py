@@ -483,7 +483,7 @@ def shorten_the_logs(*members: ClusterMember) -> None:
         )
 
 
-def test_member_that_lags_behind_the_log_receives_the_database(tmp_path: Path) -> None:
+def test_member_behind_the_compacted_raft_log_receives_a_database_snapshot(tmp_path: Path) -> None:
     """The member still has the data after a SIGKILL and a restart (spec/cluster.md case 24)."""
     with cluster_of(
         tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=SHORT_LOG

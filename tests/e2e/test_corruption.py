@@ -68,7 +68,7 @@ def corrupted(
 
 
 @pytest.mark.parametrize("corrupted", [("--corrupt-check-time=1s",)], indirect=True)
-def test_periodic_corruption_check_finds_different_data(
+def test_periodic_corruption_check_detects_a_member_with_different_data(
     corrupted: tuple[Cluster, ClusterMember],
 ) -> None:
     """The check raises an alarm for the corrupted member (spec/maintenance.md case 33)."""
@@ -93,7 +93,9 @@ def test_periodic_corruption_check_finds_different_data(
     [("--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s")],
     indirect=True,
 )
-def test_compact_hash_check_finds_different_data(corrupted: tuple[Cluster, ClusterMember]) -> None:
+def test_compact_hash_check_detects_a_member_with_different_data(
+    corrupted: tuple[Cluster, ClusterMember],
+) -> None:
     """The members compare their hashes after a compaction (spec/maintenance.md case 34)."""
     cluster, follower = corrupted
     follower.process.start()
@@ -110,7 +112,7 @@ def test_compact_hash_check_finds_different_data(corrupted: tuple[Cluster, Clust
 
 
 @pytest.mark.parametrize("corrupted", [("--experimental-initial-corrupt-check",)], indirect=True)
-def test_initial_corruption_check_finds_different_data(
+def test_initial_corruption_check_detects_a_member_with_different_data(
     corrupted: tuple[Cluster, ClusterMember],
 ) -> None:
     cluster, follower = corrupted

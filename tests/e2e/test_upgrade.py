@@ -75,7 +75,7 @@ def test_server_on_old_data_directory_has_equal_data_and_hash(
         assert (left.count, left.header.revision) == (0, expected["revision"] + 1)
 
 
-def test_server_ignores_the_archive_of_an_earlier_version(
+def test_server_ignores_archive_files_left_by_an_earlier_version(
     old_data: Path, expected: dict[str, Any]
 ) -> None:
     archive = old_data / "member" / "member" / "archive"

@@ -96,7 +96,7 @@ async def test_invalid_origin_is_treated_as_foreign() -> None:
     assert (await ask(app(cors=("https://good.example",)), headers | JSON)).status == 403
 
 
-async def test_plain_endpoints_need_no_origin_check() -> None:
+async def test_health_endpoint_is_served_to_any_origin() -> None:
     subject = app(cors=("https://good.example",))
     assert (await ask(subject, PAGE, "/health", "GET")).body == b"plain"
 

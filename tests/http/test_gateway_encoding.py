@@ -230,20 +230,20 @@ def test_json_objects_split_at_any_position_are_reassembled(
     assert [json.loads(item.decode("utf-8", "surrogatepass")) for item in found] == expected
 
 
-def test_incomplete_object_is_rejected() -> None:
+def test_incomplete_json_object_is_rejected() -> None:
     splitter = JsonSplitter(100)
     assert splitter.feed(b'{"a": "}') == []
     with pytest.raises(BadJson):
         splitter.end()
 
 
-def test_too_long_object_is_rejected() -> None:
+def test_too_long_json_object_is_rejected() -> None:
     splitter = JsonSplitter(100)
     with pytest.raises(BadJson):
         splitter.feed(b'{"a": "' + b"x" * 100)
 
 
-def test_consecutive_long_objects_are_accepted() -> None:
+def test_json_size_limit_applies_to_each_object_of_a_stream_separately() -> None:
     assert len(JsonSplitter(10).feed(b'{"abcdefghijk": 1}' * 50)) == 50
 
 

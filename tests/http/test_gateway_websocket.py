@@ -81,7 +81,7 @@ async def test_flood_of_pings_ends_the_connection(tmp_path: Path) -> None:
         assert await watchers(member) == 0
 
 
-async def test_unary_call_is_one_message_each_way(tmp_path: Path) -> None:
+async def test_unary_call_over_a_websocket_is_one_message_each_way(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         async with socket(member, "/v3/kv/put") as connection:
             await connection.send(json.dumps({"key": b64(b"a"), "value": b64(b"b")}))

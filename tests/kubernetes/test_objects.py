@@ -61,7 +61,7 @@ def test_yaml_output_matches_kubectl(samples: list[Path]) -> None:
 POD = {"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "web", "namespace": "default"}}
 
 
-def test_object_is_found_between_other_bytes() -> None:
+def test_kubernetes_object_is_found_inside_etcdctl_get_output() -> None:
     """`etcdctl get` prints the key before the value and a newline after it."""
     value = encode(POD)
     assert embedded(b"/registry/pods/default/web\n" + value + b"\n") == value
@@ -75,7 +75,7 @@ def test_unknown_fields_of_newer_kubernetes_releases_are_kept() -> None:
     assert encode(found) == encode(content)
 
 
-def test_unknown_kind_shows_its_metadata() -> None:
+def test_object_of_an_unknown_kind_is_decoded_with_its_metadata() -> None:
     value = encode(POD).replace(b"\x12\x03Pod", b"\x12\x03New")
     found = decode(value)
     assert (found["kind"], found["metadata"]) == ("New", POD["metadata"])

@@ -48,7 +48,7 @@ def test_number_of_checkpoints_per_entry_is_limited(lessor: Lessor) -> None:  # 
     assert len(lessor.due_checkpoints(300.0, 1000)) == 500
 
 
-def test_renewal_waits_for_the_checkpoint_to_be_cleared(lessor: Lessor) -> None:  # K10
+def test_renewal_waits_until_the_checkpointed_ttl_is_cleared(lessor: Lessor) -> None:  # K10
     lessor.grant(1, 1000, 0.0)
     lessor.checkpoint(1, 700, 300.0)
     assert lease_pb2.Lease.FromString(lessor.record(1)).RemainingTTL == 700

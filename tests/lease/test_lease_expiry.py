@@ -44,7 +44,9 @@ def test_expired_lease_is_never_renewed(lessor: Lessor) -> None:  # case 34, K4
     assert answered == [0]
 
 
-def test_loss_of_leadership_ends_the_wait_for_an_expired_lease(lessor: Lessor) -> None:  # K4
+def test_loss_of_leadership_ends_a_renewals_wait_for_the_revocation_of_an_expired_lease(
+    lessor: Lessor,
+) -> None:  # K4
     lessor.grant(5, 10, 0.0)
     calls = []
     lessor.when_ended(5, lambda: calls.append("demoted"))
@@ -87,7 +89,7 @@ def test_expired_leases_are_returned_in_order_and_in_limited_numbers(
     assert len({i for ids in (first, *rest) for i in ids}) == 2000
 
 
-def test_expired_lease_is_returned_again_if_it_was_not_revoked(lessor: Lessor) -> None:  # E2
+def test_expired_lease_is_reported_again_if_it_was_not_revoked(lessor: Lessor) -> None:  # E2
     lessor.grant(1, 2, 0.0)
     assert lessor.due(2.0, 10) == [1]
     assert lessor.due(8.9, 10) == []
@@ -126,7 +128,7 @@ def test_leases_do_not_expire_on_followers(lessor: Lessor) -> None:  # M1, P3
         assert (caught.value.code, caught.value.message) == (Code.UNKNOWN, "not a primary lessor")
 
 
-def test_promotion_restarts_all_ttls(lessor: Lessor) -> None:  # cases 24, 28, P1
+def test_becoming_leader_restarts_all_ttls(lessor: Lessor) -> None:  # cases 24, 28, P1
     lessor.grant(1, 30, 0.0)
     lessor.demote()
     lessor.promote(7.0, 1.0)
@@ -135,7 +137,7 @@ def test_promotion_restarts_all_ttls(lessor: Lessor) -> None:  # cases 24, 28, P
     assert lessor.due(38.0, 10) == [1]
 
 
-def test_lease_renewed_soon_after_a_promotion_expires_on_time(lessor: Lessor) -> None:  # E3
+def test_lease_renewed_soon_after_a_leader_change_expires_on_time(lessor: Lessor) -> None:  # E3
     lessor.grant(1, 30, 0.0)
     lessor.demote()
     lessor.promote(100.0, 5.0)
@@ -143,7 +145,9 @@ def test_lease_renewed_soon_after_a_promotion_expires_on_time(lessor: Lessor) ->
     assert lessor.due(131.0, 10) == [1], "not 135, where the promotion had put it"
 
 
-def test_promotion_restores_the_remaining_ttl_from_the_checkpoint(lessor: Lessor) -> None:  # P1, §9
+def test_new_leader_restores_the_remaining_ttl_from_the_checkpoint(
+    lessor: Lessor,
+) -> None:  # P1, §9
     lessor.grant(1, 600, 0.0)
     lessor.checkpoint(1, 100, 500.0)
     lessor.demote()
@@ -178,13 +182,13 @@ def test_expiry_of_fewer_than_a_thousand_leases_is_not_spread(lessor: Lessor) ->
     assert len(lessor.due(10.0, 5000)) == 999
 
 
-def test_spreading_does_not_move_sparse_deadlines() -> None:  # P2
+def test_new_leader_does_not_move_lease_deadlines_that_are_far_apart() -> None:  # P2
     times = [(float(second), second) for second in range(3000)]
     assert spread(times, 750) == times
     assert spread([], 750) == []
 
 
-def test_spread_deadlines_keep_their_order() -> None:
+def test_lease_deadlines_keep_their_order_when_a_new_leader_spreads_them() -> None:
     times = sorted((float(i % 3), i) for i in range(6000))
     after = spread(times, 750)
     assert all(late >= early for (early, _), (late, _) in zip(times, after, strict=True))
@@ -203,7 +207,7 @@ def queue_of(count: int) -> tuple[dict[int, Lease], Deadlines]:
     return leases, deadlines
 
 
-def test_renewal_adds_no_heap_entry() -> None:
+def test_renewal_adds_no_entry_to_the_expiry_heap() -> None:
     leases, deadlines = queue_of(1)
     for tick in range(1000):
         leases[0].deadline = 10.0 + tick
@@ -212,7 +216,7 @@ def test_renewal_adds_no_heap_entry() -> None:
     assert deadlines.due(1009.0, 10, 3.0) == [0]
 
 
-def test_outdated_heap_entries_are_removed() -> None:
+def test_outdated_entries_are_removed_from_the_expiry_heap() -> None:
     leases, deadlines = queue_of(0)
     for number in range(10_000):
         lease = leases[number] = Lease(10)

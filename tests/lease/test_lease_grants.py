@@ -120,7 +120,7 @@ def test_restore_loads_the_stored_leases(lessor: Lessor) -> None:  # P4, M2, cas
     assert again.keys(303) == [b"k"]
 
 
-def test_restore_demotes_a_primary_lessor(lessor: Lessor) -> None:  # P4, P3
+def test_restoring_leases_stops_their_expiry_on_a_former_leader(lessor: Lessor) -> None:  # P4, P3
     lessor.grant(1, 2, 0.0)
     lessor.restore([(b"", lessor.record(1))])
     assert not lessor.is_primary

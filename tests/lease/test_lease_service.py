@@ -103,7 +103,9 @@ async def test_ids_chosen_by_the_server_are_unique(served: Served) -> None:  # G
     assert {request.ID for _, request in served.member.proposed} == ids
 
 
-async def test_grant_on_a_full_member_is_rejected(served: Served) -> None:  # case 29, G1
+async def test_lease_grant_is_rejected_if_the_database_is_full(
+    served: Served,
+) -> None:  # case 29, G1
     served.member.has_room = False
     code, details = await status(served.grant(1, 10))
     assert (code, details) == (
@@ -143,7 +145,7 @@ async def test_time_to_live_returns_remaining_time_granted_ttl_and_keys(
     assert await served.time_to_live(0) == (-1, 0, set())
 
 
-async def test_time_to_live_waits_for_committed_entries(served: Served) -> None:  # T3
+async def test_time_to_live_waits_until_committed_entries_are_applied(served: Served) -> None:  # T3
     served.member.node.committed += 1
     served.member.late.append(lambda: served.lessor.grant(9, 60, served.member.clock.now))
     assert await served.time_to_live(9) == (60, 60, set())
@@ -242,7 +244,9 @@ async def test_paused_leader_confirms_its_leadership_before_renewing(served: Ser
     assert not member.has_stalled
 
 
-async def test_keep_alive_clears_the_checkpoint_before_it_renews(served: Served) -> None:  # K10
+async def test_keep_alive_clears_the_checkpointed_ttl_before_it_renews(
+    served: Served,
+) -> None:  # K10
     await served.grant(9, 1000)
     served.lessor.checkpoint(9, 700, served.member.clock.now)
     client = served.keep_alive()
@@ -254,7 +258,9 @@ async def test_keep_alive_clears_the_checkpoint_before_it_renews(served: Served)
     client.call.cancel()
 
 
-async def test_lease_request_waits_for_a_primary_lessor(served: Served) -> None:  # K6, T1
+async def test_lease_request_waits_until_a_leader_manages_the_leases(
+    served: Served,
+) -> None:  # K6, T1
     await served.grant(5, 10)
     served.lessor.demote()
     client = served.keep_alive()

@@ -29,7 +29,7 @@ def evidence_of(recorder: Recorder) -> Evidence:
     )
 
 
-def test_saved_round_can_be_checked_again(tmp_path: Path) -> None:
+def test_saved_chaos_test_history_can_be_loaded_and_checked_again(tmp_path: Path) -> None:
     recorder = Recorder()
     recorder.call(put(b"a", b"1"))
     recorder.call(swap(b"a", 2, b"2"), is_acknowledged=False)

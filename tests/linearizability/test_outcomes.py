@@ -33,5 +33,5 @@ def test_error_that_guarantees_no_effect_is_a_refusal(code: str, text: str) -> N
         ("CANCELLED", ""),
     ],
 )
-def test_error_without_that_guarantee_is_an_unknown_outcome(code: str, text: str) -> None:
+def test_error_that_may_have_had_an_effect_is_an_unknown_outcome(code: str, text: str) -> None:
     assert not is_refusal(code, text)

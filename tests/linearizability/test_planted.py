@@ -290,7 +290,7 @@ def test_missing_revision_in_the_event_log_is_reported(recorder: Recorder) -> No
     assert "the log goes from revision 2 to 4" in str(report)
 
 
-def test_search_for_a_log_gives_up_at_its_step_limit() -> None:
+def test_linearizability_check_is_undecided_at_its_step_limit() -> None:
     recorder = Recorder()
     for number in range(12):
         recorder.call(put(b"k%d" % number, b"1"), is_acknowledged=False)

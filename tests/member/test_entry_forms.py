@@ -42,7 +42,7 @@ def forms_of(cluster_version: str | None, other: str | None) -> EntryForms:
         ("3.7.0", "3.4.23", False),
     ],
 )
-def test_attributes_and_version_are_legacy_requests_if_a_member_may_run_etcd_3_4(
+def test_attributes_and_version_are_proposed_in_v2_format_if_a_member_may_run_etcd_3_4(
     cluster_version: str | None, other: str | None, is_legacy: bool
 ) -> None:
     forms = forms_of(cluster_version, other)
@@ -50,7 +50,7 @@ def test_attributes_and_version_are_legacy_requests_if_a_member_may_run_etcd_3_4
     assert (forms.fit(Kind.CLUSTER_VERSION_SET, VERSION)[0] is Kind.LEGACY) == is_legacy
 
 
-def test_attributes_are_not_proposed_before_the_member_has_caught_up() -> None:
+def test_member_does_not_propose_its_name_and_urls_before_it_has_caught_up() -> None:
     forms = forms_of("3.4.0", "3.4.23")
     forms.servers = None
     with pytest.raises(errors.NotCapable):

@@ -49,7 +49,7 @@ async def follower() -> Proposer:
     return rig
 
 
-async def test_appended_proposal_is_found_by_its_entry(leader: Proposer) -> None:
+async def test_pending_proposal_is_matched_to_its_raft_entry(leader: Proposer) -> None:
     first, second = leader.propose(), leader.propose()
     leader.proposals.give_to_raft(may_append=True)
     entry = leader.node.storage.entries[-1]
@@ -75,7 +75,7 @@ async def test_proposal_replaced_by_another_leaders_entry_has_an_unknown_outcome
     assert waiter.outcomes == [UNKNOWN]
 
 
-async def test_entry_with_other_data_than_proposed_is_fatal(leader: Proposer) -> None:
+async def test_raft_entry_whose_data_differs_from_its_proposal_is_fatal(leader: Proposer) -> None:
     leader.propose()
     leader.proposals.give_to_raft(may_append=True)
     with pytest.raises(errors.FatalError):
@@ -94,7 +94,7 @@ async def test_proposals_older_than_the_timeout_fail(leader: Proposer) -> None:
     assert recent.outcomes == [errors.Stopped.message]
 
 
-async def test_forwarded_proposal_is_found_by_the_entrys_data(follower: Proposer) -> None:
+async def test_forwarded_proposal_is_matched_to_its_raft_entry_by_data(follower: Proposer) -> None:
     waiter = follower.propose()
     follower.proposals.give_to_raft(may_append=True)
     (data,) = follower.proposals.forwarded
@@ -124,7 +124,7 @@ async def test_proposal_forwarded_to_a_former_leader_has_an_unknown_outcome(
     assert new.outcomes == []
 
 
-def test_callback_waiter_gets_none_for_success() -> None:
+def test_proposal_callback_gets_none_on_success_and_the_error_on_failure() -> None:
     outcomes: list[errors.RequestError | None] = []
     CallbackWaiter(outcomes.append).reply(b"")
     CallbackWaiter(outcomes.append).fail(errors.Code.UNAVAILABLE, "etcdserver: no leader")

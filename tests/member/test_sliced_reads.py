@@ -43,7 +43,7 @@ def reads_on(loop: ManualLoop, **read_ahead: Any) -> SlicedReads:
     return SlicedReads(loop.scheduler.requests, ahead)
 
 
-def test_reads_share_one_slice_per_iteration() -> None:
+def test_all_reads_share_one_time_budget_per_event_loop_iteration() -> None:
     loop = ManualLoop()
     answered: list[str] = []
     reads = reads_on(loop, is_active=False)
@@ -58,7 +58,7 @@ def test_reads_share_one_slice_per_iteration() -> None:
     assert answered == [*map(str, range(10)), "long"]
 
 
-def test_long_reads_wait_while_many_are_under_way() -> None:
+def test_long_read_waits_while_too_many_other_long_reads_are_running() -> None:
     loop = ManualLoop()
     answered: list[str] = []
     reads = reads_on(loop, is_active=False)

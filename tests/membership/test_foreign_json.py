@@ -25,7 +25,7 @@ DEEP = b"[" * 100_000
         pytest.param(DEEP, id="deep"),
     ],
 )
-def test_member_with_wrong_types_is_refused(record: bytes) -> None:
+def test_member_json_with_wrong_types_is_refused(record: bytes) -> None:
     with pytest.raises(ValueError, match=r"JSON|ID"):
         decode_member(record)
 
@@ -36,12 +36,12 @@ def test_member_with_invalid_unicode_can_be_stored() -> None:
 
 
 @pytest.mark.parametrize("record", [b"1", b'{"voters":["a"]}', b'{"voters":[-1]}'])
-def test_configuration_with_wrong_types_is_refused(record: bytes) -> None:
+def test_configuration_json_with_wrong_types_is_refused(record: bytes) -> None:
     with pytest.raises(ValueError, match="JSON"):
         decode_conf_state(record)
 
 
-def test_deeply_nested_store_image_is_refused() -> None:
+def test_deeply_nested_v2_store_json_is_refused() -> None:
     with pytest.raises(KeydeckError, match="nested too deeply"):
         decode_legacy_image(DEEP)
 

@@ -8,7 +8,7 @@ TAIL = "2800320038004800500058006000680070007800800100"
 MEMBER = 0x58D52BB3814A8973
 
 
-def test_legacy_requests_have_the_bytes_of_etcd() -> None:
+def test_v2_requests_are_encoded_exactly_as_by_etcd() -> None:
     request = put_attributes(MEMBER, "m1", ("http://127.0.0.1:4521",))
     request.ID = 0x8973A2079F2E9501
     assert request.SerializeToString().hex() == (

@@ -108,7 +108,7 @@ def test_html_characters_are_escaped_as_in_go() -> None:
     assert decode_conf_context(context)[0] == member
 
 
-def test_legacy_image_contains_every_member() -> None:
+def test_v2_store_snapshot_contains_every_member() -> None:
     membership = membership_of(A, L)
     membership.apply_change(ADD_VOTER, B)
     membership.apply_change(REMOVE, B)

@@ -90,7 +90,7 @@ def test_lower_log_levels_are_not_logged() -> None:
     assert set(LEVELS) == {"debug", "info", "warn", "error", "panic", "fatal"}
 
 
-def test_equal_messages_are_sampled_per_second() -> None:
+def test_repeated_log_messages_are_limited_per_second() -> None:
     lines, clock = Lines(), FixedClock(NOON)
     log = Logger((lines,), clock=clock)
     for _ in range(LINES_PER_SECOND_FIRST + 2 * LINES_PER_SECOND_THEN):

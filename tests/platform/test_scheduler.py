@@ -44,7 +44,7 @@ def work() -> Work:
     return Work()
 
 
-def test_jobs_of_one_queue_share_its_budget_round_robin(work: Work) -> None:
+def test_jobs_of_one_queue_share_its_time_budget_round_robin(work: Work) -> None:
     for name in "abcde":
         work.job(work.scheduler.requests, name, 0.6 * SLICE_SECONDS_MAX).wake()
     assert work.iterations(4) == ["ab", "cd", "ea", "bc"]
@@ -76,7 +76,7 @@ def test_delayed_job_runs_only_after_its_delay(work: Work) -> None:
     assert (work.steps, work.loop.now) == (["a"], 1.0)
 
 
-def test_scheduler_stop_ends_jobs_but_still_runs_other_steps(work: Work) -> None:
+def test_stopped_scheduler_ends_background_jobs_but_still_runs_other_callbacks(work: Work) -> None:
     work.job(work.scheduler.requests, "a").wake()
     work.scheduler.requests.add(lambda: work.steps.append("b"))
     work.scheduler.stop()
@@ -84,14 +84,14 @@ def test_scheduler_stop_ends_jobs_but_still_runs_other_steps(work: Work) -> None
     assert work.steps == ["b"]
 
 
-def test_wal_thread_and_priority_work_run_before_every_turn(work: Work) -> None:
+def test_wal_thread_and_priority_work_run_before_each_queue_is_served(work: Work) -> None:
     work.loop = ManualLoop(yield_gil=lambda: work.steps.append("W"))
     queue = WorkQueue(work.loop.scheduler, STEP_SECONDS, lambda: work.steps.append("P"))
     work.job(queue, "a", steps=2).wake()
     assert work.iterations(3) == ["WPa", "WPa", ""]
 
 
-def test_work_done_outside_a_turn_gets_a_new_budget_in_every_iteration() -> None:
+def test_time_budget_for_unqueued_work_resets_in_every_event_loop_iteration() -> None:
     loop = ManualLoop(yield_gil=lambda: pytest.fail("no step waits, so the loop must not pause"))
     queue = loop.scheduler.requests
     assert not queue.check_clock()
@@ -101,7 +101,7 @@ def test_work_done_outside_a_turn_gets_a_new_budget_in_every_iteration() -> None
     assert not queue.is_over and not queue.check_clock()
 
 
-async def test_coroutines_share_the_budget_and_cancelled_ones_use_none() -> None:
+async def test_coroutines_share_the_time_budget_and_cancelled_ones_use_none() -> None:
     turns: list[str] = []
     scheduler = Scheduler(asyncio.get_running_loop(), lambda: 0.0, lambda: turns.append(""))
     by_turn: dict[int, str] = {}
@@ -133,11 +133,11 @@ OWN_SCHEDULING = re.compile(
         "def _step(self):\n    self._loop.call_soon(self._step)",
     ],
 )
-def test_check_for_scheduling_outside_the_scheduler_detects_each_pattern(code: str) -> None:
+def test_source_check_detects_each_way_of_bypassing_the_scheduler(code: str) -> None:
     assert OWN_SCHEDULING.search(code)
 
 
-def test_only_the_scheduler_schedules_sliced_work() -> None:
+def test_no_module_bypasses_the_scheduler_to_run_work_in_steps() -> None:
     # If this fails, use `Job` or `WorkQueue.next_turn` in the reported code.
     package = Path(kvserver.__file__).parent
     found = [

@@ -115,7 +115,7 @@ def pair() -> Pair:
     return Pair()
 
 
-def test_early_commit_hint_commits_an_entry_once_the_follower_has_written_it(pair: Pair) -> None:
+def test_follower_allowed_to_commit_early_commits_an_entry_after_writing_it(pair: Pair) -> None:
     index = pair.put()
     message = pair.early_commit_hint()
     assert message == Message(
@@ -134,7 +134,7 @@ def test_early_commit_hint_commits_an_entry_once_the_follower_has_written_it(pai
     assert pair.leader.committed == index
 
 
-def test_early_commit_hint_for_a_written_entry_commits_it_at_once(pair: Pair) -> None:
+def test_follower_allowed_to_commit_early_commits_a_written_entry_at_once(pair: Pair) -> None:
     index = pair.put()
     pair.deliver(OTHER)
     pair.write(pair.other)
@@ -145,7 +145,7 @@ def test_early_commit_hint_for_a_written_entry_commits_it_at_once(pair: Pair) ->
     assert pair.applied == [b"x"]
 
 
-def test_early_commit_hint_does_not_commit_later_entries(pair: Pair) -> None:
+def test_permission_to_commit_an_entry_early_does_not_cover_later_entries(pair: Pair) -> None:
     first = pair.put(b"1")
     message = pair.early_commit_hint()
     pair.put(b"2")
@@ -155,7 +155,7 @@ def test_early_commit_hint_does_not_commit_later_entries(pair: Pair) -> None:
     assert pair.other.committed == first
 
 
-def test_follower_with_a_different_log_rejects_an_early_commit_hint(pair: Pair) -> None:
+def test_follower_with_a_different_log_does_not_commit_early(pair: Pair) -> None:
     """The logs differ because the append with the entry was lost."""
     index = pair.put()
     pair.sent.clear()
@@ -165,7 +165,7 @@ def test_follower_with_a_different_log_rejects_an_early_commit_hint(pair: Pair) 
     assert [message.reject for message in pair.sent] == [True]
 
 
-def test_early_commit_hint_of_an_earlier_term_is_ignored(pair: Pair) -> None:
+def test_permission_to_commit_early_from_an_earlier_term_is_ignored(pair: Pair) -> None:
     pair.put()
     message = pair.early_commit_hint()
     pair.deliver(OTHER)
@@ -180,7 +180,7 @@ def test_early_commit_hint_of_an_earlier_term_is_ignored(pair: Pair) -> None:
     assert pair.other.committed == before, "the sender is no longer the leader"
 
 
-def test_read_index_includes_entries_of_an_early_commit_hint(pair: Pair) -> None:
+def test_read_index_includes_entries_that_followers_may_have_committed_early(pair: Pair) -> None:
     """The follower may already have applied a hinted entry and responded to its client."""
     index = pair.put()
     assert pair.leader.observable_commit_index == index - 1
@@ -203,7 +203,7 @@ def test_new_term_resets_the_early_commit_index(pair: Pair) -> None:
     assert pair.leader.observable_commit_index == pair.leader.committed
 
 
-def test_early_commit_hint_is_sent_once_per_index(pair: Pair) -> None:
+def test_leader_sends_the_permission_to_commit_early_once_per_index(pair: Pair) -> None:
     pair.put()
     pair.early_commit_hint()
     assert pair.leader.early_commit_hint(OTHER) is None
@@ -211,13 +211,13 @@ def test_early_commit_hint_is_sent_once_per_index(pair: Pair) -> None:
     pair.early_commit_hint()
 
 
-def test_committed_entry_gets_no_early_commit_hint(pair: Pair) -> None:
+def test_leader_sends_no_permission_to_commit_early_for_a_committed_entry(pair: Pair) -> None:
     pair.put()
     pair.acknowledge(THIRD)
     assert pair.leader.early_commit_hint(OTHER) is None
 
 
-def test_entry_that_the_leader_has_not_written_gets_no_early_commit_hint(pair: Pair) -> None:
+def test_followers_may_not_commit_early_before_the_leader_has_written_the_entry(pair: Pair) -> None:
     pair.leader.propose([b"x"])
     ready = pair.leader.ready()
     assert pair.leader.early_commit_hint(OTHER) is None
@@ -225,13 +225,13 @@ def test_entry_that_the_leader_has_not_written_gets_no_early_commit_hint(pair: P
     pair.early_commit_hint()
 
 
-def test_unreachable_follower_gets_no_early_commit_hint(pair: Pair) -> None:
+def test_unreachable_follower_gets_no_permission_to_commit_early(pair: Pair) -> None:
     pair.put()
     pair.leader.report_unreachable(OTHER)
     assert pair.leader.early_commit_hint(OTHER) is None, "its log is unknown"
 
 
-def test_new_leader_sends_no_early_commit_hint_until_its_first_entry_is_applied(pair: Pair) -> None:
+def test_new_leader_allows_no_early_commit_until_its_first_entry_is_applied(pair: Pair) -> None:
     """Entries of an earlier term may still be replaced, and may change the voters
     (thesis §3.6.2, §4.1)."""
     found = pair.put()
@@ -263,7 +263,7 @@ def test_new_leader_sends_no_early_commit_hint_until_its_first_entry_is_applied(
         ((1, 3), (2,), False),
     ],
 )
-def test_early_commit_hints_are_only_sent_if_two_voters_are_a_majority(
+def test_followers_may_commit_early_only_if_two_voters_are_a_majority(
     voters: tuple[int, ...], learners: tuple[int, ...], is_hinted: bool
 ) -> None:
     pair = Pair(voters, learners)
@@ -273,7 +273,7 @@ def test_early_commit_hints_are_only_sent_if_two_voters_are_a_majority(
 
 
 @pytest.mark.parametrize("is_joint", [True, False])
-def test_no_early_commit_hint_is_sent_during_a_configuration_change(
+def test_followers_may_not_commit_early_during_a_configuration_change(
     pair: Pair, is_joint: bool
 ) -> None:
     single = ConfChangeSingle(ConfChangeType.ADD_NODE, 4)
@@ -292,7 +292,7 @@ def test_no_early_commit_hint_is_sent_during_a_configuration_change(
         assert pair.leader.early_commit_hint(OTHER) is None
 
 
-def test_follower_sends_no_early_commit_hint(pair: Pair) -> None:
+def test_follower_sends_no_permission_to_commit_early(pair: Pair) -> None:
     assert pair.other.early_commit_hint(LEADER) is None
 
 
@@ -305,7 +305,7 @@ def test_empty_append_with_an_unknown_context_commits_nothing_early(pair: Pair) 
 
 
 @pytest.mark.parametrize("supports_early_commit", [True, False])
-def test_forwarded_proposal_announces_support_for_early_commit_hints(
+def test_forwarded_proposal_announces_that_the_follower_can_commit_early(
     supports_early_commit: bool,
 ) -> None:
     other = node(

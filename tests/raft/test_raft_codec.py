@@ -149,7 +149,7 @@ def test_unknown_fields_are_skipped() -> None:
     assert codec.decode_message(body) == Message(MessageType.HEARTBEAT)
 
 
-def test_unknown_message_type_is_decoded_as_hup() -> None:
+def test_unknown_message_type_is_decoded_as_msg_hup() -> None:
     assert codec.decode_message(b"\x08\x7f").type is MessageType.HUP
 
 
@@ -214,7 +214,7 @@ def test_conf_change_v2_survives_a_round_trip() -> None:
     ],
 )
 @pytest.mark.parametrize("body", [b"\x08", b"\xff\xff\xff", b"\x0a\x7f\x01", b"\x3a\x05abc"])
-def test_random_bytes_raise_no_error_but_malformed_message(decode: object, body: bytes) -> None:
+def test_decoding_random_bytes_raises_only_malformed_message(decode: object, body: bytes) -> None:
     with suppress(codec.MalformedMessage):
         decode(body)  # type: ignore[operator]
 

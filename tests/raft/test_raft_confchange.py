@@ -173,7 +173,7 @@ class TestTracker:
         assert tracker.progress[3] is known
         assert not known.is_learner
 
-    def test_reset_starts_probing_all_members(self) -> None:
+    def test_resetting_the_progress_puts_all_members_into_probe_state(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1 2", "3"), 7)
         tracker.progress[2].acknowledged(7)
@@ -182,7 +182,7 @@ class TestTracker:
         assert tracker.progress[2].next == 8
         assert tracker.progress[3].is_learner
 
-    def test_sole_voter_is_only_set_with_exactly_one_voter(self) -> None:
+    def test_configuration_has_a_sole_voter_only_if_there_is_exactly_one_voter(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1", "2"), 1)
         assert tracker.sole_voter == 1

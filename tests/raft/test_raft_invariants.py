@@ -24,7 +24,7 @@ def raft() -> Raft:
     return Raft(Config(1, random=min), storage, 1)
 
 
-def test_failed_check_formats_its_message() -> None:
+def test_failed_invariant_check_formats_its_error_message() -> None:
     check(True, "never %d", "seen")
     with pytest.raises(FatalError, match="raft: 3 is not 4"):
         check(False, "%d is not %d", 3, 4)
@@ -66,7 +66,7 @@ def test_higher_term_higher_commit_or_first_vote_is_valid(
     ("cursor", "value"),
     [("applied", 2), ("applying", 3), ("committed", 4), ("persisted", 4), ("persisting", 4)],
 )
-def test_log_cursors_out_of_order_are_a_violation(cursor: str, value: int) -> None:
+def test_log_indexes_in_an_impossible_order_violate_an_invariant(cursor: str, value: int) -> None:
     log = raft().log
     check_cursors(log)
     setattr(log, cursor, value)

@@ -64,7 +64,7 @@ class TestStorage:
         storage.compact(2)
         assert storage.create_snapshot(2, CONF, b"more") == Snapshot(2, 3, CONF, b"more")
 
-    def test_snapshot_must_cover_compacted_entries(self) -> None:
+    def test_log_cannot_be_compacted_beyond_its_snapshot(self) -> None:
         storage = log(2, 3, 4).storage
         with pytest.raises(InvariantViolation, match="compact 2, snapshot 0"):
             storage.compact(2)
@@ -120,7 +120,7 @@ class TestMerge:
             ([], 0, [1], [1]),
         ],
     )
-    def test_merge_replaces_entries_from_the_first_difference_on(
+    def test_append_replaces_entries_from_the_first_conflict_on(
         self, ours: list[int], prev: int, theirs: list[int], result: list[int]
     ) -> None:
         """Matching entries are kept, and a shorter append never truncates (spec/raft.md §6.1.2)."""
@@ -169,7 +169,7 @@ class TestUpToDate:
 
 
 class TestSizes:
-    def test_size_limit_still_returns_one_entry(self) -> None:
+    def test_reading_entries_returns_one_even_if_it_exceeds_the_size_limit(self) -> None:
         big = log()
         big.append(entries(1, 1, 1, data=bytes(100)))
         assert len(big.entries_from(1, bytes_max=1)) == 1
@@ -188,7 +188,7 @@ class TestCommitAndApply:
         with pytest.raises(InvariantViolation, match="ends at 2"):
             committed.commit_to(3)
 
-    def test_only_persisted_entries_are_returned_for_apply(self) -> None:
+    def test_only_persisted_entries_are_returned_to_be_applied(self) -> None:
         """An entry must be on the local disk before it is applied (spec/raft.md §2)."""
         applying = log()
         applying.append(entries(1, 1))
@@ -204,7 +204,7 @@ class TestCommitAndApply:
         applying = log(1, 1, 1, commit=3)
         assert [len(applying.take_committed(1)) for _ in range(4)] == [1, 1, 1, 0]
 
-    def test_applying_an_entry_that_was_not_returned_is_fatal(self) -> None:
+    def test_applying_an_entry_that_the_log_has_not_handed_out_is_fatal(self) -> None:
         applying = log(1, 1, commit=2)
         with pytest.raises(InvariantViolation, match="handed out"):
             applying.applied_to(1)

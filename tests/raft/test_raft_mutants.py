@@ -243,7 +243,7 @@ def leader_loses_its_write(cluster: Cluster) -> None:
     cluster.check_member(three)
 
 
-def test_leader_can_lose_an_entry_that_it_has_not_written() -> None:
+def test_raft_stays_safe_if_the_leader_loses_an_entry_that_it_sent_but_did_not_write() -> None:
     """A leader sends entries while it writes them, and counts them when written (thesis
     §10.2.1)."""
     leader_loses_its_write(faultless_cluster(3))

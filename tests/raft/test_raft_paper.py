@@ -125,7 +125,7 @@ class TestElections:
         again = ("2 to 1: VoteResponse term 2", "2 to 1: VoteResponse term 2")
         assert after("1 timeout", *again, member=five) == ["nothing"]
 
-    def test_first_candidate_of_a_term_gets_the_vote(self) -> None:
+    def test_member_votes_for_the_first_candidate_that_asks_in_a_term(self) -> None:
         first = "2 to 1: Vote term 2 last 1:1"
         assert after(first, "3 to 1: Vote term 2 last 1:1") == ["to 3: VoteResponse term 2 reject"]
         assert after(first, first) == ["to 2: VoteResponse term 2"]
@@ -171,7 +171,7 @@ class TestTerms:
             ("VoteResponse term 9 reject", 0),
         ],
     )
-    def test_message_of_a_later_term_makes_a_follower(
+    def test_message_of_a_later_term_turns_its_receiver_into_a_follower(
         self, role: str, message: str, leader_id: int
     ) -> None:
         commands = {"follower": [], "candidate": ["1 timeout"], "leader": list(ELECT)}[role]
@@ -420,7 +420,7 @@ class TestReads:
         output = leader("1 read r", *responses, member=learners)
         assert not [line for line in output if line.startswith("read")]
 
-    def test_reads_are_dropped_at_the_end_of_a_term(self) -> None:
+    def test_pending_read_index_requests_are_dropped_when_the_term_changes(self) -> None:
         """The requester isn't notified, and a response of the old term confirms nothing
         (spec/raft.md §7)."""
         again = (
@@ -445,7 +445,7 @@ class TestPreVote:
         many = ["1 timeout"] * 5
         assert after(*many, "1 state", member=THREE)[0].startswith("pre-candidate term 1 vote 0")
 
-    def test_pre_vote_is_not_recorded(self) -> None:
+    def test_granting_a_pre_vote_changes_neither_term_nor_vote(self) -> None:
         request = ("2 to 1: PreVote term 2 last 1:1", "3 to 1: PreVote term 2 last 1:1")
         assert after(*request, member=THREE) == ["to 3: PreVoteResponse term 2"]
         assert after(*request, "1 state", member=THREE)[0].startswith("follower term 1 vote 0")
@@ -502,7 +502,7 @@ class TestDisk:
             "to 2: AppendResponse term 1 index 2",
         ]
 
-    def test_acknowledgement_waits_for_earlier_writes(self) -> None:
+    def test_append_response_waits_for_earlier_disk_writes(self) -> None:
         append = "2 to 1: Append term 1 prev 1:1 [2:1=a] commit 1"
         assert after("1 disk holds", append, append) == ["nothing"]
         assert (

@@ -40,7 +40,7 @@ def test_empty_ready_has_no_steps() -> None:
     assert plan_ready(NOTHING) == []
 
 
-def test_ready_is_planned_as_send_append_apply_reads_and_responses() -> None:
+def test_ready_is_processed_in_the_order_send_append_apply_reads_responses() -> None:
     state, read = HardState(2, 0, 4), ReadState(4, b"r")
     ready = NOTHING._replace(
         hard_state=state,

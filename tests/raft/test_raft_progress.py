@@ -20,7 +20,7 @@ def replicating(match: int = 4, window: int = 3) -> Progress:
 
 
 class TestInflights:
-    def test_acknowledgement_frees_all_earlier_appends(self) -> None:
+    def test_acknowledgement_frees_all_earlier_appends_in_the_inflight_window(self) -> None:
         inflights = Inflights(4)
         for last in (3, 5, 9):
             inflights.add(last)
@@ -29,20 +29,20 @@ class TestInflights:
         inflights.free_up_to(9)
         assert len(inflights) == 0
 
-    def test_old_acknowledgement_frees_nothing(self) -> None:
+    def test_old_acknowledgement_frees_nothing_in_the_inflight_window(self) -> None:
         inflights = Inflights(2)
         inflights.add(7)
         inflights.free_up_to(6)
         assert len(inflights) == 1
 
-    def test_full_window_pauses_appends(self) -> None:
+    def test_full_inflight_window_pauses_appends(self) -> None:
         inflights = Inflights(1)
         inflights.add(1)
         assert inflights.is_full
         with pytest.raises(InvariantViolation):
             inflights.add(2)
 
-    def test_cleared_window_is_empty(self) -> None:
+    def test_cleared_inflight_window_is_empty(self) -> None:
         inflights = Inflights(1)
         inflights.add(1)
         inflights.clear()
@@ -79,7 +79,7 @@ class TestProbe:
         assert follower.next == next_index
         assert not follower.is_paused
 
-    def test_next_index_stays_above_match(self) -> None:
+    def test_next_index_stays_above_the_match_index(self) -> None:
         follower = progress(5, match=3)
         assert follower.maybe_step_back(4, 0)
         assert follower.next == 4
@@ -108,7 +108,7 @@ class TestReplicate:
         assert not follower.is_paused
         assert follower.may_carry_entries
 
-    def test_full_window_sends_empty_appends_only_after_a_heartbeat(self) -> None:
+    def test_full_inflight_window_allows_an_empty_append_only_after_a_heartbeat(self) -> None:
         """A heartbeat response allows one empty append (spec/raft.md S18)."""
         follower = replicating(window=1)
         follower.sent(1, 0)
@@ -147,7 +147,7 @@ class TestReplicate:
 
 
 class TestSnapshot:
-    def test_nothing_is_sent_during_a_snapshot(self) -> None:
+    def test_follower_gets_no_appends_while_a_snapshot_is_sent_to_it(self) -> None:
         follower = progress()
         follower.become_snapshot(10)
         assert follower.is_paused

@@ -58,7 +58,7 @@ def test_vote_of_three_is_decided_by_two(votes: dict[int, bool], result: VoteRes
     assert majority_vote((1, 2, 3), votes) is result
 
 
-def test_half_is_not_a_majority() -> None:
+def test_half_of_the_voters_is_not_a_majority() -> None:
     assert majority_vote((1, 2, 3, 4), {1: True, 2: True}) is VoteResult.PENDING
     assert majority_vote((1, 2, 3, 4), {1: False, 2: False}) is VoteResult.LOST
 

@@ -77,7 +77,7 @@ def normal(index: int, term: int, data: bytes = b"") -> Entry:
 
 
 class TestReady:
-    def test_new_member_has_no_ready(self) -> None:
+    def test_new_raw_node_has_no_ready_to_process(self) -> None:
         assert not node(1, 2, 3).has_ready()
 
     def test_sole_voter_leads_after_its_vote_is_on_disk(self) -> None:
@@ -111,7 +111,7 @@ class TestReady:
         second = member.ready()
         assert not second.entries and not second.messages_now and second.hard_state is None
 
-    def test_further_readys_can_be_taken_during_a_write(self) -> None:
+    def test_next_ready_can_be_taken_while_the_previous_one_is_being_written(self) -> None:
         member = single_leader()
         member.propose([b"a"])
         first = member.ready()
@@ -167,7 +167,7 @@ class TestReady:
         member.step(append(normal(2, 1)))
         assert member.ready().after_persist == 0
 
-    def test_numbers_of_readys_ascend(self) -> None:
+    def test_each_ready_has_a_higher_sequence_number_than_the_previous_one(self) -> None:
         member = single_leader()
         numbers = [member.ready().number for _ in range(3)]
         assert numbers == [numbers[0], numbers[0] + 1, numbers[0] + 2]
@@ -198,7 +198,7 @@ class TestReady:
 
 
 class TestRestart:
-    def test_committed_entries_after_the_applied_index_are_returned_again(self) -> None:
+    def test_committed_but_unapplied_entries_are_returned_again_after_a_restart(self) -> None:
         storage = MemoryStorage(
             hard_state=HardState(3, 2, 3),
             entries=[normal(1, 1), normal(2, 1), normal(3, 3), normal(4, 3)],
@@ -248,7 +248,7 @@ class TestProposals:
         assert {(entry.term, entry.type) for entry in ready.entries} == {(2, EntryType.NORMAL)}
         assert ready.entries[7].data == b"7"
 
-    def test_forwarded_proposal_is_dropped_for_the_same_reasons(self) -> None:
+    def test_forwarded_proposal_is_dropped_for_the_same_reasons_as_a_local_one(self) -> None:
         forwarded = Message(MessageType.PROPOSE, 1, 2, entries=(normal(0, 0, b"a"),))
         with pytest.raises(ProposalDropped):
             node(1, 2, 3).step(forwarded)
@@ -333,7 +333,7 @@ class TestReads:
         follower.step(Message(MessageType.READ_INDEX_RESPONSE, 1, 2, 1, index=1))
         assert not follower.has_ready()
 
-    def test_removing_a_voter_may_confirm_a_read(self) -> None:
+    def test_pending_read_is_confirmed_if_removing_a_voter_shrinks_the_quorum_enough(self) -> None:
         member = leader_of_three()
         member.read_index(b"r")
         work(member)
@@ -417,7 +417,7 @@ class TestNetwork:
         with pytest.raises(InvariantViolation, match="lost entries"):
             _following().step(Message(MessageType.HEARTBEAT, 1, 2, 1, commit=5))
 
-    def test_reports_about_unknown_members_are_ignored(self) -> None:
+    def test_transport_reports_about_unknown_members_are_ignored(self) -> None:
         member = leader_of_three()
         member.report_unreachable(9)
         member.report_snapshot(9, is_success=True)

@@ -78,7 +78,7 @@ APPENDS = [
 TYPES = [2, 1, 1, 2, 1]
 
 
-def test_entries_frame_is_only_used_for_consecutive_entries_of_one_term() -> None:
+def test_compact_append_frame_is_used_only_for_consecutive_entries_of_one_term() -> None:
     """The first frame of a stream is always a complete message (spec/peer.md case 4)."""
     writer = AppendWriter(EntryCache())
     assert [writer.encode(message)[0] for message in APPENDS] == TYPES
@@ -148,7 +148,7 @@ def test_link_heartbeats_of_every_release_are_dropped(heartbeat: str) -> None:
     assert MessageReader().feed(LENGTH.pack(len(body)) + body) == []
 
 
-def test_shared_entries_are_encoded_once() -> None:
+def test_entries_sent_to_several_peers_are_encoded_once() -> None:
     cache = EntryCache()
     entries = (entry(4), entry(5, data=b"x"))
     assert cache.encode(entries) is cache.encode(tuple(entries))

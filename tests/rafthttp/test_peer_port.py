@@ -48,7 +48,7 @@ async def test_invalid_stream_requests_get_the_same_errors_as_in_etcd(port: Port
     assert await port.status_and_text("GET", "/health") == (404, "404 page not found\n")
 
 
-async def test_posted_messages_are_checked_and_received(port: Port) -> None:
+async def test_raft_messages_sent_by_http_post_are_validated_and_delivered(port: Port) -> None:
     """Messages can be sent with POST (spec/peer.md case 16)."""
     assert (await port.status_and_text("GET", "/raft"))[0] == 405
     assert await port.status_and_text("POST", "/raft", b"\xff\xff") == (

@@ -136,7 +136,7 @@ async def test_queued_messages_are_sent_together_and_in_order() -> None:
     assert not stream.send(messages[0])
 
 
-def test_heartbeats_count_as_stuck_if_the_peer_does_not_read() -> None:
+def test_heartbeats_that_a_peer_does_not_read_are_counted() -> None:
     stream = make_stream(Lost())
     stream.send_heartbeat()
     for number in range(1, 4):

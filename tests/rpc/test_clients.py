@@ -110,7 +110,7 @@ async def test_slow_calls_are_listed(tmp_path: Path) -> None:
         assert slow.content == 'key: "slow" value_size:6'
 
 
-async def test_busy_keys_counts_requests_by_key(tmp_path: Path) -> None:
+async def test_busy_key_statistics_count_requests_per_key(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         stub = clients_pb2_grpc.ClientsStub(member.channel)
         await member.channel.channel_ready()

@@ -84,7 +84,7 @@ async def test_downgrade_lowers_the_version_and_survives_a_restart(tmp_path: Pat
         await version_becomes(member, "3.7.0")
 
 
-async def test_cancelling_without_a_downgrade_succeeds(tmp_path: Path) -> None:
+async def test_cancelling_a_downgrade_succeeds_if_none_is_in_progress(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         assert await downgrade(member, CANCEL) == "3.7"
 

@@ -132,7 +132,7 @@ def test_cancelled_campaign_leaves_the_queue(rpc_client: RpcClient) -> None:
     assert election.leader().kv.key == b"cancelled/abc"
 
 
-def test_waiting_candidate_can_proclaim(rpc_client: RpcClient) -> None:
+def test_candidate_that_is_not_yet_elected_can_proclaim_a_value(rpc_client: RpcClient) -> None:
     """Any participant whose revision matches may, also by campaigning again (E1, E2)."""
     election = Election(rpc_client, b"waits")
     election.campaign(0xABC, b"v")

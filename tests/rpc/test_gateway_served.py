@@ -105,7 +105,7 @@ def test_several_requests_share_a_connection(rpc_client: RpcClient) -> None:
         assert received.readline() == b"0\r\n"
 
 
-def test_large_history_is_sent_to_a_slow_reader(
+def test_long_watch_history_reaches_a_slow_gateway_client(
     rpc_client: RpcClient, client: GatewayClient
 ) -> None:
     start = rpc_client.revision() + 1

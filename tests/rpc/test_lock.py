@@ -77,7 +77,7 @@ def test_unlocking_twice_succeeds(rpc_client: RpcClient) -> None:
     assert unlock(rpc_client, locked.key) == locked.header.revision + 1
 
 
-def test_lock_errors_have_code_unknown_and_the_text_of_the_inner_call(
+def test_lock_errors_have_code_unknown_and_the_text_of_the_underlying_error(
     rpc_client: RpcClient,
 ) -> None:
     """See examples 4 and 5, and spec/wire-api.md §5.2."""
@@ -137,7 +137,7 @@ def test_lock_goes_to_the_next_waiter_when_the_holders_lease_expires(rpc_client:
     assert waiting.result().key == b"holder/abc"
 
 
-def test_queue_continues_if_a_waiter_in_the_middle_ends(rpc_client: RpcClient) -> None:
+def test_lock_queue_continues_if_a_waiter_in_the_middle_leaves(rpc_client: RpcClient) -> None:
     """Its successor then waits for the previous participant (example 25, B3)."""
     lock(rpc_client, b"middle", 0xABC)
     second, third = queue(rpc_client, b"middle", 0xDEF), queue(rpc_client, b"middle", 0x123)

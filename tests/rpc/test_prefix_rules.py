@@ -49,7 +49,7 @@ async def test_json_rule_rejects_invalid_json_only_under_its_prefix(tmp_path: Pa
 
 
 @pytest.mark.processes
-async def test_schema_is_applied_in_transactions_too(tmp_path: Path) -> None:
+async def test_schema_of_a_prefix_rule_is_enforced_in_transactions_too(tmp_path: Path) -> None:
     async with member_with_rule(tmp_path, schema=SCHEMA) as member:
         bad = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"a/x", value=b'{"port": "x"}'))
         for request in (rpc_pb2.TxnRequest(success=[bad]), rpc_pb2.TxnRequest(failure=[bad])):
@@ -78,7 +78,7 @@ async def test_rule_rejects_deleting_too_many_keys(tmp_path: Path) -> None:
         assert (await member.kv.DeleteRange(single_key)).deleted == 1
 
 
-async def test_rule_ends_when_its_key_is_deleted(tmp_path: Path) -> None:
+async def test_prefix_rule_stops_applying_when_its_key_is_deleted(tmp_path: Path) -> None:
     async with member_with_rule(tmp_path, max_value_bytes=0) as member:
         await refusal(put(member, "a/x"))
         await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"keydeck/rules/r"))
@@ -123,7 +123,7 @@ async def test_rule_is_loaded_after_a_restart(tmp_path: Path) -> None:
         assert "has 1 bytes, more than 0" in await refusal(put(member, "a/x"))
 
 
-def test_budget_allows_a_number_of_requests_per_second() -> None:
+def test_rate_limit_allows_the_configured_number_of_requests_per_second() -> None:
     budget = Budget(2, now=10.0)
     assert budget.has(2, 10.0) and not budget.has(3, 10.0)
     budget.take(2)
@@ -131,7 +131,7 @@ def test_budget_allows_a_number_of_requests_per_second() -> None:
     assert budget.has(2, 20.0) and not budget.has(3, 20.0)
 
 
-async def test_locks_elections_and_leases_obey_rules(tmp_path: Path) -> None:
+async def test_locks_elections_and_leases_obey_prefix_rules(tmp_path: Path) -> None:
     async with member_with_rule(tmp_path, format="json", max_deletes=0) as member:
         lock = lock_pb2_grpc.LockStub(member.channel)
         election = election_pb2_grpc.ElectionStub(member.channel)
@@ -188,7 +188,9 @@ async def test_lease_revocation_counts_only_its_keys_toward_the_delete_limit(
 
 @pytest.mark.processes
 @pytest.mark.parametrize("more", [{}, {"schema": {}}])
-async def test_parallel_puts_fill_max_keys_exactly(tmp_path: Path, more: dict[str, Any]) -> None:
+async def test_parallel_puts_reach_but_never_exceed_the_max_keys_of_a_rule(
+    tmp_path: Path, more: dict[str, Any]
+) -> None:
     async with member_with_rule(tmp_path, max_keys=20, **more) as member:
         puts = [put(member, f"a/{number // 2}", "1") for number in range(300)]
         await asyncio.gather(*puts, return_exceptions=True)
@@ -198,7 +200,7 @@ async def test_parallel_puts_fill_max_keys_exactly(tmp_path: Path, more: dict[st
 
 
 @pytest.mark.parametrize("scope", ["prefix: k", "prefix: keydeck/rules/", "user: ''"])
-async def test_rules_do_not_apply_to_the_keys_of_rules(tmp_path: Path, scope: str) -> None:
+async def test_keys_that_store_rules_are_exempt_from_all_rules(tmp_path: Path, scope: str) -> None:
     limits = "value_bytes", "keys", "deletes", "writes_per_second", "reads_per_second"
     rule = f"{scope}\nformat: json\n" + "".join(f"max_{name}: 0\n" for name in limits)
     rules = {"key": b"keydeck/rules/", "range_end": b"keydeck/rules0"}

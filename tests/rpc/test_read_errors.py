@@ -127,7 +127,7 @@ async def test_unreadable_event_fails_the_observer_of_an_election(
 
 
 @pytest.mark.parametrize("job", [HashJob, PreviousRecords])
-async def test_error_in_a_sliced_read_fails_only_its_call(
+async def test_error_in_a_multi_step_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch, job: type
 ) -> None:
     await put(member, *[b"k%d" % number for number in range(LONG_KEYS + 1)])
@@ -143,7 +143,7 @@ async def test_error_in_a_sliced_read_fails_only_its_call(
     assert logged(member) == ["handler failed"]
 
 
-async def test_error_in_a_read_that_has_waited_fails_only_its_call(
+async def test_error_in_a_deferred_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     never = property(lambda reads: False, lambda reads, value: None)
@@ -156,7 +156,7 @@ async def test_error_in_a_read_that_has_waited_fails_only_its_call(
     assert logged(member) == ["handler failed"]
 
 
-async def test_damaged_author_log_does_not_stop_the_member(tmp_path: Path) -> None:
+async def test_damaged_log_of_change_authors_does_not_stop_the_member(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await put(member, b"k")
     authors = tmp_path / "member" / "authors"

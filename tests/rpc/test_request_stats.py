@@ -53,7 +53,7 @@ async def test_slow_call_with_an_error_is_logged(tmp_path: Path) -> None:
             await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"))  # runs after that call has ended
 
 
-async def test_nothing_is_logged_without_a_threshold(tmp_path: Path) -> None:
+async def test_slow_requests_are_not_logged_without_a_threshold(tmp_path: Path) -> None:
     async with running(tmp_path, warning_unary_request_duration=0.0) as member:
         with slow_disk():
             await member.kv.Put(rpc_pb2.PutRequest(key=b"slow"))
@@ -176,7 +176,7 @@ def test_number_of_log_lines_is_limited() -> None:
     assert first["requests left out"] == 7 and "requests left out" not in second
 
 
-async def test_responses_in_parts_are_logged_with_counts_and_size(
+async def test_multi_part_responses_are_logged_with_their_counts_and_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvserver.rpc.diagnostics.request_traces.TRACE_SECONDS", 0)

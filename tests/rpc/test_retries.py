@@ -37,7 +37,7 @@ async def test_write_timeout_after_waiting_for_a_token_is_not_reported_as_invali
         await Access(checker, member, False, None)._run_later(write, call, b"")
 
 
-async def test_lock_that_is_not_cancelled_at_its_deadline_ends_with_unavailable(
+async def test_server_ends_a_waiting_lock_call_with_unavailable_at_its_deadline(
     rpc_client: RpcClient,
 ) -> None:
     rpc_client.lock.Lock(LockRequest(name=b"busy"))
@@ -81,7 +81,7 @@ def signed_in(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SignedIn]:
 
 @pytest.mark.parametrize("has_own_lease", [True, False])
 @pytest.mark.parametrize("is_election", [True, False])
-def test_waiter_with_revoked_token_gets_a_retryable_error_only_with_its_own_lease(
+def test_lock_waiter_with_a_revoked_token_may_retry_only_if_it_supplied_the_lease(
     signed_in: SignedIn, has_own_lease: bool, is_election: bool
 ) -> None:
     rpc_client, root = signed_in.rpc_client, signed_in.root

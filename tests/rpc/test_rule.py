@@ -102,7 +102,7 @@ def test_recursive_schema_with_a_backtracking_pattern_is_applied() -> None:
     assert "does not match" in reason and len(reason) < 1000
 
 
-def test_deepest_value_with_deepest_schema_is_checked() -> None:
+def test_value_and_schema_both_at_the_nesting_limit_can_be_validated() -> None:
     schema: dict[str, Any] = {"type": "array", "items": SELF}
     for _ in range(31):
         schema = {"anyOf": [schema]}
@@ -133,7 +133,7 @@ def test_nonstandard_json_is_rejected(value: bytes) -> None:
 
 
 @pytest.mark.parametrize("format_", ["json", "yaml"])
-def test_deep_nesting_is_rejected_and_huge_numbers_only_with_a_schema(format_: str) -> None:
+def test_deep_nesting_is_always_rejected_and_huge_numbers_only_with_a_schema(format_: str) -> None:
     assert check_result("[" * DEPTH_MAX + "]" * DEPTH_MAX, format=format_) == "ok"
     for depth in (DEPTH_MAX + 1, 500_000):
         assert re.search(

@@ -78,7 +78,7 @@ def test_paused_leader_confirms_its_leadership_before_it_continues(make: Make) -
 @pytest.mark.parametrize("is_asked_directly", [True, False])
 @pytest.mark.parametrize("is_renewed", [True, False])
 @pytest.mark.parametrize("is_revoked", [True, False])
-def test_leader_answers_lease_requests_only_after_applying_early_commits(
+def test_leader_applies_entries_that_followers_committed_early_before_lease_requests(
     make: Make, is_revoked: bool, is_renewed: bool, is_asked_directly: bool
 ) -> None:
     """A follower may know that a lease was granted or revoked before its leader (spec/lease.md

@@ -88,7 +88,7 @@ def test_restarted_receiver_deletes_a_partial_database_and_receives_a_new_one(
     wait_until_caught_up(scripted, process.name)
 
 
-def test_sender_without_a_response_sends_the_database_again(scripted: Scripted) -> None:
+def test_leader_resends_the_database_if_the_receiver_does_not_respond(scripted: Scripted) -> None:
     process = lag(scripted)
     scripted.until(lambda: has_received(process))
     leader = scripted.leader.name

@@ -46,7 +46,7 @@ def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float 
     )
 
 
-def test_authors_are_found_also_after_a_restart(tmp_path: Path, time: Time) -> None:
+def test_author_of_a_revision_is_found_also_after_a_restart(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time)
     log.record(2, peer("10.0.0.1:5"), "ann", 1)
     log.record(5, peer("10.0.0.2:5"), "", 2)
@@ -86,7 +86,7 @@ def test_oldest_author_file_is_deleted_at_the_size_limit(tmp_path: Path, time: T
     ]
 
 
-def test_revision_at_returns_the_revision_of_a_given_time(tmp_path: Path, time: Time) -> None:
+def test_lookup_by_time_returns_the_revision_at_that_time(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=2)
     for revision in range(10, 16):
         time.pass_(60)
@@ -100,7 +100,7 @@ def test_revision_at_returns_the_revision_of_a_given_time(tmp_path: Path, time: 
     assert log.revision_at(2**63 - 1) == (15, 0)
 
 
-def test_revision_at_returns_a_range_for_a_gap_or_a_late_record(tmp_path: Path, time: Time) -> None:
+def test_lookup_of_an_unrecorded_time_returns_a_revision_range(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=2)
     for revision, is_late in ((10, False), (20, False), (21, True), (22, False)):
         log.record(revision, peer(""), "ann", 1, is_late)

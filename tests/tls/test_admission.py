@@ -116,7 +116,7 @@ def test_invalid_names_in_certificates_are_not_resolved(pattern: str, host: str)
 
 
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
-async def test_revoked_serials_are_refused_and_the_list_is_read_again(
+async def test_revoked_certificates_are_refused_and_the_revocation_list_is_reloaded(
     files: Files, encoding: Encoding
 ) -> None:
     """See spec/config.md case 22."""
@@ -254,7 +254,7 @@ async def test_members_certificate_is_rejected_from_another_address() -> None:
         assert str(refusal.value) == text
 
 
-async def test_address_is_only_checked_for_members(files: Files) -> None:
+async def test_address_in_a_client_certificate_is_checked_only_for_peers(files: Files) -> None:
     settings = files.settings(trusted_ca_file=str(files.ca))
     client = files.client(files.authority.issue("m", "10.9.9.9"))
     await admitted(ServerTls(settings, Warnings([])), client)

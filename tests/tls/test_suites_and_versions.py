@@ -18,7 +18,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
     return Files.in_directory(Path(tmp_path_factory.mktemp("tls")))
 
 
-def test_every_suite_is_known_to_openssl() -> None:
+def test_every_supported_cipher_suite_is_known_to_openssl() -> None:
     for name, known in TLS12_SUITES.items():
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.set_ciphers(openssl_ciphers([name]))
@@ -26,7 +26,7 @@ def test_every_suite_is_known_to_openssl() -> None:
     assert not any("RC4" in name or "3DES" in name for name in CIPHER_SUITES)
 
 
-def test_configured_suite_is_used(files: Files) -> None:
+def test_configured_cipher_suite_is_used(files: Files) -> None:
     configured = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
     tls = ServerTls(files.settings(cipher_suites=(configured,)), Warnings([]))
     server_side, _ = handshake(tls.context(), files.client())

@@ -79,7 +79,7 @@ async def test_endless_header_block_is_stopped(run: Running) -> None:
     await expect_enhance_your_calm(client, b"header block too long")
 
 
-async def test_header_bomb_is_rejected_without_unpacking(run: Running) -> None:
+async def test_hpack_bomb_is_rejected_without_being_decompressed(run: Running) -> None:
     """The block refers to one 4 kB table entry 10,000 times."""
     client = await RawClient.connect(run.port)
     name, value = b"x" * 10, b"v" * 4000
@@ -137,7 +137,7 @@ async def test_too_many_pings_with_a_stream_end_the_connection(run: Running) -> 
     await expect_enhance_your_calm(client, b"too_many_pings")
 
 
-async def test_pings_after_output_are_allowed(run: Running) -> None:
+async def test_client_pings_are_allowed_after_the_server_has_sent_data(run: Running) -> None:
     """Clients measure bandwidth with a ping per piece of received data."""
     client = await RawClient.connect(run.port)
     for number in range(20):
@@ -164,7 +164,7 @@ async def test_streams_beyond_the_maximum_are_refused() -> None:
 
 
 @pytest.mark.parametrize("sent", [b"", b"PRI * HTTP/2.0\r\n"])
-async def test_missing_preface_closes_the_connection(sent: bytes) -> None:
+async def test_missing_http2_preface_closes_the_connection(sent: bytes) -> None:
     async with running(TransportLimits(preface_seconds=0.05)) as run:
         client = await RawClient.connect(run.port, sent)
         await client.until_closed()

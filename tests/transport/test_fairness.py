@@ -52,7 +52,7 @@ def test_time_budget_for_new_input_resets_every_iteration() -> None:
     assert not turns.is_over and not turns.check_clock()
 
 
-async def test_connection_with_many_tasks_gets_one_turn_at_a_time() -> None:
+async def test_connection_with_much_queued_work_takes_turns_with_other_connections() -> None:
     loop = asyncio.get_running_loop()
     order: list[str] = []
     turns = Turns(Scheduler(loop, loop.time))
@@ -167,7 +167,7 @@ async def test_closed_connection_ends_all_its_calls() -> None:
         assert all(call.cancelled for call in run.service.calls)
 
 
-async def test_window_can_open_for_many_streams_at_once() -> None:
+async def test_raising_the_initial_window_resumes_many_blocked_streams_at_once() -> None:
     async with running() as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
         for number in range(1, 201, 2):

@@ -100,7 +100,7 @@ async def test_lowered_initial_window_can_make_a_stream_window_negative() -> Non
         await client.close()
 
 
-async def test_settings_are_acknowledged_before_they_are_used() -> None:
+async def test_http2_settings_are_acknowledged_before_they_are_used() -> None:
     async with running() as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
         client.send(opened(1, "Echo", b"held back"), frames.ping(b"barrier1"))
@@ -145,7 +145,7 @@ async def test_request_can_be_larger_than_the_stream_window() -> None:
         await client.close()
 
 
-async def test_stopped_reader_only_blocks_its_stream() -> None:
+async def test_client_that_stops_reading_a_stream_blocks_only_that_stream() -> None:
     """Neither the queue nor the socket buffer grows while the client doesn't read."""
     limits = TransportLimits(socket_high_water_bytes=64 * 1024, flush_bytes=64 * 1024)
     async with running(limits) as run:
@@ -248,7 +248,7 @@ async def test_stream_window_stays_closed_while_messages_are_unread() -> None:
         await client.close()
 
 
-async def test_on_writable_is_called_once_below_the_low_mark() -> None:
+async def test_on_writable_is_called_once_when_the_queue_falls_below_the_low_watermark() -> None:
     limits = TransportLimits(stream_high_water_bytes=1000, stream_low_water_bytes=100)
     async with running(limits) as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))

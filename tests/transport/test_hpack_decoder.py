@@ -56,7 +56,7 @@ def test_header_block_without_table_changes_is_decoded_once() -> None:
     assert factory.count == 1  # an inserted literal has the number of its entry
 
 
-def test_headers_that_differ_only_in_timeout_share_one_parsed_head() -> None:
+def test_headers_that_differ_only_in_timeout_share_one_cached_parse_result() -> None:
     """Hundreds of inserted timeouts repeatedly evict the whole dynamic table."""
     factory = CountingFactory()
     decoder = HeaderDecoder(factory)

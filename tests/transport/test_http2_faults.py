@@ -237,7 +237,7 @@ async def test_request_trailers_end_the_request(run: Running) -> None:
     await client.close()
 
 
-async def test_lowered_header_table_is_acknowledged_once(run: Running) -> None:
+async def test_smaller_hpack_table_size_is_confirmed_in_one_header_block_only(run: Running) -> None:
     """The next header block begins with a table size update (RFC 7541 §4.2)."""
     client = await RawClient.connect(run.port)
     client.send(frames.settings([(frames.SETTING_HEADER_TABLE_SIZE, 0)]))

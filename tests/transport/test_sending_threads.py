@@ -154,7 +154,7 @@ async def test_disconnect_during_a_large_response_leaks_nothing(
         await run.until(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
 
-async def test_threads_get_no_more_parts_than_a_system_call_takes(
+async def test_sending_thread_gets_no_more_buffers_than_one_system_call_accepts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with sending(monkeypatch) as (run, _):
@@ -171,7 +171,7 @@ async def test_threads_get_no_more_parts_than_a_system_call_takes(
 
 
 @given(st.lists(st.binary()), st.data())
-def test_rest_of_removes_the_sent_bytes(parts: list[bytes], data: st.DataObject) -> None:
+def test_partial_send_leaves_only_the_unsent_bytes(parts: list[bytes], data: st.DataObject) -> None:
     sent = data.draw(st.integers(0, sum(map(len, parts))))
     rest = rest_of(list(parts), sent)
     assert b"".join(rest) == b"".join(parts)[sent:]

@@ -75,7 +75,7 @@ class Waiting:
 
 @given(st.lists(st.floats(0.0, 100.0), max_size=30))
 @settings(deadline=None)
-def test_deadline_fires_at_most_one_slot_late(seconds: list[float]) -> None:
+def test_deadline_fires_at_most_one_timer_interval_late(seconds: list[float]) -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     calls = [(loop.now + delay, Waiting(loop)) for delay in seconds]
@@ -111,7 +111,7 @@ def test_ended_call_does_not_expire() -> None:
     assert (len(ended.expired), len(waiting.expired)) == (0, 1)
 
 
-def test_call_can_be_added_while_others_expire() -> None:
+def test_deadline_can_be_added_while_other_deadlines_are_expiring() -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     second = Waiting(loop)
@@ -145,7 +145,7 @@ def test_call_can_be_added_while_others_expire() -> None:
         ([1, 30, 1, 30, 1], True, False, True),  # waiting doesn't reset strikes
     ],
 )
-def test_third_early_ping_ends_the_connection(
+def test_third_ping_that_comes_too_soon_ends_the_connection(
     gaps: list[float], has_streams: bool, without_stream: bool, expected: bool
 ) -> None:
     policy = PingPolicy(5.0, without_stream)
@@ -194,7 +194,7 @@ def test_keepalive_pings_an_idle_peer_and_drops_it_without_a_response() -> None:
 # Budgets
 
 
-def test_control_frame_debt_decreases_with_time_down_to_zero() -> None:
+def test_control_frame_flood_counter_decreases_with_time_down_to_zero() -> None:
     budget = ControlFrameLimiter(10, 1.0, now=0.0)
     for _ in range(10):
         assert not budget.add()
@@ -203,7 +203,7 @@ def test_control_frame_debt_decreases_with_time_down_to_zero() -> None:
     assert results == [False] * 10 + [True]
 
 
-def test_finished_work_reduces_control_frame_debt_once() -> None:
+def test_finished_work_is_credited_against_the_control_frame_limit_only_once() -> None:
     budget = ControlFrameLimiter(10, 0.0, now=0.0)
     results = [budget.add() and budget.exceeded(1.0, 64 * 20, 30) for _ in range(61)]
     assert results == [False] * 60 + [True]
@@ -289,7 +289,7 @@ def test_message_of_exactly_the_maximum_size_is_accepted() -> None:
 
 @given(st.text(max_size=60))
 @settings(deadline=None)
-def test_grpc_message_is_printable_and_reversible(message: str) -> None:
+def test_grpc_message_header_is_encoded_to_printable_text_and_decoded_back(message: str) -> None:
     from urllib.parse import unquote
 
     encoded = hpack_encoder.percent_encoded(message).decode("ascii")

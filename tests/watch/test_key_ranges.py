@@ -21,7 +21,9 @@ ENDS = st.one_of(st.none(), KEYS)
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(KEYS, ENDS), unique=True, max_size=30), st.data())
-def test_interval_tree_matches_a_scan(ranges: list[tuple[bytes, bytes | None]], data) -> None:
+def test_interval_tree_finds_the_same_ranges_as_a_linear_search(
+    ranges: list[tuple[bytes, bytes | None]], data
+) -> None:
     tree: IntervalTree[tuple[bytes, bytes | None]] = IntervalTree()
     for start, end in ranges:
         tree.insert(start, end, (start, end))
@@ -68,7 +70,7 @@ def test_prefix_ranges_are_recognized(key: bytes, end: bytes, expected: bool) ->
 @given(
     st.lists(st.tuples(KEYS, st.one_of(st.just(b""), st.just(NUL), KEYS)), max_size=30), st.data()
 )
-def test_watcher_index_matches_a_scan(intervals: list[tuple[bytes, bytes]], data) -> None:
+def test_watcher_index_matches_a_linear_search(intervals: list[tuple[bytes, bytes]], data) -> None:
     index = SyncedWatchers()
     stream = HubHarness().stream
     watchers = [Watcher(stream, i, key, end) for i, (key, end) in enumerate(intervals)]

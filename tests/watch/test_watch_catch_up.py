@@ -84,7 +84,9 @@ def test_long_records_end_a_history_batch_early(
     assert [len(r.events) for r in batches] == [257, 257, 86]
 
 
-def test_long_revision_is_read_in_steps_and_sent_in_one_response(harness: HubHarness) -> None:  # V4
+def test_revision_with_many_events_is_read_in_steps_and_sent_in_one_response(
+    harness: HubHarness,
+) -> None:  # V4
     keys = [b"k%04d" % number for number in range(5000)]
     harness.put(b"k")
     harness.put(*keys)
@@ -97,7 +99,7 @@ def test_long_revision_is_read_in_steps_and_sent_in_one_response(harness: HubHar
     assert harness.hub.events_sent == 5002
 
 
-def test_long_deletion_delays_only_streams_that_watch_its_keys(harness: HubHarness) -> None:
+def test_deletion_of_many_keys_delays_only_streams_that_watch_them(harness: HubHarness) -> None:
     harness.put(b"a", b"c")
     harness.create(b"b", b"c")
     harness.take()
@@ -107,7 +109,7 @@ def test_long_deletion_delays_only_streams_that_watch_its_keys(harness: HubHarne
     assert revisions(harness.sink.read()) == [4]
 
 
-def test_compaction_after_a_long_deletion_cancels_no_watcher_of_a_full_stream(
+def test_compaction_after_a_mass_deletion_cancels_no_watcher_of_a_blocked_stream(
     harness: HubHarness,
 ) -> None:
     harness.put(b"a", b"b")
@@ -124,7 +126,9 @@ def test_compaction_after_a_long_deletion_cancels_no_watcher_of_a_full_stream(
         harness.stream.resume()
 
 
-def test_short_deletion_does_not_wait_for_that_of_another_stream(harness: HubHarness) -> None:
+def test_small_deletion_does_not_wait_for_another_streams_mass_deletion(
+    harness: HubHarness,
+) -> None:
     many = [b"k%04d" % number for number in range(5000)]
     harness.put(b"a", *many)
     other = WatchStream(harness.hub, FakeSink())
@@ -152,7 +156,7 @@ def test_watcher_catches_up_under_heavy_writes(harness: HubHarness) -> None:
     assert harness.hub.slow_watcher_count == 0
 
 
-def test_slow_watcher_does_not_repeat_reads(harness: HubHarness) -> None:
+def test_history_is_not_read_twice_for_a_slow_watcher(harness: HubHarness) -> None:
     for _ in range(4000):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -261,7 +265,7 @@ def test_slow_stream_does_not_hold_up_others(harness: HubHarness) -> None:  # D2
     assert revisions(fast.read()) == list(range(2, 22))
 
 
-def test_replay_resumes_after_the_sink_was_full(harness: HubHarness) -> None:  # D1
+def test_replay_resumes_after_the_send_buffer_was_full(harness: HubHarness) -> None:  # D1
     for _ in range(3500):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -286,7 +290,7 @@ def test_blocked_watcher_can_be_cancelled(harness: HubHarness) -> None:
     assert harness.hub.slow_watcher_count == 0
 
 
-def test_start_at_compact_revision_is_allowed(harness: HubHarness) -> None:  # case 14, W5, N2
+def test_watch_may_start_at_the_compact_revision(harness: HubHarness) -> None:  # case 14, W5, N2
     for key in (b"h", b"h", b"h"):
         harness.put(key)
     harness.commit((b"h", None))
@@ -344,7 +348,7 @@ def test_tombstone_at_the_compact_revision_is_seen(harness: HubHarness) -> None:
     assert harness.taken() == [(0, 3, []), (0, 3, [b"h"])]
 
 
-def test_live_watcher_survives_compaction(harness: HubHarness) -> None:  # D4
+def test_up_to_date_watcher_survives_a_compaction(harness: HubHarness) -> None:  # D4
     harness.create(b"a")
     harness.put(b"a")
     harness.history.compact(2)

@@ -36,7 +36,7 @@ def progress(revision: int) -> rpc_pb2.WatchResponse:
     return rpc_pb2.WatchResponse(header=rpc_pb2.ResponseHeader(revision=revision))
 
 
-def test_correct_log_has_no_faults(history: FakeHistory) -> None:
+def test_watch_checker_finds_no_faults_in_correct_responses(history: FakeHistory) -> None:
     log = log_of(response(history, 2), progress(2), response(history, 3, 4), progress(9))
     assert log.check(history.truth, complete_to=9) == []
 
@@ -81,7 +81,9 @@ def test_watch_checker_detects_each_kind_of_fault(history: FakeHistory) -> None:
     assert [name for name, log in bad.items() if not log.check(truth, complete_to=4)] == []
 
 
-def test_compacted_prev_kv_may_be_missing(history: FakeHistory) -> None:  # N2
+def test_watch_checker_accepts_a_missing_prev_kv_if_it_was_compacted(
+    history: FakeHistory,
+) -> None:  # N2
     answer = response(history, 2, 3, 4)
     for event in answer.events:
         event.ClearField("prev_kv")

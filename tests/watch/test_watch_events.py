@@ -22,7 +22,7 @@ def test_every_watcher_gets_the_event(at_revision_6: HubHarness) -> None:  # cas
     assert sorted(at_revision_6.taken()) == [(i, 7, [b"k0"]) for i in range(3)]
 
 
-def test_put_event_is_the_whole_kv(harness: HubHarness) -> None:  # V1
+def test_put_event_contains_the_complete_key_value(harness: HubHarness) -> None:  # V1
     harness.put(b"a", value=b"1")
     harness.create(b"a")
     harness.take()

@@ -23,7 +23,7 @@ def test_large_replay_is_split_into_fragments() -> None:  # case 19
     assert [e.kv.mod_revision for r in pieces for e in r.events] == list(range(2, 34))
 
 
-def test_response_is_not_split_without_the_option() -> None:  # D7
+def test_response_is_not_split_without_the_fragment_option() -> None:  # D7
     harness = HubHarness(fragment_bytes=1000)
     harness.create(b"a", b"b")
     harness.create(b"a", b"b", fragment=True)
@@ -42,7 +42,7 @@ def test_single_event_is_never_split() -> None:  # D6
 
 
 @pytest.mark.parametrize("limit", range(60, 140))
-def test_response_is_split_exactly_from_the_fragment_limit(
+def test_response_is_split_only_if_it_reaches_the_fragment_size_limit(
     limit: int,
 ) -> None:  # D6: split when size >= F
     harness = HubHarness(fragment_bytes=limit)
@@ -78,7 +78,7 @@ def test_fragments_are_as_large_as_the_limit_allows(limit: int) -> None:  # D6: 
     assert sum(piece.count(b"e" * 5) for piece in pieces) == 12
 
 
-def test_slow_sink_gets_all_fragments_of_large_responses() -> None:  # D1
+def test_slow_client_gets_all_fragments_of_large_responses() -> None:  # D1
     harness = HubHarness(fragment_bytes=1000)
     harness.create(b"a", b"b", fragment=True)
     harness.take()
@@ -94,7 +94,7 @@ def test_slow_sink_gets_all_fragments_of_large_responses() -> None:  # D1
     ]
 
 
-def test_fragments_of_a_long_revision_stay_below_the_limit() -> None:  # D6
+def test_fragments_of_a_revision_with_many_events_stay_below_the_size_limit() -> None:  # D6
     harness = HubHarness(fragment_bytes=50_000)
     changes = [(b"k%04d" % number, b"v" * (1000 if number < 200 else 1)) for number in range(5000)]
     harness.commit(*changes)

@@ -34,7 +34,9 @@ def test_progress_request_without_watchers_is_not_answered(harness: HubHarness) 
     assert not any(r.watch_id == -1 for r in harness.take())
 
 
-def test_progress_request_with_a_future_watcher_is_not_answered(harness: HubHarness) -> None:  # W11
+def test_progress_request_is_not_answered_while_a_watch_starts_at_a_future_revision(
+    harness: HubHarness,
+) -> None:  # W11
     harness.create(b"a")
     harness.create(b"b", start_revision=2)
     harness.take()
@@ -58,7 +60,9 @@ def test_progress_request_with_a_blocked_watcher_is_not_answered(
     assert harness.take() == []
 
 
-def test_compacted_watcher_does_not_stop_progress(harness: HubHarness) -> None:  # W11
+def test_watcher_cancelled_by_compaction_does_not_block_progress_responses(
+    harness: HubHarness,
+) -> None:  # W11
     harness.put(b"a")
     harness.put(b"a")
     harness.history.compact(3)
@@ -70,7 +74,7 @@ def test_compacted_watcher_does_not_stop_progress(harness: HubHarness) -> None: 
     assert harness.taken() == [(-1, 3, [])]
 
 
-def test_idle_watcher_gets_progress_at_each_tick(
+def test_idle_watcher_gets_a_progress_notification_in_every_interval(
     harness: HubHarness,
 ) -> None:  # cases 22, 24, G2, G3
     harness.create(b"a", progress_notify=True)
@@ -81,7 +85,9 @@ def test_idle_watcher_gets_progress_at_each_tick(
     assert harness.taken() == [(0, 1, []), (0, 2, [])]
 
 
-def test_progress_tick_is_skipped_once_after_events(harness: HubHarness) -> None:  # case 23, G2, G3
+def test_periodic_progress_notification_is_skipped_once_after_events(
+    harness: HubHarness,
+) -> None:  # case 23, G2, G3
     harness.create(b"a", progress_notify=True)
     harness.create(b"b", progress_notify=True)
     harness.create(b"b")
@@ -93,7 +99,9 @@ def test_progress_tick_is_skipped_once_after_events(harness: HubHarness) -> None
     assert harness.taken() == [(0, 2, []), (1, 2, [])]
 
 
-def test_progress_tick_skips_unsynced_and_future_watchers(harness: HubHarness) -> None:  # G2, G4
+def test_no_periodic_progress_goes_to_unsynced_watchers_or_those_of_a_future_revision(
+    harness: HubHarness,
+) -> None:  # G2, G4
     harness.put(b"a")
     harness.create(b"a", progress_notify=True, start_revision=1)
     harness.create(b"a", progress_notify=True, start_revision=99)
@@ -102,7 +110,9 @@ def test_progress_tick_skips_unsynced_and_future_watchers(harness: HubHarness) -
     assert [(r.watch_id, len(r.events)) for r in responses] == [(0, 0), (1, 0), (0, 1)]
 
 
-def test_progress_tick_skips_a_full_sink(harness: HubHarness) -> None:  # G4
+def test_no_periodic_progress_goes_to_a_stream_with_a_full_send_buffer(
+    harness: HubHarness,
+) -> None:  # G4
     harness.create(b"a", progress_notify=True)
     harness.take()
     harness.sink.room = 0

@@ -57,7 +57,9 @@ def test_empty_key_with_open_end_watches_everything(harness: HubHarness) -> None
     assert [keys for _, _, keys in harness.taken()] == [[], [b"\x00"], [b"zz"]]
 
 
-def test_empty_range_is_rejected_and_uses_no_id(at_revision_6: HubHarness) -> None:  # case 4, W2
+def test_watch_of_an_empty_range_is_rejected_and_uses_no_watch_id(
+    at_revision_6: HubHarness,
+) -> None:  # case 4, W2
     at_revision_6.create(b"k", b"k")
     at_revision_6.create(b"z", b"k")
     at_revision_6.create(b"k0")
@@ -66,7 +68,7 @@ def test_empty_range_is_rejected_and_uses_no_id(at_revision_6: HubHarness) -> No
     assert third.created and third.watch_id == 0
 
 
-def test_duplicate_id_is_refused(harness: HubHarness) -> None:  # case 5
+def test_duplicate_watch_id_is_refused(harness: HubHarness) -> None:  # case 5
     harness.create(b"a", watch_id=100)
     harness.create(b"a", watch_id=100)
     created, refused = harness.take()
@@ -131,7 +133,7 @@ def test_start_at_the_current_revision_replays_it(at_revision_6: HubHarness) -> 
     assert at_revision_6.taken() == [(0, 6, []), (0, 6, [b"k4"])]
 
 
-def test_cancelled_future_watcher_gets_no_events(harness: HubHarness) -> None:
+def test_cancelled_watcher_of_a_future_revision_gets_no_events(harness: HubHarness) -> None:
     harness.create(b"a", start_revision=3)
     harness.cancel(0)
     harness.take()
@@ -167,7 +169,7 @@ def test_negative_explicit_watch_id_is_accepted(harness: HubHarness) -> None:  #
     assert event.events[0].kv.key == b"a"
 
 
-def test_checks_of_a_create_request_have_a_fixed_order() -> None:  # W2, §6
+def test_errors_of_a_watch_create_request_are_checked_in_a_fixed_order() -> None:  # W2, §6
     checked_ranges = []
 
     def authorize(key: bytes, end: bytes) -> str | None:
@@ -204,7 +206,7 @@ def test_streams_have_separate_ids_and_end_independently(harness: HubHarness) ->
     assert [r.watch_id for r in sink.read()] == [0, 0]
 
 
-def test_fake_sink_implements_the_interface() -> None:
+def test_fake_watch_output_of_the_tests_implements_the_real_interface() -> None:
     sink: Sink = FakeSink(room=1)
     sink.send(b"")
     assert not sink.writable

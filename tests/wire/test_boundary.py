@@ -42,11 +42,11 @@ def hand_written_protobuf(source: str) -> list[str]:
         "def _read_varint(data): ...",
     ],
 )
-def test_hand_written_protobuf_is_recognized(source: str) -> None:
+def test_source_check_recognizes_hand_written_protobuf_encoding(source: str) -> None:
     assert hand_written_protobuf(source)
 
 
-def test_only_wire_contains_hand_written_protobuf() -> None:
+def test_only_the_wire_package_contains_hand_written_protobuf_encoding() -> None:
     files = [*ROOT.glob("kvserver/**/*.py"), *ROOT.glob("console/**/*.py")]
     assert files
     found = {

@@ -64,7 +64,7 @@ def test_request_that_etcd_cannot_parse_is_rejected(field: bytes, padding: bytes
         decode_request(rpc_pb2.PutRequest, PUT + padding + field)
 
 
-def test_value_that_looks_like_an_overflow_is_accepted() -> None:
+def test_value_whose_bytes_look_like_an_overflowing_varint_is_accepted() -> None:
     body = delimited(2, OVERFLOWING) + delimited(1, b"k")
     assert decode_request(rpc_pb2.PutRequest, body).value == OVERFLOWING
 
@@ -131,6 +131,6 @@ def test_user_name_that_is_not_utf8_is_never_proposed() -> None:
         RequestHeaderEncoder().encode(2**60, "\udcfe", 2)
 
 
-def test_truncated_message_is_not_trusted() -> None:
+def test_decoder_for_trusted_input_still_rejects_a_truncated_message() -> None:
     with pytest.raises(DecodeError):
         decode_trusted(rpc_pb2.TxnRequest, nested(b"\x12\x05", 80))

@@ -29,7 +29,7 @@ def without_zeros(kind: Any, **given_fields: Any) -> Any:
 
 
 @given(st.lists(kvs, max_size=4), st.booleans(), numbers)
-def test_range_response_equals_protobufs(records: list[Any], more: bool, count: int) -> None:
+def test_range_response_bytes_match_protobuf(records: list[Any], more: bool, count: int) -> None:
     expected = rpc_pb2.RangeResponse(kvs=records, more=more, count=count)
     body = b"".join(responses.range_kvs_parts([encoded(kv) for kv in records]))
     body += responses.range_summary(more, count)
@@ -39,20 +39,20 @@ def test_range_response_equals_protobufs(records: list[Any], more: bool, count: 
 
 
 @given(kvs)
-def test_get_and_put_responses_equal_protobufs(kv: Any) -> None:
+def test_get_and_put_response_bytes_match_protobuf(kv: Any) -> None:
     assert responses.get_response(encoded(kv)) == encoded(rpc_pb2.RangeResponse(kvs=[kv], count=1))
     assert responses.put_response(encoded(kv)) == encoded(rpc_pb2.PutResponse(prev_kv=kv))
     assert responses.put_response(b"") == encoded(rpc_pb2.PutResponse())
 
 
 @given(numbers, st.lists(kvs, max_size=4))
-def test_delete_response_equals_protobufs(deleted: int, records: list[Any]) -> None:
+def test_delete_response_bytes_match_protobuf(deleted: int, records: list[Any]) -> None:
     body = responses.delete_response(deleted) + responses.prev_kvs(map(encoded, records))
     assert body == encoded(rpc_pb2.DeleteRangeResponse(deleted=deleted, prev_kvs=records))
 
 
 @given(positive, kvs)
-def test_txn_response_equals_protobufs(revision: int, kv: Any) -> None:
+def test_txn_response_bytes_match_protobuf(revision: int, kv: Any) -> None:
     header = rpc_pb2.ResponseHeader(revision=revision)
     inner = rpc_pb2.TxnResponse(header=rpc_pb2.ResponseHeader(), succeeded=True)
     inner.responses.add(response_range=rpc_pb2.RangeResponse(header=header, kvs=[kv], count=1))
@@ -69,7 +69,7 @@ def test_txn_response_equals_protobufs(revision: int, kv: Any) -> None:
 
 
 @given(positive, positive)
-def test_keep_alive_response_equals_protobufs(lease_id: int, ttl: int) -> None:
+def test_keep_alive_response_bytes_match_protobuf(lease_id: int, ttl: int) -> None:
     expected = rpc_pb2.LeaseKeepAliveResponse(header=rpc_pb2.ResponseHeader(revision=7))
     header, request = encoded(expected), encoded(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
     expected.ID, expected.TTL = lease_id, ttl
@@ -77,12 +77,12 @@ def test_keep_alive_response_equals_protobufs(lease_id: int, ttl: int) -> None:
 
 
 @given(st.lists(st.text()))
-def test_names_response_equals_protobufs(names: list[str]) -> None:
+def test_user_list_response_bytes_match_protobuf(names: list[str]) -> None:
     assert responses.names_response(names) == encoded(rpc_pb2.AuthUserListResponse(users=names))
 
 
 @given(st.integers(-(2**63), 2**63 - 1), st.booleans(), kvs, st.none() | kvs)
-def test_watch_response_equals_protobufs(
+def test_watch_response_bytes_match_protobuf(
     watch_id: int, is_delete: bool, kv: Any, prev_kv: Any
 ) -> None:
     kind = kv_pb2.Event.DELETE if is_delete else kv_pb2.Event.PUT
@@ -97,7 +97,7 @@ def test_watch_response_equals_protobufs(
 
 
 @given(st.integers(2**14, 2**64 - 1), st.text(), positive, values)
-def test_internal_request_equals_protobufs(
+def test_internal_raft_request_bytes_match_protobuf(
     request_id: int, username: str, auth_revision: int, value: bytes
 ) -> None:
     header = internal_request.RequestHeaderEncoder().encode(request_id, username, auth_revision)
@@ -115,13 +115,13 @@ def test_internal_request_equals_protobufs(
 
 
 @given(numbers, numbers, numbers)
-def test_hard_state_equals_protobufs_with_zeros(term: int, vote: int, commit: int) -> None:
+def test_hard_state_bytes_match_protobuf_including_zeros(term: int, vote: int, commit: int) -> None:
     expected = raft_pb2.HardState(term=term, vote=vote, commit=commit)
     assert raftpb.encode_hard_state(term, vote, commit) == encoded(expected)
 
 
 @given(st.integers(0, 23), st.tuples(*[numbers] * 6), entries)
-def test_raft_message_equals_protobufs(kind: int, values: Any, items: list[Any]) -> None:
+def test_raft_message_bytes_match_protobuf(kind: int, values: Any, items: list[Any]) -> None:
     to, from_, term, log_term, index, commit = values
     expected = without_zeros(
         raft_pb2.Message,

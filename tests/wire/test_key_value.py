@@ -59,7 +59,7 @@ def test_record_is_encoded_and_read_like_protobuf(kv: kv_pb2.KeyValue) -> None:
 
 @ci
 @given(kvs, st.booleans())
-def test_record_without_value_equals_protobufs(kv: kv_pb2.KeyValue, keeps_lease: bool) -> None:
+def test_valueless_record_bytes_match_protobuf(kv: kv_pb2.KeyValue, keeps_lease: bool) -> None:
     stripped = key_value.without_value(kv.SerializeToString(), keeps_lease)
     kv.value = b""
     if not keeps_lease:
@@ -69,7 +69,7 @@ def test_record_without_value_equals_protobufs(kv: kv_pb2.KeyValue, keeps_lease:
 
 @ci
 @given(key_bytes, numbers)
-def test_tombstone_and_its_event_equal_protobufs(key: bytes, main: int) -> None:
+def test_tombstone_and_delete_event_bytes_match_protobuf(key: bytes, main: int) -> None:
     record = key_value.encode_tombstone(key)
     assert record == kv_pb2.KeyValue(key=key).SerializeToString()
     expected = kv_pb2.KeyValue(key=key, mod_revision=main).SerializeToString()
@@ -104,7 +104,7 @@ def test_revision_keys_round_trip_and_sort_like_their_revisions(
 
 
 @pytest.mark.parametrize("main", [0, 1, 255, 2**40])
-def test_bound_after_lies_between_two_main_revisions(main: int) -> None:
+def test_upper_bound_key_of_a_revision_sorts_between_it_and_the_next_revision(main: int) -> None:
     bound = bound_after(main)
     assert tombstone_key(main, 2**40) < bound <= revision_key(main + 1, 0)
     assert bound_after(-1) == b""

@@ -15,7 +15,7 @@ SIZES = (1, 127, 128, 16_383)
 
 
 @given(KEYS, st.binary(min_size=1, max_size=300), LEASES)
-def test_put_of_key_and_value_is_plain(key: bytes, value: bytes, lease: int) -> None:
+def test_put_without_options_takes_the_fast_path(key: bytes, value: bytes, lease: int) -> None:
     request = rpc_pb2.PutRequest(key=key, value=value, lease=lease)
     put = plain_put(request.SerializeToString())
     assert put is not None
@@ -23,7 +23,7 @@ def test_put_of_key_and_value_is_plain(key: bytes, value: bytes, lease: int) -> 
     assert put.message() == request
 
 
-def test_put_of_any_size_is_read() -> None:
+def test_fast_path_decodes_a_put_of_any_size() -> None:
     for key_size in SIZES:
         for value_size in (0, *SIZES, 16_384):
             request = rpc_pb2.PutRequest(key=b"k" * key_size, value=b"v" * value_size)
@@ -32,7 +32,7 @@ def test_put_of_any_size_is_read() -> None:
             assert put is None or put.message() == request
 
 
-def test_put_with_an_option_or_without_key_is_not_plain() -> None:
+def test_put_with_an_option_or_without_a_key_skips_the_fast_path() -> None:
     for request in (
         rpc_pb2.PutRequest(key=b"k", value=b"v", lease=-1),
         rpc_pb2.PutRequest(key=b"k", value=b"v", lease=1, prev_kv=True),
@@ -46,12 +46,12 @@ def test_put_with_an_option_or_without_key_is_not_plain() -> None:
 
 
 @given(KEYS, st.booleans())
-def test_get_of_one_key_is_plain(key: bytes, serializable: bool) -> None:
+def test_get_of_one_key_takes_the_fast_path(key: bytes, serializable: bool) -> None:
     request = rpc_pb2.RangeRequest(key=key, serializable=serializable)
     assert plain_get(request.SerializeToString()) == (key, serializable)
 
 
-def test_get_with_another_option_is_not_plain() -> None:
+def test_get_with_an_unsupported_option_skips_the_fast_path() -> None:
     for request in (
         rpc_pb2.RangeRequest(key=b"k", range_end=b"8"),
         rpc_pb2.RangeRequest(key=b"k", revision=1),
@@ -70,7 +70,7 @@ def test_get_with_another_option_is_not_plain() -> None:
 @example(b"\x0a\x01k\x12\x01v\x18\x81\x00")
 @example(b"\x0a\x01k\x12\x80")
 @example(b"\x0a\x01k\x0a\x01l")
-def test_arbitrary_bytes_are_never_misread_as_a_plain_request(body: bytes) -> None:
+def test_fast_path_never_misreads_arbitrary_bytes_as_a_request(body: bytes) -> None:
     put = plain_put(body)
     assert put is None or put.encoded == body == put.message().SerializeToString()
     key, serializable = plain_get(body)
@@ -79,7 +79,7 @@ def test_arbitrary_bytes_are_never_misread_as_a_plain_request(body: bytes) -> No
         assert request == rpc_pb2.RangeRequest(key=key, serializable=serializable)
 
 
-def test_plain_put_has_the_options_of_a_request() -> None:
+def test_fast_path_put_has_the_default_lease_and_prev_kv() -> None:
     put = PlainPut(b"", b"k", b"v")
     assert (put.lease, put.prev_kv) == (0, False)
 
@@ -102,7 +102,7 @@ def txn(
 
 
 @given(st.integers(0, 2**63 - 1), KEYS, st.binary(max_size=300), LEASES, st.binary(max_size=300))
-def test_conditional_change_is_plain(
+def test_compare_and_swap_transaction_takes_the_fast_path(
     mod: int, key: bytes, value: bytes, lease: int, get: bytes
 ) -> None:
     request = txn(mod, key=key, value=value, lease=lease, get=get)
@@ -112,7 +112,7 @@ def test_conditional_change_is_plain(
     assert (plain.compared, plain.mod_revision, plain.otherwise_get) == (key, mod, get)
 
 
-def test_conditional_change_of_any_size_is_read() -> None:
+def test_fast_path_decodes_a_compare_and_swap_transaction_of_any_size() -> None:
     for key_size in SIZES:
         for value_size in (0, *SIZES, 16_384):
             request = txn(5, key=b"k" * key_size, value=b"v" * value_size, get=b"k" * key_size)
@@ -162,13 +162,13 @@ def variants() -> Iterator[rpc_pb2.TxnRequest]:
         yield request
 
 
-def test_other_transactions_are_not_plain() -> None:
+def test_transactions_other_than_compare_and_swap_skip_the_fast_path() -> None:
     for request in variants():
         assert plain_txn(request.SerializeToString()) is None, request
 
 
 @given(st.data())
-def test_damaged_transactions_are_never_misread(data: st.DataObject) -> None:
+def test_fast_path_never_misreads_a_damaged_transaction(data: st.DataObject) -> None:
     """One byte of a plain transaction is changed, removed or added."""
     value, lease = data.draw(st.sampled_from(((b"", 0), (b"v", 0), (b"v", 5), (b"v", 500))))
     mod_revision = data.draw(st.sampled_from((0, 5, 300)))
@@ -180,7 +180,7 @@ def test_damaged_transactions_are_never_misread(data: st.DataObject) -> None:
     assert plain is None or plain.encoded == changed == plain.message().SerializeToString()
 
 
-def test_overlong_number_is_left_to_protobuf_unread() -> None:
+def test_fast_path_gives_up_on_an_overlong_varint_without_reading_all_of_it() -> None:
     """Decoding such a number takes quadratic time: minutes for one request of the maximum size."""
     positions = []
 
@@ -194,13 +194,13 @@ def test_overlong_number_is_left_to_protobuf_unread() -> None:
 
 
 @given(st.integers(-(2**63), 2**63 - 1))
-def test_keep_alive_with_a_positive_id_is_plain(lease: int) -> None:
+def test_keep_alive_with_a_positive_lease_id_takes_the_fast_path(lease: int) -> None:
     body = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
     assert plain_keep_alive(body) == max(lease, 0)
 
 
 @given(st.binary(max_size=12))
 @example(b"\x01\x08\x02")
-def test_plain_keep_alive_agrees_with_protobuf(rest: bytes) -> None:
+def test_fast_path_decodes_a_keep_alive_like_the_protobuf_library(rest: bytes) -> None:
     if lease := plain_keep_alive(b"\x08" + rest):
         assert lease == rpc_pb2.LeaseKeepAliveRequest.FromString(b"\x08" + rest).ID

@@ -50,7 +50,7 @@ def reference_entry(entry: Entry) -> bytes:
     return message.SerializeToString()
 
 
-def test_first_frame_equals_etcds() -> None:
+def test_first_wal_frame_has_the_same_bytes_as_in_etcd() -> None:
     # spec/storage.md §8 case 2, captured from etcd
     frame, crc = encode_record(RecordType.CRC, b"", 0)
     assert frame.hex() == "04000000000000840804100000000000"

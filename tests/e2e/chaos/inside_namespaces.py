@@ -109,7 +109,7 @@ def hosts() -> Iterator[Hosts]:
     hosts.close()
 
 
-def test_cut_path_drops_one_direction_only(hosts: Hosts) -> None:
+def test_cut_network_path_drops_packets_in_one_direction_only(hosts: Hosts) -> None:
     hosts.network.cut([("a", "b")])
     hosts.send("a", "b", b"lost")
     hosts.send("b", "a", b"the other way")
@@ -166,7 +166,7 @@ def test_reset_breaks_connections_at_both_ends(hosts: Hosts) -> None:
                     endpoint.recv(1)
 
 
-def test_removed_host_has_no_namespace(hosts: Hosts) -> None:
+def test_removing_a_host_deletes_its_network_namespace(hosts: Hosts) -> None:
     hosts.network.forget("c")
     hosts.network.heal()
     assert not Path("/run/netns/c").exists()

@@ -179,7 +179,7 @@ with socket.create_connection(("127.0.0.1", {port}), 60) as stranger:
     assert echo.received == b""
 
 
-def test_between_and_apart_list_the_directed_paths_between_groups() -> None:
+def test_partition_helpers_list_the_directed_network_paths_between_groups() -> None:
     assert between("a", "ab") == [("a", "b")]
     assert sorted(apart("a", "b", "c")) == [
         ("a", "b"), ("a", "c"), ("b", "a"), ("b", "c"), ("c", "a"), ("c", "b"),

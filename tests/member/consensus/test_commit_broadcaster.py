@@ -121,7 +121,7 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_commit_index_after_a_pause_is_sent_at_once(leader: Leader) -> None:
+def test_first_commit_index_after_an_idle_period_is_sent_at_once(leader: Leader) -> None:
     for _ in range(3):
         assert leader.wait(COMMIT_DELAY_SECONDS * 1.5) == []
         index = leader.put(SECOND)
@@ -174,7 +174,7 @@ def test_commit_index_for_a_member_with_waiting_clients_is_not_delayed(leader: L
     assert leader.appends == []
 
 
-def test_early_commit_hint_replaces_the_commit_index(leader: Leader) -> None:
+def test_follower_that_can_derive_the_commit_index_gets_no_commit_message(leader: Leader) -> None:
     """A member that gets a hint derives the commit index itself (raft/commits.py). The index is
     only sent to it if there was no hint, or after a longer delay."""
     leader.commits.expect(SECOND, supports_early_commit=True)
@@ -190,7 +190,7 @@ def test_early_commit_hint_replaces_the_commit_index(leader: Leader) -> None:
     assert leader.early_commit_index == [SECOND, SECOND], "it has no clients that wait"
 
 
-def test_early_commit_hint_with_four_voters_is_not_sent() -> None:
+def test_followers_may_not_commit_on_their_own_with_four_voters() -> None:
     leader = Leader((OURS, SECOND, THIRD, 4))
     leader.commits.expect(SECOND, supports_early_commit=True)
     leader.node.propose([b"x"])
@@ -233,7 +233,7 @@ def test_stopped_member_sends_no_delayed_commit_index(leader: Leader) -> None:
     assert leader.wait(1) == []
 
 
-def test_only_voter_does_not_delay_the_commit_index() -> None:
+def test_sole_voter_does_not_delay_the_commit_index() -> None:
     leader = Leader((OURS,))
     leader.node.propose([b"x"])
     leader.turn()

@@ -72,7 +72,7 @@ def traced_slices(trace: list[str], count: int) -> Callable[[Pause], None]:
     return body
 
 
-async def test_loop_pauses_only_while_a_flush_slice_runs(harness: Harness) -> None:
+async def test_event_loop_pauses_only_while_a_batch_is_being_flushed(harness: Harness) -> None:
     harness.thread.loop_pause = LoopPause(harness.loop, seconds_max=PATIENCE_SECONDS)
     await harness.run(traced_slices(harness.trace, 20))
     assert harness.thread.loop_pause.slices_total == 20
@@ -84,7 +84,7 @@ async def test_loop_pauses_only_while_a_flush_slice_runs(harness: Harness) -> No
         assert "turn" in harness.trace[at + 2 : following]
 
 
-async def test_overdue_flush_slice_does_not_block_the_loop(
+async def test_event_loop_resumes_if_a_flush_batch_takes_too_long(
     harness: Harness,
 ) -> None:
     harness.thread.loop_pause = LoopPause(harness.loop, seconds_max=0.001)
@@ -104,7 +104,7 @@ async def test_overdue_flush_slice_does_not_block_the_loop(
             assert harness.trace[at + 1] == "end"
 
 
-async def test_flush_slice_that_raises_resumes_the_loop(harness: Harness) -> None:
+async def test_event_loop_resumes_if_a_flush_batch_raises(harness: Harness) -> None:
     def body(pause: Pause) -> None:
         with pytest.raises(ValueError, match="in a slice"), pause:
             raise ValueError("in a slice")
@@ -114,7 +114,7 @@ async def test_flush_slice_that_raises_resumes_the_loop(harness: Harness) -> Non
     assert "end" in harness.trace
 
 
-def test_closed_loop_does_not_block_the_flush_thread() -> None:
+def test_closed_event_loop_does_not_block_the_flush_thread() -> None:
     for is_closed in (True, False):
         loop = asyncio.new_event_loop()
         thread = FlushThread(loop, SystemClock(), lambda error: None)

@@ -83,7 +83,7 @@ async def answers(member: Member) -> list[object]:
     return found
 
 
-async def test_answers_are_the_same_when_records_are_read_ahead(tmp_path: Path, disk: Disk) -> None:
+async def test_prefetching_records_does_not_change_responses(tmp_path: Path, disk: Disk) -> None:
     async with running(tmp_path) as member:
         for number in range(KEYS):
             key, value = b"k/%04d" % number, b"v%d" % (number % 7)

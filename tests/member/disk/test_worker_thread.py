@@ -76,7 +76,7 @@ async def test_duration_of_a_job_is_reported(harness: Harness) -> None:
     assert await done == pytest.approx(0.25)
 
 
-async def test_yield_gil_lets_a_job_run_next_to_a_busy_loop(harness: Harness) -> None:
+async def test_yielding_the_gil_lets_a_worker_run_next_to_a_busy_loop(harness: Harness) -> None:
     ran: list[str] = []
     before = sys.getswitchinterval()
     sys.setswitchinterval(600)  # from here on only `yield_gil` releases the GIL

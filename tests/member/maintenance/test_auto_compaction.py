@@ -18,7 +18,7 @@ def run_periodic(retention: float, seconds: float, *, is_leader: bool = True) ->
     return found
 
 
-def test_periodic_compactor_waits_one_retention_and_compacts_to_the_oldest_sample() -> None:
+def test_periodic_compactor_waits_one_retention_period_and_compacts_to_its_start() -> None:
     """With a retention of 5 s, the startup revision is compacted after 5 s, and then a newer one
     every 5 s (A3)."""
     found = run_periodic(5.0, 16.0)
@@ -63,7 +63,7 @@ def test_failed_compaction_is_retried() -> None:
     assert tries == [5.0, 5.5, 6.0, 6.5]
 
 
-def test_revision_mode_keeps_the_newest_revisions() -> None:
+def test_auto_compaction_in_revision_mode_keeps_the_newest_revisions() -> None:
     """A4: retention 10 at revision 51 compacts to 41 five minutes after the start."""
     compactor = RevisionCompactor(10, now=0.0)
     assert compactor.due(299.0, 51, True) is None

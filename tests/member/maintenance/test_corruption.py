@@ -19,7 +19,7 @@ OTHER_TOO = PeerHash(9, 5, 9)
 COMPACTED_ELSEWHERE = PeerHash(8, 6, 9)
 
 
-def test_hash_mismatch_requires_the_same_compact_revision() -> None:
+def test_different_hashes_count_as_corruption_only_at_the_same_compact_revision() -> None:
     peer_hashes = {SECOND: OTHER, THIRD: COMPACTED_ELSEWHERE, 4: SAME}
     assert mismatched_peers(OWN, peer_hashes) == [SECOND]
 

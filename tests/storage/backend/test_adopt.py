@@ -30,7 +30,7 @@ def flush(backend: LmdbBackend) -> None:
     backend.finish_flush(job)
 
 
-def test_adopting_a_file_drops_all_previous_data(tmp_path: Path) -> None:
+def test_switching_to_another_database_file_drops_all_previous_data(tmp_path: Path) -> None:
     filled(tmp_path / "new", range(10, 20), 99).close()
     backend = filled(tmp_path / "db", range(2, 5), 7)
     backend.append(revision_key(5, 0), b"in the buffer")
@@ -57,7 +57,7 @@ def test_adopting_a_file_drops_all_previous_data(tmp_path: Path) -> None:
     again.close()
 
 
-def test_adopting_a_missing_file_is_fatal_and_keeps_the_data(tmp_path: Path) -> None:
+def test_switching_to_a_missing_database_file_is_fatal_and_keeps_the_data(tmp_path: Path) -> None:
     backend = filled(tmp_path / "db", range(2, 5), 7)
     with pytest.raises(FatalError, match="is gone"):
         backend.adopt(str(tmp_path / "new"))

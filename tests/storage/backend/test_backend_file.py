@@ -42,7 +42,7 @@ def defragment(backend: LmdbBackend) -> Defragmented:
     return result
 
 
-def test_database_file_is_private(open_lmdb: Open, tmp_path: Path) -> None:
+def test_database_file_is_accessible_to_its_owner_only(open_lmdb: Open, tmp_path: Path) -> None:
     """The database has mode 0600, regardless of the umask (spec/storage.md §1)."""
     old = os.umask(0)
     try:
@@ -68,7 +68,7 @@ def test_leftovers_of_a_defragmentation_are_removed(open_lmdb: Open, tmp_path: P
     [b"garbage", b"garbage" * 10_000, bytes(65536), b"\0" * 16 + b"\xed\xda\x0c\xed" + bytes(8192)],
     ids=["short", "long", "zeroes", "bbolt magic"],
 )
-def test_foreign_file_is_rejected(open_lmdb: Open, tmp_path: Path, contents: bytes) -> None:
+def test_non_keydeck_file_is_rejected(open_lmdb: Open, tmp_path: Path, contents: bytes) -> None:
     (tmp_path / "db").write_bytes(contents)
     with pytest.raises(FatalError, match=r"damaged or no database of Keydeck.*[Rr]estore"):
         open_lmdb()
@@ -87,7 +87,7 @@ def opened_rows(path: Path) -> list[Pair] | None:
     return rows
 
 
-def test_truncated_file_is_rejected_or_complete(open_lmdb: Open, tmp_path: Path) -> None:
+def test_truncated_database_is_rejected_if_it_lost_data(open_lmdb: Open, tmp_path: Path) -> None:
     """A file truncated at any page is never served in part and never crashes the process. It may
     still be valid, because LMDB doesn't write pages that a transaction has freed again."""
     backend = open_lmdb()
@@ -157,7 +157,9 @@ def test_database_ahead_of_the_log_is_fatal(open_lmdb: Open, tmp_path: Path) -> 
     environment.close()
 
 
-def test_sizes_follow_flush_removal_and_defragmentation(open_lmdb: Open, tmp_path: Path) -> None:
+def test_compaction_reduces_the_size_in_use_and_defragmentation_the_file_size(
+    open_lmdb: Open, tmp_path: Path
+) -> None:
     """A compaction reduces the space in use, and a defragmentation the file size
     (spec/storage.md §4.4, §8 case 19)."""
     backend = open_lmdb()
@@ -281,7 +283,7 @@ def test_every_table_is_in_the_file(open_lmdb: Open, tmp_path: Path) -> None:
     assert {"members", "members_removed", "cluster"} < names
 
 
-def test_slices_are_bounded_in_records_and_bytes() -> None:
+def test_scan_batches_are_bounded_in_records_and_bytes() -> None:
     assert [len(piece) for piece in slices(range(2500), 1000)] == [1000, 1000, 500]
     small = [(b"k", b"v")] * 1500
     assert [len(piece) for piece in bounded_slices(iter(small), 1000, 2**20)] == [1000, 500]

@@ -26,7 +26,7 @@ def in_three_layers(backend: Backend) -> None:
     fill(backend, 7, 9)
 
 
-def test_record_is_found_in_every_layer(subject: Subject) -> None:
+def test_record_is_found_before_during_and_after_its_flush(subject: Subject) -> None:
     in_three_layers(subject.backend)
     for main in range(1, 10):
         record = subject.backend.get(revision_key(main))
@@ -68,7 +68,7 @@ def test_order_of_revisions_is_enforced_after_a_restart(subject: Subject) -> Non
         subject.backend.append(revision_key(5), b"again")
 
 
-def test_scan_merges_all_layers_in_order(subject: Subject) -> None:
+def test_scan_merges_buffered_and_flushed_records_in_order(subject: Subject) -> None:
     in_three_layers(subject.backend)
     assert mains(subject.backend.scan(*EVERYTHING)) == list(range(1, 10))
 
@@ -114,7 +114,7 @@ def test_scan_all_gives_every_record_once(subject: Subject) -> None:
     assert all(pieces)
 
 
-def test_removed_revisions_disappear_from_every_layer(subject: Subject) -> None:
+def test_removed_revisions_disappear_from_the_write_buffers_and_the_file(subject: Subject) -> None:
     in_three_layers(subject.backend)
     assert len(subject.backend.scan(*EVERYTHING)) == 9
     subject.backend.remove_revisions([revision_key(main) for main in (2, 5, 8)])
@@ -150,7 +150,7 @@ def test_unflushed_removal_is_lost_in_a_crash(subject: Subject) -> None:
     assert mains(subject.backend.scan(*EVERYTHING)) == [1, 2, 3]
 
 
-def test_small_tables_merge_their_layers(subject: Subject) -> None:
+def test_reads_of_metadata_tables_merge_buffered_and_flushed_rows(subject: Subject) -> None:
     backend = subject.backend
     for key in (b"a", b"b", b"c", b"d"):
         backend.put("lease", key, b"1")
@@ -171,7 +171,7 @@ def test_small_tables_merge_their_layers(subject: Subject) -> None:
     ]
 
 
-def test_small_tables_are_independent_and_survive_a_crash(subject: Subject) -> None:
+def test_metadata_tables_are_independent_and_survive_a_crash(subject: Subject) -> None:
     subject.backend.put("authUsers", b"k", b"user")
     subject.backend.put("authRoles", b"k", b"role")
     flush(subject.backend)
@@ -189,7 +189,7 @@ def test_put_into_the_key_table_or_an_unknown_table_is_rejected(
         subject.backend.put(table, b"k", b"v")
 
 
-def test_applied_position_is_stored_in_the_meta_table(subject: Subject) -> None:
+def test_applied_index_and_term_are_stored_in_the_meta_table(subject: Subject) -> None:
     """consistent_index and term are stored as 8 bytes, confState as JSON (spec/storage.md §4.1)."""
     subject.backend.set_applied_position(258, 3, b'{"voters":[1]}')
     flush(subject.backend)
@@ -211,7 +211,7 @@ def test_empty_conf_state_keeps_the_old_one(subject: Subject) -> None:
     assert subject.backend.applied_position == AppliedPosition(3, 2, b"{}")
 
 
-def test_applied_index_and_changes_are_one_transaction(subject: Subject) -> None:
+def test_applied_index_and_changes_are_flushed_in_one_transaction(subject: Subject) -> None:
     """A crash leaves the applied position and the changes of the last complete flush
     (spec/storage.md §7.6)."""
     fill(subject.backend, 1, 5)
@@ -224,7 +224,7 @@ def test_applied_index_and_changes_are_one_transaction(subject: Subject) -> None
     assert subject.backend.items("lease") == []
 
 
-def test_flush_that_never_ran_is_lost(subject: Subject) -> None:
+def test_changes_of_a_flush_that_never_ran_are_lost_in_a_crash(subject: Subject) -> None:
     fill(subject.backend, 1, 5)
     assert subject.backend.begin_flush() is not None
     assert subject.backend.durable_index == 0
@@ -259,7 +259,7 @@ def test_changes_during_a_flush_are_in_the_next_one(subject: Subject) -> None:
     assert mains(backend.scan(*EVERYTHING)) == [1, 2, 3, 4]
 
 
-def test_only_one_job_runs_at_a_time(subject: Subject) -> None:
+def test_only_one_flush_or_defragmentation_runs_at_a_time(subject: Subject) -> None:
     fill(subject.backend, 1, 1)
     job = subject.backend.begin_flush()
     assert job is not None
@@ -283,7 +283,7 @@ def test_flush_without_changes_does_nothing(subject: Subject) -> None:
     assert subject.backend.begin_flush() is None
 
 
-def test_applied_position_alone_is_flushed_but_not_counted_as_pending(subject: Subject) -> None:
+def test_applied_index_alone_is_flushed_but_not_counted_as_pending(subject: Subject) -> None:
     """Entries without effects advance the index too (spec/storage.md §4.3)."""
     subject.backend.set_applied_position(7, 2, b"")
     assert subject.backend.pending_records == 0

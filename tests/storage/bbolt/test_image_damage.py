@@ -54,7 +54,7 @@ def test_valid_meta_page_with_the_higher_txid_is_used() -> None:
     assert contents(stale) == {b"key": RECORDS}
 
 
-def test_files_that_are_not_images_are_rejected() -> None:
+def test_files_that_are_not_bbolt_databases_are_rejected() -> None:
     """The messages are bbolt's, because operators search for them (spec/bbolt.md F5)."""
     both = put(put(ROOT_ONLY, 16, b"\0"), 4096 + 16, b"\0")
     assert refusal(both) == "invalid database"
@@ -100,7 +100,7 @@ def test_image_with_trailing_bytes_is_accepted() -> None:
         (put(TREE, LEAF_PAGE * 4096 + 4096 - 800, b"\xff" * 700), "page 2: .*order|outside"),
     ],
 )
-def test_each_damage_is_reported_with_its_page(content: bytes, words: str) -> None:
+def test_each_kind_of_damage_is_reported_with_its_page_number(content: bytes, words: str) -> None:
     with pytest.raises(ImageError, match=words), opened(content) as image:
         image.check()
 

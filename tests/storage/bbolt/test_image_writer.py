@@ -95,7 +95,7 @@ def test_values_of_two_kilobytes_share_pages() -> None:
     assert len(image) < 1.15 * sum(len(key) + len(value) for key, value in pairs)
 
 
-def test_image_does_not_depend_on_the_size_of_the_slices() -> None:
+def test_written_bbolt_file_does_not_depend_on_the_batch_size() -> None:
     """Pairs added in small slices give the same image, and full pages can be taken immediately."""
     pairs = [(revision(main), bytes(main % 700)) for main in range(1, 3000)]
     writer = ImageWriter()
@@ -144,7 +144,7 @@ def height(image: Image, number: int) -> int:
 
 
 @pytest.mark.parametrize("keys", [(b"b", b"a"), (b"a", b"a"), (b"",), (bytes(KEY_BYTES_MAX + 1),)])
-def test_invalid_pairs_are_rejected(keys: tuple[bytes, ...]) -> None:
+def test_unsorted_empty_or_too_long_keys_are_rejected(keys: tuple[bytes, ...]) -> None:
     """Keys must ascend strictly and be neither empty nor too long (spec/bbolt.md F12)."""
     with pytest.raises(ValueError, match="out of order or too long"):
         write_image([(b"b", [(key, b"") for key in keys])])

@@ -88,7 +88,7 @@ async def test_snapshot_stream_has_the_image_in_chunks_and_then_its_digest(tmp_p
     assert served.open_views == 0
 
 
-def test_messages_contain_the_remaining_size() -> None:
+def test_snapshot_messages_contain_the_number_of_remaining_bytes() -> None:
     """The image has 303104 bytes, as in spec/maintenance.md §11 case 21."""
     messages = SnapshotMessages(303_104, "")
     remaining = []
@@ -113,7 +113,7 @@ async def test_image_that_fills_its_last_chunk_gets_no_empty_chunk(tmp_path: Pat
     assert [len(message.blob) for message in messages] == [32_768, 32_768, 32]
 
 
-async def test_writes_continue_while_an_image_is_built(tmp_path: Path) -> None:
+async def test_writes_continue_while_a_snapshot_file_is_built(tmp_path: Path) -> None:
     """Concurrent writes make progress and are not in the image (spec/maintenance.md N6)."""
     served = Served(tmp_path)
     served.fill(20_000, 300)
@@ -136,7 +136,7 @@ async def test_writes_continue_while_an_image_is_built(tmp_path: Path) -> None:
     assert len(contents(image)[b"key"]) == 20_000
 
 
-async def test_cancelled_snapshot_releases_its_stream_and_view(tmp_path: Path) -> None:
+async def test_cancelled_snapshot_releases_its_stream_and_database_view(tmp_path: Path) -> None:
     served = Served(tmp_path)
     served.fill(3000, 4000)
     async with served.stub() as stub:

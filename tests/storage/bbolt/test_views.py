@@ -51,7 +51,7 @@ def image_of(builder: ImageBuilder, seen: Callable[[], None] = lambda: None) -> 
     return builder.metas + b"".join(pages)[len(builder.metas) :]
 
 
-def test_image_contains_buffered_writes_but_no_later_ones(backend: LmdbBackend) -> None:
+def test_snapshot_file_contains_buffered_writes_but_no_later_ones(backend: LmdbBackend) -> None:
     """The image has the records in LMDB, in the buffer being flushed and in the active buffer, with
     the matching consistent index (spec/maintenance.md N1, N6)."""
     backend.append(revision(2), b"stored")
@@ -103,7 +103,7 @@ def test_storage_version_follows_the_cluster_version(
     assert (builder.version, meta.get(b"storageVersion", b"")) == (storage, storage.encode())
 
 
-def test_image_is_built_in_small_steps_with_little_memory(backend: LmdbBackend) -> None:
+def test_snapshot_file_is_built_in_small_steps_with_little_memory(backend: LmdbBackend) -> None:
     """Steps are bounded in rows and in bytes, also for the lease table and for large values."""
     for main in range(2, 40):
         backend.append(revision(main), bytes(1_500_000))
@@ -153,7 +153,7 @@ class CountedView:
         self.closed += 1
 
 
-def test_builder_closes_its_snapshot() -> None:
+def test_snapshot_file_builder_closes_its_database_view() -> None:
     """The view is closed when the image is complete or the builder is closed. No further steps
     run."""
     done, left = CountedView(), CountedView()
@@ -174,7 +174,7 @@ CHANGES = st.dictionaries(KEYS, st.none() | st.binary(max_size=2), max_size=30)
 @given(
     st.dictionaries(KEYS, st.binary(max_size=2), max_size=40), CHANGES, CHANGES, st.integers(1, 9)
 )
-def test_row_slices_merge_all_layers_in_order(
+def test_row_batches_merge_buffered_and_flushed_rows_in_order(
     stored: dict[bytes, bytes],
     older: dict[bytes, bytes | None],
     newer: dict[bytes, bytes | None],
@@ -192,7 +192,7 @@ def test_row_slices_merge_all_layers_in_order(
 
 
 @given(st.lists(st.integers(0, 50)), st.integers(1, 5), st.integers(1, 60))
-def test_slice_ends_with_the_record_that_reaches_the_byte_limit(
+def test_row_batch_ends_with_the_record_that_reaches_the_byte_limit(
     sizes: list[int], count: int, bytes_max: int
 ) -> None:
     pairs = [(number.to_bytes(4), bytes(size)) for number, size in enumerate(sizes)]
@@ -203,7 +203,7 @@ def test_slice_ends_with_the_record_that_reaches_the_byte_limit(
         assert sum(len(value) for _, value in piece[:-1]) < bytes_max
 
 
-def test_temporary_file_is_unnamed_and_leaves_space_for_the_log(
+def test_temporary_snapshot_file_is_unnamed_and_leaves_disk_space_for_the_wal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = SpoolFile(str(tmp_path))

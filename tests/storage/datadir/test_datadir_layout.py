@@ -59,7 +59,7 @@ def mode(path: str) -> int:
     return os.stat(path).st_mode & 0o777
 
 
-def test_new_directory_is_private(layout: DataDir) -> None:
+def test_new_data_directory_is_accessible_to_its_owner_only(layout: DataDir) -> None:
     before = os.umask(0)
     try:
         prepare(FS, layout).release()
@@ -79,7 +79,7 @@ def test_wal_dir_overrides_the_default_wal_location(tmp_path: Path) -> None:
     assert mode(str(tmp_path / "fast")) == 0o700
 
 
-def test_access_of_other_users_is_removed(layout: DataDir) -> None:
+def test_permissions_of_other_users_are_removed_from_the_data_directory(layout: DataDir) -> None:
     prepare_and_release(layout)
     database = Path(layout.database)
     database.write_bytes(bytes(64))
@@ -165,7 +165,7 @@ def test_unknown_files_are_reported_and_kept(layout: DataDir) -> None:
         prepare_and_release(layout)
 
 
-def test_etcds_database_is_left_for_the_conversion(layout: DataDir) -> None:
+def test_etcd_database_in_the_data_directory_is_kept_for_later_conversion(layout: DataDir) -> None:
     prepare_and_release(layout)
     os.unlink(os.path.join(layout.member, "keydeck.format"))
     page = bytes(16) + (0xED0CDAED).to_bytes(4, "little") + bytes(4076)
@@ -176,7 +176,7 @@ def test_etcds_database_is_left_for_the_conversion(layout: DataDir) -> None:
     assert Path(layout.database).read_bytes() == page
 
 
-def test_data_without_a_format_number_is_refused(layout: DataDir) -> None:
+def test_data_directory_without_a_format_version_is_refused(layout: DataDir) -> None:
     prepare_and_release(layout)
     os.unlink(os.path.join(layout.member, "keydeck.format"))
     Path(layout.database).write_bytes(bytes(100))
@@ -193,7 +193,9 @@ def test_data_without_a_format_number_is_refused(layout: DataDir) -> None:
     ("text", "reason"),
     [(str(FORMAT + 1), "Start it with the newer Keydeck"), ("abc", "should hold a format number")],
 )
-def test_newer_or_invalid_format_number_is_refused(layout: DataDir, text: str, reason: str) -> None:
+def test_newer_or_invalid_format_version_is_refused(
+    layout: DataDir, text: str, reason: str
+) -> None:
     prepare_and_release(layout)
     Path(layout.member, "keydeck.format").write_text(text)
     with pytest.raises(DataDirError, match=reason):
@@ -209,7 +211,7 @@ def test_data_directory_that_cannot_be_created_gives_a_clear_error(tmp_path: Pat
         prepare(FS, DataDir.at(str(blocker / "data")))
 
 
-def test_older_format_number_is_updated_at_startup(layout: DataDir) -> None:
+def test_older_format_version_of_a_data_directory_is_updated_at_startup(layout: DataDir) -> None:
     prepare_and_release(layout)
     path = Path(layout.member, "keydeck.format")
     path.write_text("1\n")

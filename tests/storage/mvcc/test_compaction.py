@@ -143,7 +143,7 @@ def test_compaction_removes_a_key_put_and_deleted_in_one_revision(kv_store: Memo
     assert mains(kv_store) == ["6", "7", "10"]
 
 
-def test_compacting_everything_keeps_the_revision(kv_store: MemoryStore) -> None:
+def test_compacting_everything_keeps_the_current_revision(kv_store: MemoryStore) -> None:
     # spec/kv.md Z5
     kv_store.delete(**ALL)
     kv_store.compact(8)
@@ -173,7 +173,7 @@ def test_unfinished_compaction_is_repeated_after_a_restart(
     assert kv_store.store.compact_revision == 6
 
 
-def test_compaction_lost_in_a_crash_is_forgotten(kv_store: MemoryStore) -> None:
+def test_unflushed_compaction_has_no_effect_after_a_crash(kv_store: MemoryStore) -> None:
     """The log replays the compaction, like every other entry since the last flush."""
     flush(kv_store.backend)
     kv_store.store.compact(6)
@@ -237,7 +237,7 @@ def _put_then_delete(key: bytes) -> Txn:
     return txn(txn(Put(key=key)), txn(Delete(key=key)))
 
 
-def test_key_recreated_before_its_removal_is_kept(kv_store: MemoryStore) -> None:
+def test_key_recreated_while_a_compaction_removes_it_is_kept(kv_store: MemoryStore) -> None:
     """Only the put that recreated the key remains, so the next compaction has nothing to do."""
     job = kv_store.store.compact(7)
     kv_store.put(b"a", b"3")
@@ -298,7 +298,7 @@ def test_compaction_removes_records_in_revision_order() -> None:
     assert kv_store.records() == before[10:]
 
 
-def test_compaction_waits_for_a_hash_of_a_later_revision(kv_store: MemoryStore) -> None:
+def test_compaction_waits_for_a_running_hash_of_a_later_revision(kv_store: MemoryStore) -> None:
     expected = kv_store.hash_kv()
     hashing = HashJob(kv_store.store, 0)
     job = kv_store.store.compact(6)

@@ -37,7 +37,7 @@ def holds(kv_store: MemoryStore, **fields: Any) -> bool:
         (LEASE, "lease", 5),
     ],
 )
-def test_compare_of_numbers_has_the_stored_one_on_the_left(
+def test_numeric_compare_has_the_stored_value_as_its_left_operand(
     kv_store: MemoryStore, target: int, given: str, stored: int
 ) -> None:
     # C2
@@ -117,7 +117,7 @@ def test_empty_range_is_compared_as_a_missing_key(kv_store: MemoryStore) -> None
     assert holds(kv_store, key=b"b", range_end=b"a", target=VERSION, result=EQUAL, version=0)
 
 
-def test_unknown_compare_target_is_equal_and_unknown_operator_holds(kv_store: MemoryStore) -> None:
+def test_unknown_compare_target_is_equal_and_unknown_operator_true(kv_store: MemoryStore) -> None:
     # spec/kv.md C5
     verdicts = [holds(kv_store, key=b"a", target=9, result=result) for result in range(4)]
     assert verdicts == [True, False, False, False]

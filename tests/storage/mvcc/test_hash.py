@@ -79,7 +79,7 @@ def test_hash_of_a_compacted_or_future_revision_is_rejected(kv_store: MemoryStor
     assert kv_store.hash_kv(-5).hash == BARE == extend_crc(0, b"key")
 
 
-def test_hash_at_the_compact_revision_after_a_restart_is_equal(kv_store: MemoryStore) -> None:
+def test_hash_at_the_compact_revision_is_available_after_a_restart(kv_store: MemoryStore) -> None:
     """The request is allowed (X3). The stored hash is lost in the restart, so it is computed
     again."""
     kv_store.compact(5)
@@ -125,7 +125,7 @@ def test_interrupted_compaction_has_no_hash(kv_store: MemoryStore) -> None:
     assert kv_store.hash_kv(5).compact_revision == 5
 
 
-def test_hash_does_not_depend_on_the_progress_of_removals(kv_store: MemoryStore) -> None:
+def test_hash_does_not_depend_on_the_progress_of_a_compaction(kv_store: MemoryStore) -> None:
     # spec/kv.md X2
     job = kv_store.store.compact(5)
     seen = {kv_store.hash_kv(6)}
@@ -135,7 +135,7 @@ def test_hash_does_not_depend_on_the_progress_of_removals(kv_store: MemoryStore)
     assert len(seen) == 1
 
 
-def test_hash_without_live_keys_does_not_depend_on_the_progress_of_removals(
+def test_hash_without_live_keys_is_the_same_at_every_stage_of_a_compaction(
     kv_store: MemoryStore,
 ) -> None:
     """Otherwise a leader could report itself as corrupt during a compaction."""
@@ -162,7 +162,7 @@ def test_hash_in_progress_delays_the_removal_of_compacted_records(kv_store: Memo
     assert job.hash == expected
 
 
-def test_hash_response_is_encoded(kv_store: MemoryStore) -> None:
+def test_hash_response_has_hash_compact_revision_and_hash_revision(kv_store: MemoryStore) -> None:
     # spec/kv.md X4
     kv_store.compact(4)
     revision, body = finish(HashJob(kv_store.store, 5)).result()
@@ -176,7 +176,7 @@ def test_hash_response_is_encoded(kv_store: MemoryStore) -> None:
     )
 
 
-def test_hash_is_computed_from_the_records(kv_store: MemoryStore) -> None:
+def test_hash_is_the_crc_of_the_records_whether_flushed_or_not(kv_store: MemoryStore) -> None:
     """The hash is the same whether or not the records have been flushed (X1)."""
     expected = kv_store.hash_kv()
     flush(kv_store.backend)

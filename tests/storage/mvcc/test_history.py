@@ -36,7 +36,7 @@ def test_history_equals_the_events_of_watchers(kv_store: MemoryStore) -> None:
         ((6, 0), 5, 9, []),
     ],
 )
-def test_history_can_be_read_from_within_a_revision(
+def test_reading_the_history_can_start_in_the_middle_of_a_revision(
     kv_store: MemoryStore,
     first: tuple[int, int],
     last: int,

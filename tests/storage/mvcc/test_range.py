@@ -72,7 +72,7 @@ def test_range_includes_its_key_and_excludes_its_end(kv_store: MemoryStore) -> N
 @pytest.mark.parametrize(
     ("limit", "returned", "more"), [(1, 1, True), (4, 4, False), (-1, 4, False), (0, 4, False)]
 )
-def test_limit_truncates_the_keys_and_sets_more(
+def test_limit_truncates_the_keys_and_sets_the_more_flag(
     kv_store: MemoryStore, limit: int, returned: int, more: bool
 ) -> None:
     # spec/kv.md case 5, R9
@@ -114,7 +114,7 @@ def test_revision_filters_combine_and_do_not_change_the_count(
     assert (keys(response), response.count) == (expected, 4)
 
 
-def test_filtered_single_key_is_counted(kv_store: MemoryStore) -> None:
+def test_single_key_excluded_by_a_filter_is_still_counted(kv_store: MemoryStore) -> None:
     """Filtered single key is counted (spec/kv.md R13)."""
     response = kv_store.range(b"a", min_mod_revision=4)
     assert (keys(response), response.count) == ([], 1)
@@ -271,7 +271,7 @@ def test_long_range_takes_several_steps_at_one_revision(many: MemoryStore) -> No
     assert response.count == 5000
 
 
-def test_removals_wait_for_reads_below_the_compact_revision(many: MemoryStore) -> None:
+def test_compaction_waits_for_running_reads_below_the_compact_revision(many: MemoryStore) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.delete(b"k", b"l")
@@ -284,7 +284,7 @@ def test_removals_wait_for_reads_below_the_compact_revision(many: MemoryStore) -
     assert many.store.index.dead.keys(b"", None) == [b"k%04d" % number for number in range(5000)]
 
 
-def test_abandoned_read_does_not_delay_removals(many: MemoryStore) -> None:
+def test_abandoned_read_does_not_delay_the_removal_of_compacted_records(many: MemoryStore) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.put(b"zz")
@@ -371,7 +371,7 @@ def test_record_missing_from_the_backend_is_fatal(end: bytes) -> None:
         kv_store.store.kv_at(b"k", 3)
 
 
-def test_changes_of_one_revision_are_read_by_their_order() -> None:
+def test_each_of_300_keys_put_in_one_revision_returns_its_own_value() -> None:
     """Only the first change of a revision is kept as a number in the index."""
     kv_store = MemoryStore()
     values = [b"%d" % number for number in range(300)]
@@ -382,7 +382,7 @@ def test_changes_of_one_revision_are_read_by_their_order() -> None:
 
 
 @pytest.mark.parametrize(("count", "value_bytes"), [(10_000, 800), (1000, 10_000)])
-def test_large_response_is_never_joined_as_a_whole(count: int, value_bytes: int) -> None:
+def test_large_response_is_never_copied_into_a_single_buffer(count: int, value_bytes: int) -> None:
     kv_store = MemoryStore()
     for number in range(count):
         kv_store.put(b"k%05d" % number, bytes(value_bytes))

@@ -64,7 +64,7 @@ def stream(kv_store: MemoryStore, **fields: Any) -> list[rpc_pb2.RangeResponse]:
         {"sort_target": Range.MOD, "key": b"z"},
     ],
 )
-def test_all_chunks_together_are_the_unary_reply(
+def test_range_stream_chunks_together_equal_the_unary_range_response(
     kv_store: MemoryStore, fields: dict[str, Any]
 ) -> None:
     # spec/kv.md S3
@@ -103,7 +103,7 @@ def test_count_only_stream_is_one_message(kv_store: MemoryStore) -> None:
     assert (list(only.kvs), only.count, only.more) == ([], 100, False)
 
 
-def test_all_chunks_show_the_first_revision(kv_store: MemoryStore) -> None:
+def test_all_chunks_are_read_at_the_revision_of_the_first_chunk(kv_store: MemoryStore) -> None:
     # spec/kv.md S2
     began_at = kv_store.store.revision
     chunks = range_stream(kv_store.store, Range(**ALL), header)
@@ -145,7 +145,7 @@ def test_unsupported_options_of_a_stream_are_rejected(
     assert (refusal.value.code, refusal.value.message) == (Code.UNIMPLEMENTED, message)
 
 
-def test_stream_follows_the_rules_of_range(kv_store: MemoryStore) -> None:
+def test_range_stream_handles_its_options_like_unary_range(kv_store: MemoryStore) -> None:
     # spec/kv.md R1, R2
     with pytest.raises(EmptyKey):
         stream(kv_store, key=b"")

@@ -120,7 +120,7 @@ def test_long_keys_are_restored() -> None:
 
 
 @pytest.mark.parametrize("is_finished", [True, False])
-def test_revision_is_restored_without_records(is_finished: bool) -> None:
+def test_current_revision_is_restored_even_if_all_records_are_compacted(is_finished: bool) -> None:
     """Older etcd releases also drop the tombstone at the compact revision, and their data must be
     restorable (Z5)."""
     kv_store = MemoryStore()

@@ -92,7 +92,7 @@ def test_nested_compare_sees_the_state_before_the_transaction(kv_store: MemorySt
     assert keys(kv_store.all()) == [b"n1", b"n2"]
 
 
-def test_transaction_deeper_than_the_stack_is_applied(kv_store: MemoryStore) -> None:
+def test_transaction_nested_beyond_the_recursion_limit_is_applied(kv_store: MemoryStore) -> None:
     request, _ = decode_trusted(rpc_pb2.TxnRequest, nested_put(3000))
     revision, body = run_txn(kv_store.store, request)
     response, _ = decode_trusted(rpc_pb2.TxnResponse, body)
@@ -144,7 +144,7 @@ def test_future_revision_in_a_transaction_is_rejected(kv_store: MemoryStore) -> 
     )
 
 
-def test_only_the_branch_that_runs_is_checked(kv_store: MemoryStore) -> None:
+def test_only_the_executed_transaction_branch_is_checked_for_errors(kv_store: MemoryStore) -> None:
     # spec/kv.md case 30, T5
     response = kv_store.txn(Put(key=b"a"), failure=(Put(key=b"b", lease=99),))
     assert response.succeeded
@@ -186,7 +186,7 @@ def test_range_in_a_transaction_reads_past_revisions_unless_they_are_compacted(
         kv_store.txn(Range(key=b"a", revision=2))
 
 
-def test_current_revision_reads_the_state_before_the_transaction(kv_store: MemoryStore) -> None:
+def test_range_at_the_current_revision_ignores_its_own_transaction(kv_store: MemoryStore) -> None:
     """A Range that names the current revision doesn't see the transaction's changes (T11)."""
     kv_store.put(b"a", b"1")
     kv_store.put(b"b")
@@ -198,7 +198,7 @@ def test_current_revision_reads_the_state_before_the_transaction(kv_store: Memor
     assert (found.count, found.header.revision) == (2, 4)
 
 
-def test_previous_values_are_those_of_this_transaction(kv_store: MemoryStore) -> None:
+def test_prev_kv_reflects_earlier_changes_of_the_same_transaction(kv_store: MemoryStore) -> None:
     # spec/kv.md T11
     kv_store.put(b"a", b"1", lease=5)
     response = kv_store.txn(txn(Put(key=b"a", value=b"2")), txn(Delete(key=b"a", prev_kv=True)))
@@ -269,7 +269,7 @@ PLAIN_CHANGES = (Put(value=b"v"), Put(value=b"v", lease=5), Put(value=b"v", leas
         )
     )
 )
-def test_plain_transaction_has_the_same_effect_as_its_protobuf_form(
+def test_fast_path_transaction_has_the_same_effect_as_its_protobuf_form(
     calls: list[tuple[bytes, int, Any, bool]],
 ) -> None:
     """Plain transactions change a key if its mod revision matches, and otherwise read it. Lease 6

@@ -150,7 +150,7 @@ def test_restart_uses_an_older_snapshot_if_the_newest_is_missing() -> None:
     assert start(fs, files) == (0, 25)
 
 
-def test_snapshot_without_a_log_record_is_ignored() -> None:
+def test_snapshot_file_without_a_wal_record_is_ignored() -> None:
     """The member was killed between writing the file and its WAL record (spec/storage.md §3)."""
     fs, files = log_with_snapshots(10, last=25)
     files.save(snapshot(20))

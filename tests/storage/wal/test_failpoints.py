@@ -102,7 +102,7 @@ def test_http_endpoint_lists_arms_and_disarms_failpoints() -> None:
     assert failpoints.handle_request("POST", "/beforeCommit", "panic")[0] == 405
 
 
-def test_failpoints_of_the_log_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wal_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[str] = []
     fs = disk()
     wal = create(fs)

@@ -175,7 +175,7 @@ def test_segment_must_begin_with_a_crc_record() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_old_sectors_do_not_reappear_after_a_repair(seed: int) -> None:
+def test_discarded_records_do_not_reappear_after_a_wal_repair(seed: int) -> None:
     """Data after the repaired end is overwritten before new entries are written. Otherwise a later
     torn record could be completed by old bytes."""
     fs, name, found = large_log()

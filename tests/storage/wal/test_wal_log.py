@@ -117,7 +117,7 @@ def test_entry_with_an_existing_index_replaces_the_end_of_the_log() -> None:
     assert open_at(fs).read_all().entries == [*entries(1, 2), *entries(3, 4, term=2)]
 
 
-def test_missing_entry_is_rejected() -> None:
+def test_wal_with_a_gap_in_its_entries_is_rejected() -> None:
     fs = disk()
     wal = create(fs)
     wal.save(HardState(1, 11, 0), [*entries(1, 2), entry(4)])
@@ -139,7 +139,7 @@ def test_reading_begins_at_the_snapshot() -> None:
     assert SnapshotRecord(50, 1, conf_state) in contents.snapshots
 
 
-def test_snapshot_without_a_record_is_not_found() -> None:
+def test_opening_the_wal_at_a_snapshot_that_it_does_not_record_fails() -> None:
     fs, _ = written(3)
     with pytest.raises(SnapshotNotFound, match="wal: snapshot not found"):
         open_at(fs, (2, 1)).read_all()
@@ -214,7 +214,7 @@ def test_two_servers_cannot_have_the_log_open() -> None:
     open_at(fs)
 
 
-def test_creating_over_a_log_is_refused() -> None:
+def test_creating_a_wal_where_one_exists_is_refused() -> None:
     fs, _ = written(3)
     with pytest.raises(WalExists):
         create(fs)
@@ -229,7 +229,7 @@ def test_creating_a_log_in_a_directory_with_other_files_is_refused() -> None:
     assert fs.exists(f"{DIRECTORY}/precious")
 
 
-def test_incomplete_log_is_ignored() -> None:
+def test_wal_whose_creation_was_interrupted_is_ignored() -> None:
     fs = disk()
     create(fs).close()
     fs.rename(f"{DIRECTORY}/{fs.listdir(DIRECTORY)[0]}", f"{DIRECTORY}/0.tmp")
@@ -307,7 +307,7 @@ def test_log_opens_without_space_to_preallocate_its_last_segment() -> None:
     wal.save(None, [entry(4)])
 
 
-def test_release_keeps_the_segment_that_holds_the_index() -> None:
+def test_releasing_old_segments_keeps_the_one_with_the_given_index() -> None:
     """Only segments that end before the index are unlocked and can be purged
     (spec/storage.md §2.2)."""
     fs = disk()
@@ -338,7 +338,7 @@ def test_closing_makes_unsynced_bytes_durable() -> None:
     assert open_at(fs.crash("none")).read_all().hard_state == HardState(1, 11, 2)
 
 
-def test_unsynced_hard_states_are_synced_at_the_size_limit() -> None:
+def test_hard_states_are_synced_once_the_unsynced_bytes_reach_a_limit() -> None:
     fs = SimFs()
     fs.make_dir("/member")
     wal = Wal.create(fs, DIRECTORY, METADATA, segment_bytes=10_000_000)

@@ -124,7 +124,7 @@ RIGHT = image(*HEAD, ROOT, (RecordType.ENTRY, entry_bytes(1)))[len(image(*HEAD, 
         (b"\x08\x02\x10\x05\x1a" + varint(2**60), b"1234", "unexpected EOF"),
     ],
 )
-def test_length_beyond_the_end_is_a_torn_record(
+def test_record_whose_length_exceeds_the_file_counts_as_a_torn_write(
     record: bytes, following: bytes, error: str
 ) -> None:
     """The exception is an intact record that is followed by others, which means corruption."""

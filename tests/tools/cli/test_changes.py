@@ -53,7 +53,7 @@ def test_blame_shows_the_author_of_each_change(done: Done) -> None:
     assert lines[0].endswith("deleted blame/a") and "127.0.0.1:" in lines[1]
 
 
-def test_log_since_lists_only_later_changes(done: Done) -> None:
+def test_log_command_with_since_lists_only_later_changes(done: Done) -> None:
     done("put", "log/old", "1")
     between = moment()
     done("put", "log/new", "1")
@@ -107,7 +107,7 @@ def test_time_of_last_write_before_shutdown_is_recorded(tmp_path: Path) -> None:
         assert get_at(member.process, moment()) == "new"
 
 
-def test_get_at_fails_if_a_crash_lost_the_author_record(tmp_path: Path) -> None:
+def test_get_at_a_past_time_fails_if_a_crash_lost_the_record_of_write_times(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         member.put(b"k", b"old")
@@ -124,7 +124,7 @@ def test_get_at_fails_if_a_crash_lost_the_author_record(tmp_path: Path) -> None:
         assert "is not known: it is between 2 and 3" in get_at(member.process, after)
 
 
-def test_get_at_without_author_log_works_only_for_now(tmp_path: Path) -> None:
+def test_get_at_a_past_time_fails_if_write_times_are_not_recorded(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND, flags=["--author-log-bytes=0"]) as cluster:
         cluster[0].put(b"k", b"v")
         assert "don't go back" in get_at(cluster[0].process, "1 second ago")

@@ -54,7 +54,7 @@ def test_restarted_pod_is_the_same_member() -> None:
     assert [(entry.id, entry.name) for entry in world.members] == before
 
 
-def test_lost_member_is_replaced_after_the_deadline() -> None:
+def test_member_that_lost_its_volume_is_replaced_after_a_waiting_period() -> None:
     world = World(3)
     run(world)
     lost = world.members[1].name
@@ -120,7 +120,7 @@ def test_rolling_change_stops_at_the_first_member_that_does_not_return() -> None
     check_settled(world)
 
 
-def test_single_member_with_bad_settings_is_repaired_by_the_next_edit() -> None:
+def test_single_member_with_bad_settings_recovers_after_the_spec_is_corrected() -> None:
     world = World(1)
     run(world)
     world.revision = BAD_REVISION

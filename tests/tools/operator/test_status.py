@@ -58,6 +58,6 @@ def test_quorum_lost_condition_is_set_only_after_the_evidence_persists() -> None
     assert "spec.recovery.fromMember" in lost["message"]
 
 
-def test_time_without_replicas_does_not_count_as_a_lost_quorum() -> None:
+def test_time_scaled_to_zero_replicas_does_not_count_as_a_lost_quorum() -> None:
     found = conditions((0, SILENT, (), 0), (600, SILENT, (), 3), (601, SILENT, (), 3))
     assert found["QuorumLost"]["status"] == "False"
