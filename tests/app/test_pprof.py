@@ -115,7 +115,7 @@ def profiling() -> bool:
     return signal.getitimer(signal.ITIMER_PROF) != (0.0, 0.0)
 
 
-def test_profile_attributes_to_each_thread_its_own_cpu_time() -> None:
+def test_profile_charges_each_thread_with_its_own_time() -> None:
     main, other = threading.main_thread(), threading.Event()
     waiting = threading.Thread(target=other.wait, name="waits", daemon=True)
     waiting.start()
