@@ -23,7 +23,9 @@ def text_files() -> list[Path]:
 
 
 @pytest.mark.parametrize("pattern", [MODULE, DOCUMENT], ids=["modules", "documents"])
-def test_files_that_are_named_in_texts_exist(pattern: re.Pattern[str]) -> None:
+def test_every_file_name_mentioned_in_a_text_file_of_the_repository_exists(
+    pattern: re.Pattern[str],
+) -> None:
     paths = "".join(f"{path}\n" for path in text_files())
     missing = [
         f"{path.relative_to(ROOT)}: {name}"

@@ -28,6 +28,6 @@ def test_no_module_imports_a_test_module_or_conftest() -> None:
     assert not found
 
 
-def test_all_forms_of_import_are_detected() -> None:
+def test_import_check_detects_every_form_of_import_statement() -> None:
     source = "import tests.a.test_b; from tests.a import conftest, rig; from tests.test_c import d"
     assert list(imported_tests(source)) == ["tests.a.test_b", "tests.a.conftest", "tests.test_c.d"]

@@ -50,7 +50,7 @@ def unresolved(text: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("package", ["kvserver", "console", "tests"])
-def test_spec_citations_resolve(package: str) -> None:
+def test_every_spec_citation_points_to_an_existing_part_of_the_spec(package: str) -> None:
     found = [
         f"{path.relative_to(ROOT)}: {citation}"
         for path in sorted((ROOT / package).rglob("*.py"))

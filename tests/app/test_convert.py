@@ -89,7 +89,7 @@ def files(directory: Path) -> set[Path]:
     return set(directory.rglob("*"))
 
 
-async def test_member_starts_on_a_directory_in_etcds_format(tmp_path: Path) -> None:
+async def test_member_starts_on_a_data_directory_written_by_etcd(tmp_path: Path) -> None:
     before = await create_data_dir(tmp_path)
     run_conversion(tmp_path, RealFileSystem())
     assert is_in_etcd_format(tmp_path)

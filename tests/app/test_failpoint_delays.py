@@ -29,7 +29,9 @@ async def reached(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["beforeApplyOneEntryNormal", "raftBeforeSave"])
-async def test_delayed_write_does_not_delay_probes_and_reads(tmp_path: Path, name: str) -> None:
+async def test_delayed_write_does_not_delay_health_checks_and_reads(
+    tmp_path: Path, name: str
+) -> None:
     async with running(tmp_path) as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k", value=b"1"))
         failpoints.arm(name, '1*sleep("1h")')
@@ -82,7 +84,7 @@ async def test_delayed_watch_response_does_not_delay_other_streams(tmp_path: Pat
             stream.cancel()
 
 
-async def test_delayed_watch_stream_gets_every_event_in_the_end(tmp_path: Path) -> None:
+async def test_delayed_watch_stream_gets_every_event_eventually(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         stream = member.watch.Watch()
         create = rpc_pb2.WatchCreateRequest(key=b"k")

@@ -88,7 +88,7 @@ def test_force_new_cluster_leaves_a_single_member_cluster_unchanged() -> None:
     assert (hard_state, entries, new) == (HardState(2, OWN, 5), [], [])
 
 
-async def test_a_member_with_data_ignores_the_initial_cluster(tmp_path: Path) -> None:
+async def test_member_with_existing_data_ignores_the_initial_cluster_flag(tmp_path: Path) -> None:
     """Flags that contradict each other are ignored too (spec/cluster.md §2)."""
     async with running(tmp_path) as member:
         before = member.server._core.state.membership.members()

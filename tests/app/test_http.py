@@ -23,7 +23,7 @@ async def raise_alarm(member: Member, kind: "rpc_pb2.AlarmType") -> None:
     )
 
 
-async def test_health_reports_alarms(tmp_path: Path) -> None:
+async def test_health_endpoint_reports_active_alarms(tmp_path: Path) -> None:
     """The health value is a string, and an alarm makes it "false" unless it is excluded (cases 1,
     2)."""
     async with running(tmp_path) as member:
@@ -65,7 +65,7 @@ async def test_livez_and_readyz_report_their_checks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("failpoint", ["raftBeforeSave", "walBeforeSync"])
-async def test_blocked_raft_loop_or_disk_is_live_but_not_ready(
+async def test_member_with_a_blocked_raft_loop_or_disk_is_live_but_not_ready(
     tmp_path: Path, failpoint: str
 ) -> None:
     thawed = threading.Event()
@@ -121,7 +121,7 @@ async def test_version_debug_vars_and_unknown_paths_respond_as_in_etcd(tmp_path:
         assert variables["memstats"]["Sys"] > 1_000_000
 
 
-async def test_only_get_requests_are_allowed(tmp_path: Path) -> None:
+async def test_http_endpoints_accept_only_get_requests(tmp_path: Path) -> None:
     """Other methods get the same responses as from etcd. Only /metrics supports HEAD."""
     async with running(tmp_path) as member:
         for path in ("/version", "/health", "/livez", "/readyz", "/debug/vars"):
@@ -317,7 +317,7 @@ async def test_alarm_of_unknown_type_is_reported_by_its_number(tmp_path: Path) -
         assert 'etcd_debugging_server_alarms{server_id="7",alarm_type="3"} 1' in page
 
 
-async def test_failed_apply_is_logged_without_the_value(tmp_path: Path) -> None:
+async def test_request_that_fails_at_apply_is_logged_without_its_value(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         put = rpc_pb2.PutRequest(key=b"k", value=b"sesame", lease=99)
         with pytest.raises(grpc.aio.AioRpcError, match="requested lease not found"):
@@ -363,7 +363,7 @@ async def test_metrics_page_is_compressed_only_on_request(tmp_path: Path) -> Non
             assert b"# TYPE etcd_server_has_leader gauge" in page
 
 
-async def test_grpc_byte_counters_count_only_messages(tmp_path: Path) -> None:
+async def test_grpc_byte_metrics_count_only_the_bytes_of_messages(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
 
         async def counted() -> list[int]:

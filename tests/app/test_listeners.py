@@ -168,7 +168,7 @@ def test_auto_tls_creates_no_certificate_without_an_https_url(tmp_path: Path) ->
     assert not (tmp_path / "fixtures").exists()
 
 
-def test_allowed_names_of_a_configuration_file_are_enforced(tmp_path: Path) -> None:
+def test_member_enforces_the_allowed_certificate_names_from_its_config_file(tmp_path: Path) -> None:
     """The configuration file can restrict clients' common names, although etcd has no flag for it
     (spec/config.md §3). Ignoring the setting would admit all clients."""
     text = "listen-client-urls: https://127.0.0.1:2379\nclient-transport-security:\n"

@@ -72,7 +72,7 @@ async def test_deletion_of_many_keys_finishes_without_further_requests(
         await until(lambda: not pending(member))
 
 
-async def test_deletion_of_many_keys_waits_while_too_many_earlier_ones_are_unfinished(
+async def test_mass_deletion_waits_while_too_many_earlier_mass_deletions_are_unfinished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(apply_loop, "LONG_DELETES_MAX", 1)
@@ -90,7 +90,9 @@ async def test_deletion_of_many_keys_returns_all_previous_values(tmp_path: Path)
         assert [(kv.key, kv.value) for kv in deleted.prev_kvs] == [(key, b"v") for key in KEYS]
 
 
-async def test_watchers_get_the_deletion_although_it_is_compacted_at_once(tmp_path: Path) -> None:
+async def test_watchers_receive_a_mass_deletion_even_if_its_revision_is_compacted_at_once(
+    tmp_path: Path,
+) -> None:
     key_range = {"key": KEYS[50], "range_end": KEYS[60]}
     wanted = [
         (rpc_pb2.WatchCreateRequest(**ALL), KEYS),

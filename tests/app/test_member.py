@@ -202,7 +202,7 @@ async def _until(member: Member, holds: Callable[[rpc_pb2.StatusResponse], bool]
             status = await member.maintenance.Status(rpc_pb2.StatusRequest())
 
 
-async def test_log_is_compacted_after_snapshots(tmp_path: Path) -> None:
+async def test_raft_log_is_compacted_after_raft_snapshots(tmp_path: Path) -> None:
     """A snapshot is taken after more than snapshot-count entries (spec/storage.md test case 3)."""
     async with running(tmp_path, snapshot_count=50, snapshot_catchup_entries=10) as member:
         async with asyncio.timeout(60):
@@ -222,7 +222,7 @@ async def test_a_second_server_on_the_same_directory_is_refused(tmp_path: Path) 
         await member.kv.Put(rpc_pb2.PutRequest(key=b"unharmed"))
 
 
-async def test_joining_fails_if_no_member_answers(tmp_path: Path) -> None:
+async def test_joining_a_cluster_fails_if_no_existing_member_responds(tmp_path: Path) -> None:
     with pytest.raises(FatalError, match="cannot fetch cluster info from peer urls"):
         async with running(tmp_path, initial_cluster_state="existing"):
             pytest.fail("it started")
@@ -253,7 +253,9 @@ async def test_hash_of_the_backend_changes_with_its_contents(tmp_path: Path) -> 
         assert hashes[0] != hashes[1] == again
 
 
-async def test_defragmentation_waits_for_a_flush_of_only_the_applied_index(tmp_path: Path) -> None:
+async def test_defragmentation_waits_for_a_running_flush_that_writes_only_the_applied_index(
+    tmp_path: Path,
+) -> None:
     """A flush of only the applied position may be under way when everything is durable already."""
     async with running(tmp_path) as member:
         storage = member.server._core.storage
@@ -269,7 +271,9 @@ async def test_defragmentation_waits_for_a_flush_of_only_the_applied_index(tmp_p
         assert member.log.find("finished defragment")
 
 
-async def test_quota_is_checked_before_credentials(tmp_path: Path) -> None:
+async def test_member_checks_the_storage_quota_before_the_credentials_of_a_request(
+    tmp_path: Path,
+) -> None:
     # spec/kv.md §4, spec/lease.md G1
     async with running(tmp_path, quota_backend_bytes=1000, bcrypt_cost=4) as member:
         auth = rpc_pb2_grpc.AuthStub(member.channel)

@@ -28,7 +28,7 @@ from tests.support.in_process import running
 URLS = {f"m{port}": (f"http://127.0.0.1:{port}",) for port in (12380, 22380, 32380)}
 
 
-def test_all_initial_members_compute_the_same_cluster() -> None:
+def test_all_initial_members_compute_the_same_member_ids_and_cluster_id() -> None:
     """The IDs match the test vectors of §1, whatever the order in the flags."""
     wanted = [0x628170C800DBCEE, 0x9E737FEBB6B99EEE, 0xDDD67B312462FD7B]
     for name in URLS:
@@ -52,7 +52,7 @@ def test_all_initial_members_compute_the_same_cluster() -> None:
         ),
     ],
 )
-async def test_contradictory_flags_are_rejected(
+async def test_member_refuses_to_start_with_contradictory_initial_cluster_flags(
     tmp_path: Path, flags: dict[str, object], text: str
 ) -> None:
     advertised = ("http://127.0.0.1:3",)
@@ -82,7 +82,7 @@ def test_new_member_finds_itself_in_the_member_list_by_its_peer_urls() -> None:
         ),
     ],
 )
-def test_new_member_with_another_member_list_is_rejected(
+def test_joining_member_is_rejected_if_its_initial_cluster_differs_from_the_member_list(
     cluster: dict[str, tuple[str, ...]], text: str
 ) -> None:
     # spec/cluster.md case 4
@@ -90,7 +90,7 @@ def test_new_member_with_another_member_list_is_rejected(
         match_members("b", cluster, 9, MEMBERS)
 
 
-def test_joining_member_finds_itself_by_the_addresses_of_its_urls() -> None:
+def test_joining_member_finds_itself_in_the_member_list_by_resolving_its_peer_urls() -> None:
     addresses = {"a": "10.0.0.1", "alias": "10.0.0.1", "b": "10.0.0.2"}
     cluster = {"a": ("http://alias:1",), "b": ("http://b:2", "http://10.0.0.2:1")}
     joined = match_members("b", cluster, 9, MEMBERS, lambda host: addresses[host])
@@ -135,7 +135,7 @@ def other_member(answers: dict[str, object]) -> Iterator[str]:
         ("3.7.0", False, 2, "too many learner members in cluster"),
     ],
 )
-def test_joining_member_checks_cluster_version_and_learners(
+def test_member_refuses_to_join_with_an_incompatible_version_or_too_many_learners(
     cluster_version: str, is_downgrading: bool, learners: int, refusal: str
 ) -> None:
     urls = {name: f"http://127.0.0.1:{port}" for port, name in enumerate("bc", 1)}

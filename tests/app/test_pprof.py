@@ -171,7 +171,7 @@ def test_thread_clock_measures_processor_time() -> None:
         ["--discovery-password", "canary"],
     ],
 )
-def test_passwords_of_the_command_line_are_not_shown(arguments: list[str]) -> None:
+def test_pprof_cmdline_endpoint_hides_passwords(arguments: list[str]) -> None:
     shown = redacted_arguments(["kvserver", *arguments, "--name=x"])
     assert "canary" not in " ".join(shown)
     assert (shown[0], shown[-1]) == ("kvserver", "--name=x")

@@ -41,7 +41,7 @@ async def test_start_and_stop_log_etcds_messages(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
-async def test_systemd_is_notified_once_when_clients_are_served(
+async def test_member_notifies_systemd_once_when_it_starts_serving_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_abstract: bool
 ) -> None:
     # spec/config.md §7, case 28
@@ -128,11 +128,11 @@ def addresses(name: str) -> str:
         ("unix://m.example.com:1", "unix://m.example.com:1"),
     ],
 )
-def test_urls_of_the_same_address_are_equal(url: str, resolved: str) -> None:
+def test_urls_that_resolve_to_the_same_address_compare_as_equal(url: str, resolved: str) -> None:
     assert resolved_url(url, addresses) == resolved
 
 
-def test_host_names_and_addresses_of_one_host_are_equal(tmp_path: Path) -> None:
+def test_url_with_a_host_name_equals_the_url_with_that_hosts_ip_address(tmp_path: Path) -> None:
     """URLs are compared as text first, then after name resolution (spec/cluster.md §2.1 rule 1)."""
 
     def validate_urls(listed: str, *advertised: str) -> None:

@@ -154,7 +154,7 @@ async def test_member_with_an_unreachable_trace_collector_serves_and_logs_the_fa
         assert member.log.find("tracing")
 
 
-async def test_tracing_flag_without_its_packages_is_rejected(
+async def test_tracing_flag_is_rejected_if_the_tracing_packages_are_not_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = builtins.__import__

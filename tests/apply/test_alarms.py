@@ -4,7 +4,7 @@ from kvserver.apply.alarms import CORRUPT, NONE, NOSPACE, Alarms
 from tests.support.memory_backend import MemoryBackend
 
 
-def test_activating_an_alarm_twice_has_the_same_response() -> None:
+def test_activating_an_alarm_again_returns_the_same_response_as_the_first_time() -> None:
     # spec/maintenance.md case 2
     alarms = Alarms(MemoryBackend())
     assert alarms.activate(77, NOSPACE) == [(77, NOSPACE)]

@@ -50,7 +50,7 @@ def test_put_is_encoded_like_an_entry_of_etcd() -> None:
     assert data.hex() == LIVE[0][0]
 
 
-def test_user_name_is_in_the_header_of_the_entry() -> None:
+def test_raft_entry_header_contains_the_user_name() -> None:
     """The entry is a put of k=v by user u1 at auth revision 7 (spec/raft-wire.md §3)."""
     live = "22060a016b120176a20610088ceab2d2fac0e8e54f120275311807"
     request = rpc_pb2.PutRequest(key=b"k", value=b"v")
@@ -70,7 +70,7 @@ def test_entry_header_can_have_a_long_user_name_or_none() -> None:
         assert internal_pb2.InternalRaftRequest.FromString(data).header.ID == PUT_ID
 
 
-def test_operation_with_a_higher_field_number_is_encoded_after_the_header() -> None:
+def test_request_field_numbered_above_the_header_field_is_encoded_after_the_header() -> None:
     body = bytes.fromhex("0a05332e362e30")
     header = RequestHeaderEncoder().encode(0x4FCBA207F5E96A02)
     data = encode_command(Kind.CLUSTER_VERSION_SET, ClusterVersionSetRequest(ver="3.6.0"), header)
@@ -111,7 +111,7 @@ def test_v2_member_attribute_requests_are_distinguished_from_v3_requests() -> No
     assert (request.Method, request.Path, request.Val) == ("PUT", "/0/version", "3.5.0")
 
 
-def test_unknown_operation_is_fatal_and_names_field_and_index() -> None:
+def test_unknown_operation_in_an_entry_is_a_fatal_error_naming_its_field_and_raft_index() -> None:
     # spec/raft-wire.md W2, test case 8.
     data = varint(1400 << 3 | 2) + b"\x00" + RequestHeaderEncoder().encode(PUT_ID)
     with pytest.raises(FatalError, match="log entry 42"):
@@ -123,7 +123,9 @@ def test_negative_varints_take_ten_bytes() -> None:
 
 
 @given(st.binary(max_size=40), st.binary(max_size=12))
-def test_put_entry_of_any_member_is_decoded_as_by_protobuf(body: bytes, header: bytes) -> None:
+def test_put_entry_is_decoded_to_the_same_request_as_by_the_protobuf_library(
+    body: bytes, header: bytes
+) -> None:
     # This includes extra fields, any field order and damaged bytes.
     data = b"\x22%c%b\xa2\x06%c\x08%b" % (len(body), body, len(header) + 1, header)
     try:

@@ -16,7 +16,7 @@ from tests.auth.fakes import AuthSetup, FakeMember, call_of, make_access
 SECRET = b"0123456789abcdef" * 4
 
 
-def test_certificate_names_a_user_only_with_client_cert_auth_and_not_via_the_gateway() -> None:
+def test_client_certificate_identifies_a_user_only_with_client_cert_auth_and_direct_grpc() -> None:
     setup = AuthSetup()
     access = make_access(setup=setup)
     assert access.identity(call_of("alice")) == setup.identity("alice")
@@ -25,7 +25,7 @@ def test_certificate_names_a_user_only_with_client_cert_auth_and_not_via_the_gat
     assert make_access(client_cert_auth=False).identity(call_of("root")) == NOBODY
 
 
-def test_invalid_token_is_rejected_despite_a_certificate() -> None:
+def test_invalid_auth_token_is_rejected_even_with_a_valid_client_certificate() -> None:
     setup = AuthSetup()
     access = make_access(setup=setup)
     token = setup.store.authenticate("u", "x", 3)
@@ -61,7 +61,7 @@ def test_gateway_rejects_client_certificates_with_a_user_name() -> None:
     assert access.gateway_refusal("") is None and access.gateway_refusal(None) is None
 
 
-def test_access_rules_that_need_only_the_caller_are_enforced_before_the_handler() -> None:
+def test_access_rules_that_depend_only_on_the_caller_are_checked_before_the_rpc_handler() -> None:
     setup = AuthSetup()
     access = make_access(setup=setup)
     admin = "/etcdserverpb.Maintenance/Hash"
@@ -76,7 +76,7 @@ def test_access_rules_that_need_only_the_caller_are_enforced_before_the_handler(
         access.admit(call_of("root", "/etcdserverpb.KV/Peek"))  # a method without a rule is denied
 
 
-def test_long_request_of_an_unknown_caller_does_not_reach_its_handler() -> None:
+def test_large_request_from_an_unauthenticated_caller_does_not_reach_the_rpc_handler() -> None:
     access = make_access()
     call = call_of(path="/etcdserverpb.KV/Txn")
     body = bytes(UNKNOWN_CALLER_BYTES_MAX + 1)
@@ -100,7 +100,7 @@ async def answered(member: FakeMember, setup: AuthSetup, call: Any) -> list[Any]
     return list(call.answers)
 
 
-async def test_lagging_member_waits_to_apply_the_login_that_issued_a_token() -> None:
+async def test_lagging_member_checks_a_token_only_after_applying_the_login_that_issued_it() -> None:
     """A new token works at once on every member (spec/auth.md §9, case 26)."""
     setup, member = AuthSetup(), FakeMember(applied=5, committed=7)
     token = setup.store.authenticate("u", "x", 7)
@@ -115,7 +115,9 @@ async def test_lagging_member_waits_to_apply_the_login_that_issued_a_token() -> 
     assert await answered(member, setup, call) == [b"u"]
 
 
-async def test_unknown_token_is_rejected_once_the_raft_index_in_it_is_applied() -> None:
+async def test_unknown_token_is_rejected_once_the_member_has_applied_the_tokens_raft_index() -> (
+    None
+):
     for token in ("x.7", "x.999999"):
         member = FakeMember(applied=5, committed=7)
         answers = await answered(member, AuthSetup(), call_of(None, token=token))
@@ -134,7 +136,7 @@ async def test_member_without_leader_rejects_unknown_tokens() -> None:
     assert answers == ["etcdserver: invalid auth token"]
 
 
-async def test_stream_is_checked_only_after_the_login_of_its_token_is_applied() -> None:
+async def test_stream_waits_until_the_login_that_issued_its_auth_token_is_applied() -> None:
     setup, member = AuthSetup(), FakeMember(applied=5, committed=7)
     access = make_access(member=member, setup=setup)
     await access.wait_for_token(call_of(None))
@@ -167,7 +169,7 @@ def test_identity_of_a_caller_has_the_current_auth_revision() -> None:
     assert access.identity(call_of(None, token=token)) == Identity("u", setup.store.revision)
 
 
-async def test_stream_continues_if_its_token_cannot_be_checked() -> None:
+async def test_watch_stream_stays_open_if_waiting_for_its_auth_token_times_out() -> None:
     """The error is reported in the watch response instead (spec/watch.md A1)."""
     member = FakeMember(applied=5, committed=5)
 

@@ -60,7 +60,7 @@ PUTTING = rpc.TxnRequest(success=[rpc.RequestOp(request_put=PUT)])
 DELETING = rpc.TxnRequest(success=[rpc.RequestOp(request_delete_range=DELETE)])
 
 
-def test_apply_checks_alarms_then_permissions_then_the_state() -> None:
+def test_apply_checks_alarms_first_then_permissions_then_the_stored_data() -> None:
     member = Member()
     denied, empty = errors.PermissionDenied, errors.UserEmpty
     assert member.refused(Kind.PUT, PUT) is empty
@@ -76,7 +76,7 @@ def test_apply_checks_alarms_then_permissions_then_the_state() -> None:
         assert member.refused(kind, request) is errors.Corrupt
 
 
-def test_every_put_after_the_entry_that_enables_auth_is_checked() -> None:
+def test_every_put_applied_after_auth_is_enabled_gets_a_permission_check() -> None:
     member = Member()
     member.setup.store.disable()
     assert member.refused(Kind.PUT, PUT) is None

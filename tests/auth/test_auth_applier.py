@@ -90,7 +90,7 @@ def test_every_kind_of_auth_entry_is_applied_with_the_expected_response() -> Non
     assert {kind for kind in Kind if 1000 <= kind < 1300} == {kind for kind, _, _ in STEPS}
 
 
-def test_read_only_operations_are_checked_when_they_are_answered() -> None:
+def test_read_only_auth_requests_check_the_callers_permissions() -> None:
     setup = AuthSetup()
     applier = AuthApplier(setup.store, setup.checker)
     request = rpc.AuthUserGetRequest(name="u")

@@ -78,7 +78,7 @@ def test_case_5_key_access_requires_a_permission(session: AuthSession) -> None:
     assert code_of(session.anonymous, "KV/Put", key=b"a1") == INVALID_ARGUMENT
 
 
-def test_permission_is_checked_after_validation_and_before_revision_and_lease(
+def test_permission_check_runs_after_request_validation_and_before_revision_and_lease_checks(
     session: AuthSession,
 ) -> None:
     # spec/kv.md §4
@@ -263,7 +263,9 @@ def test_watches_continue_after_their_permission_is_revoked(session: AuthSession
     user_watch.close()
 
 
-def test_case_13_user_can_only_get_itself_and_its_roles(session: AuthSession) -> None:
+def test_case_13_non_root_user_can_read_only_its_own_user_record_and_roles(
+    session: AuthSession,
+) -> None:
     root, u = session.enable()
     assert list(u("Auth/UserGet", name="u").roles) == ["r"]
     assert [p.key for p in u("Auth/RoleGet", role="r").perm] == [b"a", b"c"]
@@ -276,7 +278,9 @@ def test_case_13_user_can_only_get_itself_and_its_roles(session: AuthSession) ->
     assert list(root("Auth/RoleList").roles) == ["r"]
 
 
-def test_case_14_root_cannot_be_removed(session: AuthSession) -> None:
+def test_case_14_root_user_and_root_role_cannot_be_removed_while_auth_is_enabled(
+    session: AuthSession,
+) -> None:
     root, _u = session.enable()
     root("Auth/RoleAdd", name="root")
     for name, fields in (
@@ -395,7 +399,9 @@ def test_token_with_a_future_raft_index_is_rejected(session: AuthSession) -> Non
     assert refusal(future, b"a").endswith(BAD_TOKEN)
 
 
-def test_long_password_is_rejected_with_the_message_of_bcrypt(session: AuthSession) -> None:
+def test_too_long_password_is_rejected_with_the_error_message_of_bcrypt(
+    session: AuthSession,
+) -> None:
     text = "bcrypt: password length exceeds 72 bytes"
     outcome = session.anonymous.outcome("Auth/UserAdd", name="long", password="x" * 73)
     assert outcome == text

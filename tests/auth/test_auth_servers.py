@@ -118,7 +118,7 @@ def test_case_21_jwt_authenticates_and_survives_a_restart(tmp_path: Path) -> Non
         assert rpc.RangeResponse.FromString(reply).count == 1
 
 
-def test_login_fails_without_a_sign_key_or_a_token_provider(tmp_path: Path) -> None:
+def test_login_fails_without_a_jwt_signing_key_or_a_token_provider(tmp_path: Path) -> None:
     identity = Authority().issue("signer")
     public, _ = identity.write(tmp_path, "signer")
     flags = {
@@ -138,7 +138,7 @@ def test_login_fails_without_a_sign_key_or_a_token_provider(tmp_path: Path) -> N
             session.close()
 
 
-def test_invalid_auth_token_flag_stops_the_start(tmp_path: Path) -> None:
+def test_invalid_auth_token_flag_prevents_the_member_from_starting(tmp_path: Path) -> None:
     server = keydeck_server(tmp_path / "data", flags=["--auth-token=macaroon"])
     server.spawn()
     assert server.wait_exit(120) == 1

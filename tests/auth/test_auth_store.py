@@ -57,7 +57,7 @@ CHANGES: dict[str, tuple[Change, int]] = {
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_changes_increase_the_auth_revision(store: AuthStore, name: str) -> None:
+def test_changing_users_or_roles_increases_the_auth_revision(store: AuthStore, name: str) -> None:
     # spec/auth.md §2, §9; case 20
     change, growth = CHANGES[name]
     before = store.revision
@@ -128,7 +128,7 @@ def test_rejected_auth_changes_leave_the_store_unchanged(name: str) -> None:
     assert tables.tables == before  # type: ignore[attr-defined]
 
 
-def test_root_is_protected_only_while_auth_is_enabled(store: AuthStore) -> None:
+def test_root_user_and_role_can_be_deleted_only_while_auth_is_disabled(store: AuthStore) -> None:
     # §3 "Root protection"; case 14.
     store.add_role("root")
     store.disable()
@@ -173,7 +173,7 @@ def test_names_that_are_not_utf8_survive_a_restart() -> None:
     assert store.roles_of("u") == store.role_names() == ["\U0001f600", "\udcff"]
 
 
-def test_index_in_a_simple_token_depends_on_the_cluster_version(store: AuthStore) -> None:
+def test_raft_index_in_a_simple_token_depends_on_the_cluster_version(store: AuthStore) -> None:
     assert store.authenticate("u", "x", 7) == "x.6"
     store.rules_version = lambda: (3, 4)
     assert store.authenticate("u", "x", 7) == "x.7"
@@ -191,7 +191,9 @@ def test_grant_replaces_only_the_first_permission_with_the_same_key(store: AuthS
     ]
 
 
-def test_permission_is_revoked_whatever_its_type(store: AuthStore) -> None:
+def test_revoking_a_permission_removes_it_regardless_of_its_read_or_write_type(
+    store: AuthStore,
+) -> None:
     store.revoke_permission("r", b"a", b"b")
     assert store.permissions_of("r") == [permission(READ, b"c", b"d")]
 
@@ -206,7 +208,9 @@ def test_deleted_role_is_removed_from_all_users(store: AuthStore) -> None:
     assert store.roles_of("u") == []
 
 
-def test_role_root_is_reported_with_all_permissions(store: AuthStore) -> None:
+def test_root_role_is_reported_as_having_read_write_permission_on_all_keys(
+    store: AuthStore,
+) -> None:
     with pytest.raises(errors.RoleNotFound):
         store.permissions_of("root")
     store.add_role("root")
@@ -214,7 +218,7 @@ def test_role_root_is_reported_with_all_permissions(store: AuthStore) -> None:
     assert store.permissions_of("root") == [permission(READWRITE, b"", b"\x00")]
 
 
-def test_stored_records_equal_those_of_etcd() -> None:
+def test_auth_store_writes_the_same_database_records_as_etcd() -> None:
     """The tables hold authpb messages by name, and options are present even when empty (§1)."""
     tables = DictTables()
     store = make_store(tables)
@@ -237,7 +241,7 @@ def test_users_roles_and_permissions_survive_a_restart(store: AuthStore) -> None
     assert permissions.allows(True, b"a1", b"") and not permissions.allows(True, b"c1", b"")
 
 
-def test_names_with_invalid_utf8_are_kept() -> None:
+def test_password_change_keeps_a_stored_user_name_that_is_invalid_utf8() -> None:
     """etcd up to 3.6 accepted any bytes as a name."""
     tables = DictTables()
     user = auth_pb2.User(name=b"\xff\xfe")

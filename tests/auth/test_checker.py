@@ -85,7 +85,7 @@ def test_admin_request_is_checked_for_user_name_then_existence_then_root_role() 
     setup.checker.permit_admin(Identity("root", 1))
 
 
-def test_user_must_exist_and_be_authenticated_at_the_current_revision() -> None:
+def test_permission_check_rejects_unknown_users_and_outdated_auth_revisions() -> None:
     setup = AuthSetup()
     with pytest.raises(errors.UserEmpty):
         setup.checker.permit_user(NOBODY)
@@ -189,7 +189,7 @@ def test_case_11_time_to_live_and_keep_alive_check_the_keys_of_the_lease() -> No
     assert not allows(setup, keep(ID=8)) and allows(setup, keep(ID=5))
 
 
-def test_lease_revocations_are_checked_as_in_etcd() -> None:
+def test_lease_revocation_requires_the_same_permissions_as_in_etcd() -> None:
     """An expired lease is revoked as root, even if the auth revision has changed since the
     proposal."""
     setup = AuthSetup()
@@ -275,7 +275,7 @@ def required_by_leaves(request: Any) -> Iterator[RequiredPermission]:
 
 
 @given(txns, st.lists(st.tuples(st.integers(0, 2), keys, ends), max_size=4))
-def test_transaction_is_allowed_if_all_its_operations_are(
+def test_transaction_is_allowed_if_all_its_operations_are_allowed(
     request: Any, grants: list[tuple[int, bytes, bytes]]
 ) -> None:
     setup = AuthSetup([permission(READ, b"unused")])
@@ -329,7 +329,7 @@ def test_every_raft_entry_type_is_authorized_at_apply_or_before_its_proposal() -
         applier.authorize(kind, requests.get(kind), setup.identity("root"))
 
 
-def test_case_13_user_can_only_get_itself_and_its_roles() -> None:
+def test_case_13_non_root_user_can_read_only_its_own_user_record_and_roles() -> None:
     """The error doesn't reveal whether a user or a role exists (spec/auth.md §9)."""
     setup = AuthSetup()
     checker, u = setup.checker, setup.identity("u")

@@ -65,7 +65,7 @@ def test_union_covers_adjacent_intervals(
         ([], (b"f", b"c"), False),
     ],
 )
-def test_inverted_range_requires_a_permission_for_its_first_key(
+def test_range_whose_end_is_before_its_start_requires_a_permission_for_its_start_key(
     grants: list[KeyRange], requested: KeyRange, allowed: bool
 ) -> None:
     assert allows(grants, requested) is allowed
@@ -103,7 +103,7 @@ def test_intervals_cover_a_range_if_they_contain_every_key_of_it(
 
 
 @given(st.lists(key_ranges, max_size=6), key_ranges)
-def test_range_is_allowed_only_if_all_its_keys_are(
+def test_range_is_allowed_only_if_permissions_cover_all_its_keys(
     grants: list[KeyRange], requested: KeyRange
 ) -> None:
     model = AuthModel(users={"u": {"r"}}, roles={"r": [(grant, 0) for grant in grants]})
@@ -124,7 +124,9 @@ def test_range_is_allowed_only_if_all_its_keys_are(
         (b"a", b"a", False),
     ],
 )
-def test_invalid_ranges_cannot_be_granted(key: bytes, end: bytes, is_valid: bool) -> None:
+def test_permission_for_an_invalid_key_range_cannot_be_granted(
+    key: bytes, end: bytes, is_valid: bool
+) -> None:
     # §4, "Invalid range at grant"; case 23.
     assert is_valid_grant(key, end) is is_valid
 

@@ -114,7 +114,7 @@ def test_jwt_contains_user_and_revision(make: Make, method: str, key: str) -> No
     assert refused(tokens, f"{head}.{other}.{signature}")
 
 
-def test_tokens_expire(make: Make, now: FakeClock) -> None:
+def test_jwt_is_rejected_after_it_expires(make: Make, now: FakeClock) -> None:
     tokens = make("jwt,sign-method=HS256,priv-key=secret,ttl=10s")
     token = tokens.sign("alice", 7)
     assert token is not None
@@ -160,7 +160,7 @@ def test_missing_and_invalid_claims_are_rejected(make: Make, claims: dict[str, A
     assert refused(tokens, jwt.encode(claims, SECRET, "HS256"))
 
 
-def test_token_with_another_algorithm_is_rejected(make: Make, files: dict[str, bytes]) -> None:
+def test_jwt_signed_with_another_algorithm_is_rejected(make: Make, files: dict[str, bytes]) -> None:
     # `alg: none`, another hash size, and the public key used as an HMAC secret.
     tokens = make("jwt,sign-method=RS256,pub-key=rsa.pub,priv-key=rsa")
     private = serialization.load_pem_private_key(files["rsa"], None)
@@ -180,7 +180,7 @@ def test_token_with_another_algorithm_is_rejected(make: Make, files: dict[str, b
         assert refused(tokens, malformed)
 
 
-def test_member_with_only_the_public_key_can_verify(make: Make) -> None:
+def test_member_with_only_the_public_key_can_verify_a_jwt(make: Make) -> None:
     signer = make("jwt,sign-method=RS256,pub-key=rsa.pub,priv-key=rsa")
     verifier = make("jwt,sign-method=RS256,pub-key=rsa.pub")
     token = signer.sign("alice", 7)
@@ -252,7 +252,7 @@ def test_auth_token_flag_selects_the_kind_of_tokens(make: Make, warnings: list[s
     assert warnings[1:] == ["unknown JWT option 'colour' is ignored"]
 
 
-def test_public_key_can_be_in_a_certificate(make: Make, files: dict[str, bytes]) -> None:
+def test_jwt_public_key_can_be_read_from_a_certificate(make: Make, files: dict[str, bytes]) -> None:
     from tests.support.certificates import Authority
 
     identity = Authority().issue("signer")

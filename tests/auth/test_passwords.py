@@ -29,7 +29,7 @@ def test_an_empty_password_can_be_hashed() -> None:
     assert password_matches("", hashed) and not password_matches("x", hashed)
 
 
-def test_a_user_without_a_hash_cannot_log_in() -> None:
+def test_user_without_a_password_hash_cannot_log_in() -> None:
     """A change to the empty password leaves a user without a hash."""
     assert not password_matches("", b"") and not password_matches("", b"nonsense")
 

@@ -141,15 +141,15 @@ SLOW_FOR_ROOT = {"Election/Observe"}
 """Methods that only respond to root when there is something to observe."""
 
 
-def test_permission_table_contains_every_method() -> None:
+def test_permission_table_contains_every_rpc_method() -> None:
     assert set(TABLE) == set(SHORT)
 
 
-def test_every_method_has_one_access_rule() -> None:
+def test_every_rpc_method_has_one_access_rule() -> None:
     assert set(METHODS) <= set(METHOD_ACCESS)
 
 
-def test_a_method_without_a_rule_cannot_be_registered() -> None:
+def test_rpc_method_without_an_access_rule_cannot_be_registered() -> None:
     access = Access(AuthSetup().checker, None, False, None)  # type: ignore[arg-type]
     methods = [Method(path, "unary", lambda call, body: b"", 1) for path in METHODS]
     access.require_rules(methods)
@@ -170,7 +170,7 @@ def callers(session: AuthSession) -> tuple[Caller, Caller, Caller]:
 @pytest.mark.parametrize(
     ("name", "row"), ROWS, ids=[f"{name}-{number}" for number, (name, _) in enumerate(ROWS)]
 )
-def test_method_returns_the_expected_result_for_each_identity(
+def test_each_rpc_method_allows_or_denies_each_kind_of_caller_as_the_permission_table_says(
     callers: tuple[Caller, Caller, Caller], member: ServerProcess, name: str, row: Row
 ) -> None:
     anonymous, user, root = callers
@@ -183,7 +183,7 @@ def test_method_returns_the_expected_result_for_each_identity(
 @pytest.mark.parametrize(
     ("name", "row"), ROWS, ids=[f"{name}-{number}" for number, (name, _) in enumerate(ROWS)]
 )
-def test_invalid_token_only_allows_public_methods(
+def test_caller_with_an_invalid_token_can_call_only_public_rpc_methods(
     callers: tuple[Caller, Caller, Caller], session: AuthSession, name: str, row: Row
 ) -> None:
     caller = session.with_token("QwErTyUiOpAsDfGh.1")

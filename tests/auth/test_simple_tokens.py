@@ -36,7 +36,9 @@ def test_token_contains_the_raft_index_of_its_login(tokens: SimpleTokens) -> Non
     assert tokens.sign("u", 3) is None
 
 
-def test_case_25_unused_tokens_expire(tokens: SimpleTokens, now: FakeClock) -> None:
+def test_case_25_simple_token_expires_when_it_is_not_used(
+    tokens: SimpleTokens, now: FakeClock
+) -> None:
     used, idle = tokens.assign("u", "used", 1), tokens.assign("u", "idle", 2)
     for _ in range(6):
         now.seconds += 2
@@ -77,7 +79,9 @@ def test_caller_can_wait_until_the_login_of_a_token_is_applied(
         assert refused.value.message == "etcdserver: invalid auth token"
 
 
-def test_tokens_of_one_user_can_be_invalidated(tokens: SimpleTokens) -> None:
+def test_invalidating_the_tokens_of_one_user_keeps_those_of_other_users(
+    tokens: SimpleTokens,
+) -> None:
     token_of_u, token_of_v = tokens.assign("u", "x", 1), tokens.assign("v", "y", 2)
     tokens.drop_user("v")
     assert resolves(tokens, token_of_u) and not resolves(tokens, token_of_v)

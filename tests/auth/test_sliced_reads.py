@@ -71,7 +71,7 @@ def test_permitted_read_that_runs_in_several_steps_returns_its_result() -> None:
     assert begin(AuthSetup())() == b"header secret"
 
 
-def test_result_is_dropped_if_permissions_change_during_the_read() -> None:
+def test_multi_step_read_fails_if_permissions_change_while_it_runs() -> None:
     setup = AuthSetup()
     answer = begin(setup)
     setup.store.revoke_role("u", "r")

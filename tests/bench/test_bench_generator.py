@@ -22,7 +22,7 @@ from tests.support.servers import etcd_server, running
 from tests.transport.running import Service
 
 
-def test_later_header_blocks_are_short_and_decode_to_the_same_headers() -> None:
+def test_repeated_hpack_header_blocks_are_short_and_decode_like_the_first_block() -> None:
     blocks, decoder = header_blocks("/a/B", "host:1"), Decoder()
     decoded = [decoder.decode(next(blocks)) for _ in range(3)]
     assert decoded[0] == decoded[1] == decoded[2]
@@ -68,7 +68,7 @@ def test_percentile_is_correct_for_unsorted_values() -> None:
     assert (percentile(values, 0.5), percentile(values, 0.99)) == (51.0, 100.0)
 
 
-def test_report_table_shows_ratios_of_medians() -> None:
+def test_benchmark_report_shows_the_ratios_between_median_results() -> None:
     samples = Samples(("etcd", "Keydeck"))
     for side, rate in ((0, 100.0), (0, 200.0), (0, 110.0), (1, 330.0)):
         samples.add(side, Sample({"put 100x10": rate}))

@@ -26,7 +26,9 @@ def wait_for_34(member: ClusterMember) -> None:
     wait_until(is_decided, SECONDS_MAX, "the cluster version is 3.4")
 
 
-def test_etcd_34_applies_everything_that_a_joining_member_proposes(tmp_path: Path) -> None:
+def test_etcd_3_4_applies_every_entry_that_a_joining_keydeck_member_proposes(
+    tmp_path: Path,
+) -> None:
     timeout = CALL_SECONDS_MAX
     with cluster_of(tmp_path, [str(etcd_release("3.4").etcd)]) as cluster:
         old, ours = cluster[0], cluster.joiner("ours")

@@ -70,7 +70,7 @@ def change_program(member: ClusterMember, program: Sequence[str], *, kills: bool
 
 @pytest.mark.parametrize("kills", [False, True])
 @pytest.mark.parametrize("line", RELEASES)
-def test_keydeck_continues_on_the_data_directory_of_etcd(
+def test_keydeck_serves_the_data_of_an_etcd_data_directory(
     line: str, kills: bool, tmp_path: Path
 ) -> None:
     with cluster_of(tmp_path, command(line), flags=SHORT_LOG) as cluster:

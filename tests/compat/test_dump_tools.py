@@ -159,7 +159,7 @@ def test_kvutl_can_read_the_files_of_a_running_member(start_subject: StartMember
     assert hash_kv(member) == expected
 
 
-def test_compacted_database_copy_has_the_same_key_history(
+def test_database_copy_compacted_by_kvutl_keeps_the_key_history(
     etcd_directory: Path, tmp_path: Path
 ) -> None:
     copy = tmp_path / "copy"

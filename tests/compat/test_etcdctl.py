@@ -165,7 +165,7 @@ def listed(ctl: Ctl, command: str) -> str:
     return process.communicate(timeout=SECONDS_MAX)[0].decode()
 
 
-def test_elect_listener_prints_every_leader(fresh: Twins) -> None:
+def test_etcdctl_elect_listen_prints_every_new_leader(fresh: Twins) -> None:
     """A listener is notified of the next leader as well (spec/concurrency.md case 23)."""
     for ctl in fresh.both:
         with contextlib.ExitStack() as ends:
@@ -225,7 +225,9 @@ def test_make_mirror_copies_keys_to_another_prefix(fresh: Twins) -> None:
 
 
 @pytest.mark.parametrize("fresh", ["3.4"], indirect=True)  # later ones leave this to etcdutl
-def test_snapshot_restores_into_a_real_etcd(fresh: Twins, tmp_path: Path) -> None:
+def test_snapshot_saved_from_keydeck_can_be_restored_into_etcd(
+    fresh: Twins, tmp_path: Path
+) -> None:
     """A backup of Keydeck restored into etcd has the same keys and hash (spec/bbolt.md §6)."""
     fresh.run("put snapshot/a 1", "put snapshot/a 2", "del snapshot/none")
     hashes = []

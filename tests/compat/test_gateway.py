@@ -249,7 +249,9 @@ def test_gateway_election_observe_returns_the_current_leader(
     assert results[0] == results[1]
 
 
-def test_cors_headers_are_in_every_response(pair: tuple[GatewayClient, GatewayClient]) -> None:
+def test_gateway_adds_cors_headers_to_every_response(
+    pair: tuple[GatewayClient, GatewayClient],
+) -> None:
     """Every response of the client port has them; OPTIONS is answered for any path (§4.7)."""
     for method, path in (
         ("OPTIONS", "/v3/kv/range"),

@@ -23,13 +23,13 @@ def test_same_seed_generates_the_same_operations() -> None:
     assert Generator(7).batch(300) != Generator(8).batch(300)
 
 
-def test_backported_etcd_behaviour_is_expected_of_later_patch_and_minor_releases() -> None:
+def test_version_check_counts_a_backported_etcd_change_as_present_in_all_later_releases() -> None:
     since = ((3, 4, 27), (3, 5, 10))
     having = [differences.has(v, since) for v in ((3, 4, 26), (3, 4, 27), (3, 5, 9), (3, 7, 0))]
     assert having == [False, True, False, True]
 
 
-def test_allowed_differences_cite_the_spec_and_apply_only_between_different_releases() -> None:
+def test_each_tolerated_difference_from_etcd_cites_the_spec_and_depends_on_the_releases() -> None:
     assert all(rule.name.startswith("spec/") for rule in differences.RULES)
     always = [rule.name for rule in differences.between("3.5.1", "3.5.1")]
     assert always == ["spec/kv.md R8", "spec/lease.md E1"]
@@ -55,7 +55,7 @@ def test_comparison_allows_reordering_only_of_items_with_equal_sort_fields() -> 
     assert not same(outcome((b"a", 1), (b"b", 2)), outcome((b"a", 1), (b"b", 3)))
 
 
-def test_comparison_allows_only_short_leases_to_expire_on_one_member() -> None:
+def test_comparison_tolerates_a_lease_missing_on_one_server_only_if_its_ttl_is_short() -> None:
     def may(lease: int, reference: Outcome, subject: Outcome) -> bool:
         request = rpc.LeaseRevokeRequest(ID=lease)
         case = differences.Case(LEASE + "LeaseRevoke", request, reference, subject, World())

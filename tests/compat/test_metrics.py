@@ -111,7 +111,7 @@ def touch(port: int) -> None:
 
 
 @pytest.mark.parametrize("release", ["3.4", "3.5", "3.7"], indirect=True)
-def test_metrics_include_every_metric_of_etcd(
+def test_keydeck_exports_every_metric_that_etcd_exports(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
 ) -> None:
     ports = []
@@ -139,7 +139,9 @@ def test_metrics_include_every_metric_of_etcd(
     assert problems == []
 
 
-def test_metrics_of_alert_rules_and_dashboards_exist(start_subject: StartMember) -> None:
+def test_keydeck_exports_every_metric_used_by_alert_rules_and_dashboards(
+    start_subject: StartMember,
+) -> None:
     member = start_subject(flags=["--metrics=extensive"])
     touch(member.client_port)
     ours = families(member.client_port)

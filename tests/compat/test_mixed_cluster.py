@@ -220,7 +220,7 @@ CHECKED = "finished periodic corruption check"
 
 
 @pytest.mark.parametrize("joiner_is_ours", [True, False])
-def test_keydeck_joins_and_leads_an_etcd_cluster_under_load_and_vice_versa(
+def test_keydeck_and_etcd_can_each_join_and_lead_a_loaded_cluster_of_the_other(
     tmp_path: Path, etcd: tuple[str, ...], joiner_is_ours: bool
 ) -> None:
     """The corruption checks of etcd and Keydeck run meanwhile and find no difference

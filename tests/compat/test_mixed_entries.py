@@ -34,7 +34,7 @@ OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 @pytest.mark.parametrize(
     ("line", "seed", "count"), [("3.7", 1, 600), ("3.5", 2, 200), ("3.4", 3, 200)]
 )
-def test_etcd_and_keydeck_members_stay_equal_under_unusual_requests(
+def test_etcd_and_keydeck_members_keep_identical_data_after_unusual_requests(
     tmp_path: Path, line: str, seed: int, count: int
 ) -> None:
     outcomes = run(tmp_path, etcd_release(line), seed, count)
@@ -99,7 +99,9 @@ def test_repeated_permission_grants_give_equal_roles_on_all_members(members: lis
     assert_equal(members)
 
 
-def test_invalid_password_hash_changes_nothing(members: list[Member]) -> None:
+def test_password_change_with_an_invalid_hash_is_rejected_by_etcd_and_keydeck_members(
+    members: list[Member],
+) -> None:
     for member in members[:2]:
         for invalid in ("no base64", "é"):
             body = rpc.AuthUserChangePasswordRequest(name="u", hashedPassword=invalid)

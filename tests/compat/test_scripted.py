@@ -213,7 +213,7 @@ def test_election_service_matches_etcd(pair: Pair) -> None:
     pair.call(KV + "Range", rpc.RangeRequest(key=b"\0", range_end=b"\0"))
 
 
-def test_revision_survives_deletion_and_compaction_of_all_keys(
+def test_current_revision_is_kept_after_all_keys_are_deleted_and_compacted(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
 ) -> None:
     """The revision survives even if no record does (spec/kv.md Z5)."""

@@ -108,7 +108,7 @@ def test_backup_of_etcd_restores_into_keydeck(
 
 
 @pytest.mark.parametrize("has_run", [False, True])
-def test_keydeck_continues_on_a_directory_that_etcdutl_has_restored(
+def test_keydeck_starts_on_a_data_directory_restored_by_etcdutl(
     release: EtcdRelease, start_etcd: StartMember, tmp_path: Path, has_run: bool
 ) -> None:
     """The restored database still names the voters of the saved cluster."""
@@ -221,7 +221,7 @@ def test_backup_with_a_changed_byte_is_rejected(
     assert not (tmp_path / "b").exists()
 
 
-def test_restore_writes_the_same_log_as_etcd(
+def test_snapshot_restore_writes_the_same_wal_as_etcd(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
     """For three members, the log has the same conf changes, order and IDs (spec/bbolt.md R4)."""
@@ -257,7 +257,7 @@ def read_log(data: Path) -> tuple[object, ...]:
     )
 
 
-def test_restore_with_bumped_revisions_gives_the_same_data(
+def test_restore_with_bump_revision_raises_the_revision_and_keeps_all_keys(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
     """Revisions continue a million later and all earlier ones are compacted. A real etcd restored

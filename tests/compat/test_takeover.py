@@ -21,7 +21,7 @@ SEEDS = {
 
 
 @pytest.mark.parametrize("name", SEEDS)
-def test_replacing_etcd_with_keydeck_keeps_all_members_and_writes(
+def test_replacing_etcd_with_keydeck_loses_no_member_and_no_write(
     name: str, tmp_path: Path
 ) -> None:
     plan = plan_of(SEEDS[name])

@@ -37,7 +37,7 @@ def logged(
     return [json.loads(line) for line in capfd.readouterr().err.splitlines()]
 
 
-def test_defaults_give_a_one_member_cluster_named_default() -> None:
+def test_default_config_describes_a_one_member_cluster_named_default() -> None:
     """See spec/config.md case 31 and §2."""
     config = loaded()
     assert config.name == "default"
@@ -79,7 +79,7 @@ def test_flag_value_may_contain_equals_signs_and_start_with_a_dash() -> None:
     assert config.quota_backend_bytes == -1
 
 
-def test_environment_variables_set_options_without_a_flag() -> None:
+def test_environment_variable_sets_an_option_whose_flag_is_not_given() -> None:
     """See spec/config.md §1 rules 2, 3."""
     env = {"ETCD_MAX_WALS": "7", "ETCD_PRE_VOTE": "f", "ETCD_GRPC_KEEPALIVE_MIN_TIME": "100ms"}
     config = loaded("--name=x", env=env)
@@ -105,7 +105,9 @@ def test_empty_environment_variable_counts_as_not_set() -> None:
     assert loaded("--name=b", env={"ETCD_NAME": ""}).name == "b"
 
 
-def test_invalid_environment_variable_exits_with_1(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_environment_variable_causes_exit_status_1(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """See spec/config.md case 30."""
     code, text = rejected(capsys, env={"ETCD_QUOTA_BACKEND_BYTES": "abc"})
     assert code == 1
@@ -125,7 +127,7 @@ def test_unknown_environment_variables_cause_a_warning(capfd: pytest.CaptureFixt
     assert [line["variable-value"] for line in used] == ["n"]
 
 
-def test_passwords_are_not_logged(capfd: pytest.CaptureFixture[str]) -> None:
+def test_logged_configuration_contains_no_passwords(capfd: pytest.CaptureFixture[str]) -> None:
     load([], {"ETCD_DISCOVERY_PASSWORD": "canary-1", "ETCD_ROOT_PASSWORD": "canary-2"})
     assert "canary" not in capfd.readouterr().err
 
@@ -138,13 +140,13 @@ def test_unknown_flag_shows_usage(capsys: pytest.CaptureFixture[str]) -> None:
     assert "Usage:" in text
 
 
-def test_positional_argument_exits_with_1(capsys: pytest.CaptureFixture[str]) -> None:
+def test_positional_argument_causes_exit_status_1(capsys: pytest.CaptureFixture[str]) -> None:
     """See spec/config.md case 3."""
     code, text = rejected(capsys, "foo")
     assert (code, '"foo" is not a valid flag' in text) == (1, True)
 
 
-def test_two_dashes_end_the_flags(capsys: pytest.CaptureFixture[str]) -> None:
+def test_double_dash_argument_ends_flag_parsing(capsys: pytest.CaptureFixture[str]) -> None:
     assert loaded("--name=x", "--log-outputs=/dev/null").name == "x"
     code, text = rejected(capsys, "--name=x", "--", "--data-dir=y")
     assert (code, '"--data-dir=y" is not a valid flag' in text) == (1, True)
@@ -185,7 +187,7 @@ def test_two_dashes_end_the_flags(capsys: pytest.CaptureFixture[str]) -> None:
         ["---name=x"],
     ],
 )
-def test_invalid_flag_exits_with_2(
+def test_invalid_flag_causes_exit_status_2(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
     code, text = rejected(capsys, *arguments)
@@ -229,7 +231,7 @@ def test_outdated_environment_variable_causes_a_warning(
     assert [variable in json.dumps(line) for line in lines if line["level"] == "warn"] == [True]
 
 
-def test_outdated_and_unknown_keys_of_a_file_cause_a_warning(
+def test_outdated_and_unknown_keys_in_a_config_file_cause_a_warning(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     keys = [*OUTDATED, "bogus-key", "v2-deprecation"]
@@ -243,7 +245,7 @@ def test_error_for_an_unknown_feature_gate_names_it(capsys: pytest.CaptureFixtur
     assert "unrecognized feature gate: Nope" in rejected(capsys, "--feature-gates=Nope=true")[1]
 
 
-def test_version_and_help_exit_with_0(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_and_help_flags_exit_with_status_0(capsys: pytest.CaptureFixture[str]) -> None:
     """See spec/config.md case 4 and §1 rule 10."""
     for arguments in (["--version"], ["--help"], ["-h"], ["--name=x", "--version"]):
         with pytest.raises(SystemExit) as stop:
@@ -285,7 +287,7 @@ def test_current_flag_name_takes_precedence_over_the_older_name(
     )
 
 
-def test_older_flags_set_feature_gates() -> None:
+def test_deprecated_flags_set_the_corresponding_feature_gates() -> None:
     assert loaded("--experimental-initial-corrupt-check=true").has_feature("InitialCorruptCheck")
     assert loaded(env={"ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT": "1"}).has_feature(
         "LeaseCheckpoint"
@@ -374,7 +376,7 @@ def from_file(tmp_path: Path, text: str, *arguments: str, env: Environment | Non
     return config
 
 
-def test_config_file_overrides_flags_and_variables(tmp_path: Path) -> None:
+def test_config_file_overrides_flags_and_environment_variables(tmp_path: Path) -> None:
     """See spec/config.md case 13 and §1 rule 1."""
     config = from_file(
         tmp_path, "name: filed\nbogus-key: 3", "--data-dir=X", env={"ETCD_NAME": "from-env"}
@@ -383,7 +385,7 @@ def test_config_file_overrides_flags_and_variables(tmp_path: Path) -> None:
     assert config.data_dir == "filed.etcd"
 
 
-def test_config_file_can_be_set_by_a_variable(tmp_path: Path) -> None:
+def test_config_file_path_can_be_set_by_an_environment_variable(tmp_path: Path) -> None:
     path = write(tmp_path, "name: filed\nlog-outputs: [/dev/null]\n")
     assert load([], {"ETCD_CONFIG_FILE": path})[0].name == "filed"
 
@@ -445,7 +447,9 @@ def test_empty_config_file_gives_the_defaults(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["8.589934592e+09", "8589934592.0", "8589934592e0"])
-def test_integer_keys_accept_floats_without_fraction(tmp_path: Path, text: str) -> None:
+def test_integer_options_in_a_config_file_accept_whole_number_floats(
+    tmp_path: Path, text: str
+) -> None:
     config = from_file(
         tmp_path, f"quota-backend-bytes: {text}\nsnapshot-count: {text}\ncorrupt-check-time: {text}"
     )
@@ -465,7 +469,7 @@ def test_config_file_may_be_json(tmp_path: Path) -> None:
     assert load(["--config-file", path], {})[0].name == "j"
 
 
-def test_retention_in_a_config_file_may_be_a_number(tmp_path: Path) -> None:
+def test_compaction_retention_in_a_config_file_may_be_a_number(tmp_path: Path) -> None:
     """etcd accepts only a string there (§2.7)."""
     text = "auto-compaction-retention: 5\nauto-compaction-mode: revision"
     assert from_file(tmp_path, text).auto_compaction_revisions == 5
@@ -487,7 +491,7 @@ def test_retention_in_a_config_file_may_be_a_number(tmp_path: Path) -> None:
         ("feature-gates: Nope=true", "unrecognized feature gate: Nope"),
     ],
 )
-def test_invalid_config_file_exits_with_1(
+def test_invalid_config_file_causes_exit_status_1(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, reason: str
 ) -> None:
     code, stderr = rejected(capsys, f"--config-file={write(tmp_path, text)}")
@@ -495,7 +499,7 @@ def test_invalid_config_file_exits_with_1(
     assert reason in stderr
 
 
-def test_missing_config_file_exits_with_1(
+def test_missing_config_file_causes_exit_status_1(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, stderr = rejected(capsys, f"--config-file={tmp_path / 'none'}")

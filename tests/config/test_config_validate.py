@@ -147,7 +147,7 @@ def test_invalid_values_are_rejected_with_etcds_message(arguments: list[str], te
     assert text in str(refusal.value)
 
 
-def test_invalid_value_exits_with_1(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_flag_value_causes_exit_status_1(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stop:
         load(["--heartbeat-interval=300"], {})
     assert stop.value.code == 1
@@ -191,7 +191,7 @@ def test_valid_values_are_accepted(arguments: list[str]) -> None:
         ("revision", "1000", (0.0, 1000)),
     ],
 )
-def test_compaction_retention_is_parsed_by_mode(
+def test_compaction_retention_is_parsed_according_to_the_compaction_mode(
     mode: str, retention: str, expected: tuple[float, int]
 ) -> None:
     config = checked(f"--auto-compaction-mode={mode}", f"--auto-compaction-retention={retention}")
@@ -208,7 +208,7 @@ def test_initial_cluster_defaults_to_the_advertised_peer_urls() -> None:
     assert config.initial_cluster == {"n": ("http://h:4", "http://h:5")}
 
 
-def test_member_that_listens_on_all_addresses_advertises_its_default_route() -> None:
+def test_member_listening_on_all_addresses_advertises_the_address_of_its_default_route() -> None:
     """See spec/config.md §4."""
     listen_on_all = "--listen-peer-urls=http://0.0.0.0:2380"
     config = checked(listen_on_all, default_host="10.1.2.3")
@@ -232,7 +232,7 @@ def test_config_file_needs_no_advertised_client_urls(tmp_path: Path) -> None:
     assert complete(values).advertise_client_urls == ("http://localhost:2379",)
 
 
-def test_probably_unintended_values_cause_warnings() -> None:
+def test_suspicious_flag_values_cause_warnings() -> None:
     config = checked(
         "--max-request-bytes=20000000", "--bcrypt-cost=99", "--cert-file=c", "--client-cert-auth"
     )
@@ -274,7 +274,7 @@ def test_older_flag_names_refer_to_existing_flags() -> None:
     assert lookup("nope") is None
 
 
-def test_help_lists_all_flags_with_an_effect() -> None:
+def test_help_lists_every_flag_that_has_an_effect() -> None:
     text = usage_text()
     for group in GROUPS:
         assert f"\n{group}:\n" in text
@@ -342,7 +342,7 @@ def test_formatted_duration_parses_to_the_same_value(nanoseconds: int) -> None:
         ("{}", "x.log,y.log", "--log-outputs requires a single file path"),
     ],
 )
-def test_invalid_log_rotation_exits_with_1(
+def test_invalid_log_rotation_config_causes_exit_status_1(
     capsys: pytest.CaptureFixture[str], rotation: str, outputs: str, text: str
 ) -> None:
     arguments = [
@@ -356,7 +356,7 @@ def test_invalid_log_rotation_exits_with_1(
     assert text in capsys.readouterr().err
 
 
-def test_log_outputs_and_format_are_used(tmp_path: Path) -> None:
+def test_logger_uses_the_configured_outputs_and_format(tmp_path: Path) -> None:
     first, second = tmp_path / "a.log", tmp_path / "b.log"
     _, log = load([f"--log-outputs={first},{second}", "--log-level=warn", "--data-dir=d"], {})
     log.info("quiet")
@@ -387,12 +387,12 @@ def test_log_file_is_rotated_at_its_maximum_size(tmp_path: Path) -> None:
     assert json.loads(path.read_text())["number"] == 2
 
 
-def test_default_route_host_is_an_address_or_empty() -> None:
+def test_default_route_lookup_returns_an_ip_address_or_an_empty_string() -> None:
     host = default_route_host()
     assert not host or ipaddress.ip_address(host)
 
 
-def test_log_file_that_cannot_be_opened_exits_with_1(
+def test_log_file_that_cannot_be_opened_causes_exit_status_1(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as stop:

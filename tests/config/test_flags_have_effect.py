@@ -43,7 +43,7 @@ def sources() -> dict[Path, str]:
     return {path: path.read_text() for path in ROOT.rglob("*.py")}
 
 
-def test_every_flag_is_used() -> None:
+def test_every_flag_is_read_by_the_server_code() -> None:
     unread = [
         name
         for name, flag in FLAGS.items()
@@ -54,7 +54,7 @@ def test_every_flag_is_used() -> None:
     assert unread == []
 
 
-def test_exception_lists_of_the_unused_flag_check_are_up_to_date() -> None:
+def test_flags_exempt_from_the_unused_flag_check_still_need_their_exemption() -> None:
     for name in USED_OTHERWISE:
         assert not readers(FLAGS[name].field, in_config=False), name
     for name in READ_IN_CONFIG:

@@ -97,7 +97,9 @@ def test_discovery_for_size_three_admits_three_members_and_rejects_the_fourth(
     assert discovered(service, token, name, *clusters[0][name]) == clusters[0]
 
 
-def test_registration_has_the_format_of_etcd(service: ServerProcess) -> None:
+def test_member_registers_with_the_discovery_service_in_etcds_format(
+    service: ServerProcess,
+) -> None:
     token = token_of_size(service, "1")
     assert discovered(service, token, "a", "http://a:1") == {"a": ("http://a:1",)}
     client = service.client()
@@ -160,7 +162,7 @@ def test_unavailable_discovery_service_is_retried(service: ServerProcess, closed
 # -- the flags
 
 
-def test_discovery_works_with_tls_and_a_user(tmp_path: Path) -> None:
+def test_discovery_works_with_tls_and_password_authentication(tmp_path: Path) -> None:
     """Discovery works with the TLS and user flags, and with verification disabled."""
     authority = Authority()
     member, client = authority.issue("member", "localhost"), authority.issue("own")
@@ -201,7 +203,7 @@ def test_discovery_works_with_tls_and_a_user(tmp_path: Path) -> None:
     assert "secret" not in repr(found)
 
 
-def test_invalid_files_and_endpoints_are_rejected(tmp_path: Path) -> None:
+def test_discovery_rejects_invalid_tls_files_and_endpoints(tmp_path: Path) -> None:
     for flags, text in (
         ({"discovery_cacert": "/missing"}, "open /missing: no such file or directory"),
         ({"discovery_endpoints": ("ftp://x",)}, "--discovery-endpoints: "),
@@ -255,7 +257,9 @@ def test_members_form_a_cluster_through_a_discovery_service(
 
 
 @pytest.mark.parametrize("service", kinds()[-1:], indirect=True)
-def test_member_waiting_for_others_can_be_stopped(service: ServerProcess, tmp_path: Path) -> None:
+def test_member_can_be_stopped_while_discovery_waits_for_other_members(
+    service: ServerProcess, tmp_path: Path
+) -> None:
     token = token_of_size(service, "2")
     flags = (f"--discovery-endpoints={service.client_url}", f"--discovery-token={token}")
     member = DiscoveryMember(KEYDECK_COMMAND, tmp_path / "a", "a", flags)

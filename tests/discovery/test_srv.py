@@ -104,7 +104,7 @@ def test_invalid_srv_records_are_rejected(
     assert str(refusal.value).startswith(text)
 
 
-def test_unresolvable_targets_are_skipped(tmp_path: Path) -> None:
+def test_srv_targets_that_cannot_be_resolved_are_skipped(tmp_path: Path) -> None:
     lines = Lines()
     records = {
         "_etcd-server._tcp.example.com": ["1 0 2380 a.example.com.", "1 0 1 gone.example.com."]
@@ -115,7 +115,9 @@ def test_unresolvable_targets_are_skipped(tmp_path: Path) -> None:
     assert warning["target"] == "gone.example.com"
 
 
-def test_certificates_of_discovered_members_must_have_the_domain(tmp_path: Path) -> None:
+def test_peer_certificates_must_match_the_srv_domain_unless_a_trusted_ca_is_configured(
+    tmp_path: Path,
+) -> None:
     """Without a private CA, certificates must be valid for the domain. An attacker who spoofs DNS
     doesn't have such a certificate."""
     authority = Authority()

@@ -51,7 +51,9 @@ def still_serves(member: ServerProcess) -> None:
     assert member.running(), member.log()
 
 
-def test_random_bytes_to_every_method_do_not_stop_the_member(member: ServerProcess) -> None:
+def test_random_bytes_sent_to_every_rpc_method_do_not_stop_the_member(
+    member: ServerProcess,
+) -> None:
     rng = random.Random(1)
     with grpc.insecure_channel(member.endpoint) as channel, ThreadPoolExecutor(8) as pool:
         for path, method in methods():
@@ -94,7 +96,7 @@ def _tracebacks(member: ServerProcess) -> list[str]:
     return [line for line in member.log(1_000_000).splitlines() if "Traceback" in line]
 
 
-def test_undecodable_request_fails_with_internal(shared_member: ServerProcess) -> None:
+def test_undecodable_request_fails_with_grpc_status_internal(shared_member: ServerProcess) -> None:
     with grpc.insecure_channel(shared_member.endpoint) as channel:
         for path, method in methods():
             if method.client_streaming or method.server_streaming:
@@ -145,7 +147,7 @@ def _openings() -> Iterator[tuple[str, bytes]]:
 @pytest.mark.parametrize(
     ("what", "opening"), list(_openings()), ids=lambda v: v if isinstance(v, str) else ""
 )
-def test_invalid_bytes_on_a_connection_do_not_affect_others(
+def test_invalid_bytes_on_a_connection_do_not_affect_other_connections(
     shared_member: ServerProcess, what: str, opening: bytes
 ) -> None:
     for abrupt in (False, True):
@@ -164,7 +166,9 @@ def test_invalid_bytes_on_a_connection_do_not_affect_others(
     assert not _tracebacks(shared_member)
 
 
-def test_hundreds_of_silent_connections_do_not_affect_others(shared_member: ServerProcess) -> None:
+def test_hundreds_of_silent_connections_do_not_affect_other_clients(
+    shared_member: ServerProcess,
+) -> None:
     idle = [socket.create_connection(("127.0.0.1", shared_member.client_port)) for _ in range(500)]
     try:
         still_serves(shared_member)

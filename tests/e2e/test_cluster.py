@@ -95,7 +95,7 @@ def test_every_member_accepts_writes_and_reads_those_of_others(cluster: Cluster)
     assert time_to_live(12345).TTL == -1
 
 
-def test_new_token_is_valid_on_every_member(tmp_path: Path) -> None:
+def test_new_auth_token_is_valid_on_every_member(tmp_path: Path) -> None:
     """A member that lags waits for the entry that created the token (spec/auth.md case 26)."""
     flags = (*CALM, "--bcrypt-cost=4")
     with cluster_of(
@@ -192,7 +192,9 @@ class Writer(threading.Thread):
 
 
 @pytest.mark.parametrize("ends_well", [False, True])
-def test_leader_lost_under_load_is_replaced_and_rejoins(cluster: Cluster, ends_well: bool) -> None:
+def test_leader_killed_under_load_is_replaced_and_later_rejoins_the_cluster(
+    cluster: Cluster, ends_well: bool
+) -> None:
     """No acknowledged write is lost (spec/cluster.md cases 21 and 22, spec/peer.md case 23)."""
     leader, followers = cluster.roles()
     writers = [Writer(member, b"w%d" % i) for i, member in enumerate(followers)]
@@ -374,7 +376,7 @@ def test_leader_without_possible_successor_stops_on_sigterm(calm: Cluster) -> No
     assert "closed etcd server" in logged_at
 
 
-def test_learner_joins_is_promoted_and_removed(cluster: Cluster) -> None:
+def test_learner_can_join_be_promoted_and_be_removed(cluster: Cluster) -> None:
     """Covers spec/cluster.md cases 6, 8 to 10, 13 to 15 and 17, except for their timing."""
     for number in range(20):
         cluster[0].put(b"k%d" % number, b"v")
@@ -538,7 +540,7 @@ def test_member_killed_before_installing_a_received_database_installs_it_at_star
         assert len(cluster.wait_equal(revision)) == 1
 
 
-def test_new_learner_receives_the_database(tmp_path: Path) -> None:
+def test_new_learner_receives_a_database_snapshot(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND, flags=SHORT_LOG) as cluster:
         first = cluster[0]
         shorten_the_logs(first)

@@ -87,7 +87,7 @@ def test_member_accepts_connections_again_after_running_out_of_file_descriptors(
         put(server)
 
 
-def test_calls_forwarded_to_the_leader_leave_descriptors_for_files(tmp_path: Path) -> None:
+def test_calls_forwarded_to_the_leader_do_not_exhaust_the_file_descriptors(tmp_path: Path) -> None:
     with cluster_of(tmp_path, LIMITED, LIMITED) as cluster:
         _, (follower,) = cluster.roles()
         request = rpc.LeaseTimeToLiveRequest(ID=1)

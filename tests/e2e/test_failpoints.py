@@ -122,7 +122,7 @@ def test_member_that_dies_at_a_failpoint_keeps_acknowledged_writes(
         assert load.alive, member.log()
 
 
-def test_conf_change_is_atomic_when_the_member_crashes_during_it(
+def test_crash_while_adding_a_learner_adds_it_completely_or_not_at_all(
     member: ServerProcess, failpoint_port: int
 ) -> None:
     """The learner has been added completely or not at all."""

@@ -32,7 +32,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     unmount(directory)
 
 
-def test_member_without_space_for_an_unused_log_segment_keeps_serving(
+def test_member_keeps_serving_without_disk_space_to_preallocate_a_wal_segment(
     make_member: MakeMember, small_disk: Path
 ) -> None:
     member = make_member()

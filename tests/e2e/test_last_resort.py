@@ -15,7 +15,7 @@ from tests.support.clusters import SECONDS_MAX, cluster_of
 from tests.support.servers import KEYDECK_COMMAND
 
 
-def test_database_of_a_member_with_a_damaged_log_can_be_restored(
+def test_database_of_a_member_with_a_damaged_wal_can_be_restored(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:

@@ -36,13 +36,13 @@ def test_sigterm_ends_an_idle_member(member: ServerProcess) -> None:
     assert member.terminate(STOP_SECONDS_MAX) == STOPPED
 
 
-def test_sigint_ends_a_member_with_that_signal_as_status(member: ServerProcess) -> None:
+def test_member_stopped_by_sigint_reports_sigint_as_its_exit_status(member: ServerProcess) -> None:
     assert member.process is not None
     member.process.send_signal(signal.SIGINT)
     assert member.wait_exit(STOP_SECONDS_MAX) == -signal.SIGINT
 
 
-def test_sigterm_ends_a_member_that_is_pid_1_with_status_0(make_member) -> None:  # type: ignore[no-untyped-def]
+def test_member_running_as_pid_1_exits_with_status_0_on_sigterm(make_member) -> None:  # type: ignore[no-untyped-def]
     require_root("namespaces")
     member = make_member()
     member.command = ("unshare", "--pid", "--fork", "--kill-child", *member.command)
@@ -103,7 +103,7 @@ def test_second_process_on_a_data_directory_fails(
         services.KVStub(channel).Put(rpc.PutRequest(key=b"a"), timeout=60)
 
 
-def test_unknown_etcd_variables_are_not_fatal(make_member) -> None:  # type: ignore[no-untyped-def]
+def test_unknown_etcd_environment_variables_do_not_stop_the_member(make_member) -> None:  # type: ignore[no-untyped-def]
     member = make_member(environment={"ETCD_NO_SUCH_THING": "1", "ETCD_LOG_LEVEL": "info"})
     member.start()
     assert member.terminate() == STOPPED
@@ -112,7 +112,7 @@ def test_unknown_etcd_variables_are_not_fatal(make_member) -> None:  # type: ign
     assert lines and all({"level", "ts", "caller", "msg"} <= line.keys() for line in lines)
 
 
-def test_version_is_printed_without_starting() -> None:
+def test_version_flag_prints_the_version_without_starting_a_member() -> None:
     done = subprocess.run(
         [*KEYDECK_COMMAND, "--version"], capture_output=True, text=True, timeout=30
     )

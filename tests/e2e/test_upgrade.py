@@ -53,7 +53,7 @@ def expected(old_data: Path) -> dict[str, Any]:
     return found
 
 
-def test_server_on_old_data_directory_has_equal_data_and_hash(
+def test_server_on_a_data_directory_of_an_earlier_release_returns_the_recorded_keys_and_hash(
     old_data: Path, expected: dict[str, Any]
 ) -> None:
     with (
@@ -104,7 +104,7 @@ def test_console_rejects_a_database_older_than_the_initial_migration(tmp_path: P
 @pytest.mark.parametrize(
     "old_data", [path for path in ARCHIVES if path != OUTDATED_CONSOLE], indirect=True
 )
-def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
+def test_upgraded_console_keeps_its_accounts_connections_and_audit_log(
     old_data: Path, expected: dict[str, Any]
 ) -> None:
     console = ServeProcess(old_data, member=KEYDECK_COMMAND)

@@ -26,7 +26,7 @@ from kvserver.transport.remote import Remote
         ("//other.example/../x", "/x"),
     ],
 )
-def test_path_is_cleaned_like_in_go(path: str, canonical: str) -> None:
+def test_url_path_is_normalized_as_in_go(path: str, canonical: str) -> None:
     assert canonical_path(path) == canonical
 
 

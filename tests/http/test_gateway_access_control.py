@@ -91,7 +91,7 @@ async def test_same_origin_request_is_allowed() -> None:
     assert (await ask(app(cors=("https://good.example",)), same_origin | JSON)).status == 200
 
 
-async def test_invalid_origin_is_treated_as_foreign() -> None:
+async def test_invalid_origin_header_is_treated_as_a_cross_origin_request() -> None:
     headers = {"origin": "http://[::1", "host": "x"}
     assert (await ask(app(cors=("https://good.example",)), headers | JSON)).status == 403
 
@@ -147,7 +147,7 @@ async def test_client_certificate_with_a_user_name_is_rejected() -> None:
     assert (await ask(subject)).status == 200
 
 
-async def test_v3beta_prefix_works_and_disabled_gateway_returns_404() -> None:
+async def test_gateway_serves_the_v3beta_prefix_and_returns_404_when_disabled() -> None:
     """See spec/wire-api.md §4.6."""
     assert (await ask(app(), path="/v3beta/kv/put")).body == b"/v3/kv/put"
     assert (await ask(app(), path="/v3alpha/kv/put")).body == b"plain"
@@ -192,6 +192,6 @@ def test_grpc_timeout_header_is_parsed(text: str, seconds: float | None) -> None
 
 
 @pytest.mark.parametrize("text", ["5", "S", "-5S", "5s", "5S ", "1.5S"])
-def test_invalid_timeout_is_rejected(text: str) -> None:
+def test_invalid_grpc_timeout_header_is_rejected(text: str) -> None:
     with pytest.raises(Exception, match=f"invalid grpc-timeout: {text}"):
         timeout_of(request(grpc_timeout=text))

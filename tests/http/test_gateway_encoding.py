@@ -77,7 +77,7 @@ def test_enum_name_with_a_lone_surrogate_is_ignored() -> None:
     assert decode(rpc_pb2.RangeRequest, b'{"sort_order":"\\ud800"}') == rpc_pb2.RangeRequest()
 
 
-def test_second_field_of_a_oneof_is_rejected() -> None:
+def test_json_that_sets_two_fields_of_one_oneof_is_rejected() -> None:
     item = '{"key": "Zm9v", "create_revision": "0"}'
     compare = decode(rpc_pb2.Compare, item.encode())
     assert isinstance(compare, rpc_pb2.Compare)
@@ -112,12 +112,12 @@ def test_invalid_unicode_is_rejected() -> None:
     refused(rpc_pb2.AuthUserAddRequest, r'{"name": "\ud800"}')
 
 
-def test_too_deep_json_is_rejected() -> None:
+def test_too_deeply_nested_json_is_rejected() -> None:
     deep = '{"success":[{"request_txn":' * 2000 + "{}" + "}]}" * 2000
     refused(rpc_pb2.TxnRequest, deep)
 
 
-def test_messages_are_written_as_json() -> None:
+def test_json_output_uses_proto_field_names_and_writes_64_bit_integers_as_strings() -> None:
     """Fields have their proto names; 64-bit numbers are strings; defaults are omitted."""
     grant = rpc_pb2.LeaseGrantResponse(
         header=rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, revision=3), ID=-7, TTL=60
@@ -134,7 +134,9 @@ def test_messages_are_written_as_json() -> None:
 
 
 @given(st.binary(), st.integers(-(2**63), 2**63 - 1), st.booleans())
-def test_messages_survive_a_round_trip(key: bytes, lease: int, prev_kv: bool) -> None:
+def test_messages_are_unchanged_after_encoding_to_json_and_decoding(
+    key: bytes, lease: int, prev_kv: bool
+) -> None:
     request = rpc_pb2.PutRequest(key=key, lease=lease, prev_kv=prev_kv)
     assert decode(rpc_pb2.PutRequest, encode(request)) == request
 

@@ -69,7 +69,7 @@ async def test_watch_ends_with_its_websocket(tmp_path: Path) -> None:
                 await asyncio.sleep(0.01)
 
 
-async def test_flood_of_pings_ends_the_connection(tmp_path: Path) -> None:
+async def test_flood_of_websocket_pings_closes_the_connection(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         async with socket(member, "/v3/watch") as connection:
             await connection.send(CREATE)
@@ -81,7 +81,9 @@ async def test_flood_of_pings_ends_the_connection(tmp_path: Path) -> None:
         assert await watchers(member) == 0
 
 
-async def test_unary_call_over_a_websocket_is_one_message_each_way(tmp_path: Path) -> None:
+async def test_unary_call_over_a_websocket_sends_one_request_and_gets_one_response(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as member:
         async with socket(member, "/v3/kv/put") as connection:
             await connection.send(json.dumps({"key": b64(b"a"), "value": b64(b"b")}))
@@ -151,7 +153,9 @@ async def test_invalid_or_oversized_input_closes_the_websocket(tmp_path: Path) -
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 1009
 
 
-async def test_token_can_be_in_the_subprotocol_or_a_cookie(tmp_path: Path) -> None:
+async def test_websocket_accepts_the_auth_token_in_the_subprotocol_or_a_cookie(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as member:
         token = await enable_auth(member)
         for options in (

@@ -33,7 +33,7 @@ def test_yaml_that_json_cannot_express_is_refused(
         from_yaml(text)
 
 
-def test_yaml_keys_become_strings() -> None:
+def test_non_string_yaml_keys_are_converted_to_strings() -> None:
     assert from_yaml("9000: a\ntrue: b") == {"9000": "a", "true": "b"}
 
 
@@ -55,7 +55,7 @@ def test_truncated_protobuf_envelope_is_rejected() -> None:
         embedded(MAGIC + b"\n\x20")
 
 
-def test_map_value_with_another_wire_type_is_refused() -> None:
+def test_protobuf_map_value_with_the_wrong_wire_type_is_rejected() -> None:
     config_map = write_field(2, BYTES, b"\n\1k\x10\1")
     value = write_field(1, BYTES, b"\n\2v1\x12\tConfigMap") + write_field(2, BYTES, config_map)
     with pytest.raises(ObjectError, match="data: field 2 has the wire type 0"):

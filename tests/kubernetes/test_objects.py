@@ -139,6 +139,8 @@ def test_quantities_are_stored_in_canonical_form(text: str, stored: str) -> None
     "text", ["9" * 5000, "1e9999", "1e5000", "." + "1" * 5000 + "e4999"], ids=len
 )
 @pytest.mark.parametrize("read", [canonical, to_integer])
-def test_huge_quantities_are_refused(read: Callable[[str], object], text: str) -> None:
+def test_huge_kubernetes_resource_quantities_are_rejected(
+    read: Callable[[str], object], text: str
+) -> None:
     with pytest.raises(ObjectError, match="digits"):
         read(text)

@@ -15,7 +15,7 @@ def lessor() -> Lessor:
     return lessor
 
 
-def test_long_lease_has_a_checkpoint_every_interval(lessor: Lessor) -> None:  # C1
+def test_lease_with_a_long_ttl_is_checkpointed_once_per_interval(lessor: Lessor) -> None:  # C1
     lessor.grant(1, 1000, 0.0)
     lessor.grant(2, 300, 0.0)
     assert lessor.due_checkpoints(299.9, 1000) == []
@@ -32,7 +32,7 @@ def test_lease_gets_no_checkpoint_shortly_before_expiry(lessor: Lessor) -> None:
     assert lessor.due_checkpoints(600.0, 10) == []
 
 
-def test_renewed_and_revoked_leases_have_no_checkpoint(lessor: Lessor) -> None:  # C1
+def test_renewed_and_revoked_leases_are_not_checkpointed(lessor: Lessor) -> None:  # C1
     lessor.grant(1, 1000, 0.0)
     lessor.grant(2, 301, 0.0)
     assert lessor.renew(1, 300.0) == 1000
@@ -41,7 +41,7 @@ def test_renewed_and_revoked_leases_have_no_checkpoint(lessor: Lessor) -> None: 
     assert lessor.due_checkpoints(1001.0, 10) == [(1, 299)]
 
 
-def test_number_of_checkpoints_per_entry_is_limited(lessor: Lessor) -> None:  # C1
+def test_number_of_lease_checkpoints_per_raft_entry_is_limited(lessor: Lessor) -> None:  # C1
     for number in range(1500):
         lessor.grant(number + 1, 1000, 0.0)
     assert len(lessor.due_checkpoints(300.0, 1000)) == 1000

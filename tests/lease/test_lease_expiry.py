@@ -44,7 +44,7 @@ def test_expired_lease_is_never_renewed(lessor: Lessor) -> None:  # case 34, K4
     assert answered == [0]
 
 
-def test_loss_of_leadership_ends_a_renewals_wait_for_the_revocation_of_an_expired_lease(
+def test_renewal_of_an_expired_lease_stops_waiting_for_revocation_when_leadership_is_lost(
     lessor: Lessor,
 ) -> None:  # K4
     lessor.grant(5, 10, 0.0)
@@ -76,7 +76,7 @@ def test_lease_never_expires_before_its_deadline(lessor: Lessor) -> None:  # cas
     assert lessor.due(2.5, 10) == [200]
 
 
-def test_expired_leases_are_returned_in_order_and_in_limited_numbers(
+def test_expired_leases_are_returned_in_expiry_order_up_to_a_limit(
     lessor: Lessor,
 ) -> None:  # case 33, E1
     for number in range(2000):
@@ -156,7 +156,7 @@ def test_new_leader_restores_the_remaining_ttl_from_the_checkpoint(
     assert lessor.due(601.0, 10) == [1]
 
 
-def test_new_leader_spreads_the_expiry_of_many_leases(lessor: Lessor) -> None:  # P2
+def test_new_leader_staggers_the_expiry_times_of_many_leases(lessor: Lessor) -> None:  # P2
     for number in range(5000):
         lessor.grant(number + 1, 10, 0.0)
     lessor.demote()
@@ -174,7 +174,9 @@ def test_new_leader_spreads_the_expiry_of_many_leases(lessor: Lessor) -> None:  
     assert now < 10 + 5000 / 750 + 1.5
 
 
-def test_expiry_of_fewer_than_a_thousand_leases_is_not_spread(lessor: Lessor) -> None:  # P2
+def test_new_leader_does_not_stagger_the_expiry_of_fewer_than_a_thousand_leases(
+    lessor: Lessor,
+) -> None:  # P2
     for number in range(999):
         lessor.grant(number + 1, 10, 0.0)
     lessor.demote()
@@ -188,7 +190,7 @@ def test_new_leader_does_not_move_lease_deadlines_that_are_far_apart() -> None: 
     assert spread([], 750) == []
 
 
-def test_lease_deadlines_keep_their_order_when_a_new_leader_spreads_them() -> None:
+def test_lease_deadlines_keep_their_order_when_a_new_leader_staggers_them() -> None:
     times = sorted((float(i % 3), i) for i in range(6000))
     after = spread(times, 750)
     assert all(late >= early for (early, _), (late, _) in zip(times, after, strict=True))

@@ -30,7 +30,9 @@ def test_granting_an_existing_lease_id_fails(lessor: Lessor) -> None:  # case 3,
         lessor.grant(7, 10, 0.0)
 
 
-def test_too_large_ttl_is_reported_before_a_duplicate_id(lessor: Lessor) -> None:  # case 5, G3
+def test_lease_grant_reports_a_too_large_ttl_rather_than_a_duplicate_id(
+    lessor: Lessor,
+) -> None:  # case 5, G3
     assert lessor.grant(11, 9_000_000_000, 0.0) == 9_000_000_000
     for lease_id in (12, 11):
         with pytest.raises(LeaseTTLTooLarge):
@@ -42,13 +44,15 @@ def test_too_large_ttl_is_reported_before_a_duplicate_id(lessor: Lessor) -> None
     ("election_ticks", "heartbeat_seconds", "expected"),
     [(10, 0.1, 2), (20, 0.1, 3), (10, 0.5, 8), (5, 0.1, 1), (10, 0.01, 1), (7, 0.1, 1)],
 )
-def test_ttl_has_a_minimum(
+def test_lease_grant_raises_a_too_small_ttl_to_the_minimum(
     election_ticks: int, heartbeat_seconds: float, expected: int
 ) -> None:  # G4
     assert ttl_seconds_min(election_ticks, heartbeat_seconds) == expected
 
 
-def test_revocation_returns_the_keys_in_order(lessor: Lessor) -> None:  # case 14, V2
+def test_lease_revocation_returns_the_attached_keys_in_sorted_order(
+    lessor: Lessor,
+) -> None:  # case 14, V2
     lessor.grant(100, 60, 0.0)
     for key in (b"z", b"zz", b"b"):
         lessor.attach(100, key)
@@ -70,7 +74,9 @@ def test_key_cannot_be_attached_to_an_unknown_lease(lessor: Lessor) -> None:  # 
         lessor.attach(100, b"q")
 
 
-def test_key_is_only_attached_to_its_newest_lease(lessor: Lessor) -> None:  # cases 7, 9, 10, A2
+def test_key_moved_to_another_lease_is_listed_only_under_the_new_lease(
+    lessor: Lessor,
+) -> None:  # cases 7, 9, 10, A2
     lessor.grant(100, 60, 0.0)
     lessor.grant(101, 60, 0.0)
     assert lessor.keys(100) == []
@@ -89,7 +95,7 @@ def test_key_is_only_attached_to_its_newest_lease(lessor: Lessor) -> None:  # ca
     assert lessor.keys(101) == []
 
 
-def test_detaching_from_a_revoked_lease_changes_nothing(lessor: Lessor) -> None:  # V2
+def test_detaching_a_key_from_a_revoked_lease_changes_nothing(lessor: Lessor) -> None:  # V2
     lessor.grant(100, 60, 0.0)
     lessor.attach(100, b"a")
     for key in lessor.revoke(100):
@@ -120,7 +126,9 @@ def test_restore_loads_the_stored_leases(lessor: Lessor) -> None:  # P4, M2, cas
     assert again.keys(303) == [b"k"]
 
 
-def test_restoring_leases_stops_their_expiry_on_a_former_leader(lessor: Lessor) -> None:  # P4, P3
+def test_restoring_leases_from_storage_stops_lease_expiry_on_a_former_leader(
+    lessor: Lessor,
+) -> None:  # P4, P3
     lessor.grant(1, 2, 0.0)
     lessor.restore([(b"", lessor.record(1))])
     assert not lessor.is_primary

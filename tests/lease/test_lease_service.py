@@ -97,7 +97,7 @@ async def test_grant_returns_a_lease_or_rejects_a_duplicate_id_or_too_large_ttl(
     )
 
 
-async def test_ids_chosen_by_the_server_are_unique(served: Served) -> None:  # G2
+async def test_lease_ids_chosen_by_the_server_are_unique(served: Served) -> None:  # G2
     ids = {(await served.grant(0, 10)).ID for _ in range(5)}
     assert len(ids) == 5 and all(0 < lease_id < 2**63 for lease_id in ids)
     assert {request.ID for _, request in served.member.proposed} == ids
@@ -173,7 +173,7 @@ async def test_keep_alive_returns_the_ttl_or_zero_for_an_unknown_lease(
     assert await client.call.code() is grpc.StatusCode.OK
 
 
-async def test_keep_alive_moves_the_deadline(served: Served) -> None:  # K2
+async def test_keep_alive_extends_the_lease_deadline(served: Served) -> None:  # K2
     await served.grant(101, 60)
     client = served.keep_alive()
     served.member.clock.now += 59.0

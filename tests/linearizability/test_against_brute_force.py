@@ -77,7 +77,7 @@ def _alter(draw: st.DrawFn, answer: Any) -> None:
 
 @settings(max_examples=400, deadline=None, derandomize=True)
 @given(histories())
-def test_checker_agrees_with_brute_force(history: list[Operation]) -> None:
+def test_linearizability_checker_agrees_with_a_brute_force_search(history: list[Operation]) -> None:
     expected = is_explained(history)
     report = check(history)
     assert not report.is_undecided

@@ -81,7 +81,7 @@ def test_acknowledged_put_missing_from_the_log_is_reported_as_lost() -> None:
     assert "1 acknowledged puts were lost" in first_violation(evidence_of(recorder))
 
 
-def test_leases_that_contradict_responses_are_reported() -> None:
+def test_checker_reports_a_revoked_lease_that_exists_and_a_live_lease_that_is_missing() -> None:
     evidence = evidence_of(Recorder())
     evidence.lease_client.ended.add(1)
     evidence.lease_client.renewals.append(Renewal(2, sent=1.0, ttl_seconds=4))

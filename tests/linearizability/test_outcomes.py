@@ -18,7 +18,9 @@ from tests.support.outcomes import is_refusal
         ("UNAVAILABLE", "failed to connect to all addresses; last error: refused"),
     ],
 )
-def test_error_that_guarantees_no_effect_is_a_refusal(code: str, text: str) -> None:
+def test_error_that_guarantees_no_effect_is_classified_as_a_refused_request(
+    code: str, text: str
+) -> None:
     assert is_refusal(code, text)
 
 
@@ -33,5 +35,7 @@ def test_error_that_guarantees_no_effect_is_a_refusal(code: str, text: str) -> N
         ("CANCELLED", ""),
     ],
 )
-def test_error_that_may_have_had_an_effect_is_an_unknown_outcome(code: str, text: str) -> None:
+def test_error_after_which_the_request_may_be_applied_is_classified_as_unknown_outcome(
+    code: str, text: str
+) -> None:
     assert not is_refusal(code, text)

@@ -61,7 +61,7 @@ def assert_found(
             assert str(operation) in str(report)
 
 
-def test_valid_history_has_no_violation(recorder: Recorder) -> None:
+def test_checker_reports_no_violation_for_a_valid_history(recorder: Recorder) -> None:
     without_log, with_log = both(recorder)
     assert without_log.is_linearizable, str(without_log)
     assert with_log.is_linearizable, str(with_log)
@@ -111,7 +111,7 @@ def test_lost_acknowledged_write_is_reported(recorder: Recorder) -> None:
     assert str(lost) in str(report)
 
 
-def test_write_replaced_by_another_at_its_revision_is_reported(recorder: Recorder) -> None:
+def test_checker_reports_a_write_whose_revision_holds_a_different_write(recorder: Recorder) -> None:
     lost = recorder.call(put(b"c", b"1"))
     record = recorder.model.stored[-1]
     assert record.kv is not None
@@ -155,7 +155,9 @@ def test_read_that_returns_a_write_sent_after_it_is_reported(recorder: Recorder)
         recorder.history.remove(early)
 
 
-def test_write_of_unknown_outcome_read_before_it_was_sent_is_reported(recorder: Recorder) -> None:
+def test_checker_reports_an_unacknowledged_write_that_is_read_before_it_was_sent(
+    recorder: Recorder,
+) -> None:
     write = recorder.call(put(b"c", b"1"), is_acknowledged=False)
     read = recorder.call(get(b"c"))
     early = alter(recorder, read, invoked=write.invoked - 0.4, completed=write.invoked - 0.2)
@@ -177,7 +179,7 @@ def test_refused_write_that_was_applied_is_reported(recorder: Recorder) -> None:
 
 
 @pytest.mark.parametrize("happens", [True, False])
-def test_write_of_unknown_outcome_may_or_may_not_be_applied(
+def test_checker_accepts_an_unacknowledged_write_whether_or_not_it_was_applied(
     recorder: Recorder, happens: bool
 ) -> None:
     recorder.call(put(b"c", b"1"), is_acknowledged=False, happens=happens)
@@ -188,7 +190,7 @@ def test_write_of_unknown_outcome_may_or_may_not_be_applied(
         assert report.unknown_that_happened == happens
 
 
-def test_write_of_unknown_outcome_may_be_applied_late(recorder: Recorder) -> None:
+def test_checker_accepts_an_unacknowledged_write_that_is_applied_late(recorder: Recorder) -> None:
     unknown = put(b"c", b"1")
     recorder.call(unknown, is_acknowledged=False, happens=False)
     recorder.call(get(b"c"))
@@ -202,7 +204,7 @@ def test_write_of_unknown_outcome_may_be_applied_late(recorder: Recorder) -> Non
     assert not any(report.is_linearizable for report in both(recorder)), "once, not twice"
 
 
-def test_txn_branch_that_contradicts_the_state_is_reported(recorder: Recorder) -> None:
+def test_checker_reports_a_txn_that_took_the_wrong_branch(recorder: Recorder) -> None:
     failed = recorder.history[3]
     altered = alter(
         recorder, failed, response=answered(failed, lambda r: setattr(r, "succeeded", 1))
@@ -210,7 +212,7 @@ def test_txn_branch_that_contradicts_the_state_is_reported(recorder: Recorder) -
     assert_found(recorder, "replay", altered, recorder.history[2])
 
 
-def test_txn_of_unknown_outcome_is_identified_by_its_effect(recorder: Recorder) -> None:
+def test_checker_infers_which_of_two_unacknowledged_txns_was_applied(recorder: Recorder) -> None:
     """Both swaps fit the revision, but only one of them could succeed in that state."""
     recorder.call(swap(b"a", 2, b"x"), is_acknowledged=False, happens=False)
     recorder.call(swap(b"a", 4, b"y"), is_acknowledged=False)
@@ -227,7 +229,9 @@ def test_response_with_a_wrong_prev_kv_is_reported(recorder: Recorder) -> None:
     assert_found(recorder, "replay", alter(recorder, gone, response=wrong))
 
 
-def test_read_at_an_old_revision_is_checked_at_that_revision(recorder: Recorder) -> None:
+def test_checker_compares_a_historical_read_with_the_state_at_its_revision(
+    recorder: Recorder,
+) -> None:
     """A read at a revision returns that state, with the current revision in the header."""
     recorder.call(get(b"a", b"c", revision=3))
     assert all(report.is_linearizable for report in both(recorder))
@@ -243,7 +247,7 @@ def test_write_acknowledged_with_an_old_revision_is_reported(recorder: Recorder)
     assert_found(recorder, "order", late)
 
 
-def test_expired_lease_counts_as_a_revoke_of_unknown_outcome() -> None:
+def test_checker_treats_lease_expiry_as_a_revoke_that_may_happen_at_any_time() -> None:
     recorder = Recorder()
     recorder.model.leases.add(7)
     recorder.history.append(Operation("lessor", "", rpc.LeaseRevokeRequest(ID=7), 0.0))
@@ -257,7 +261,7 @@ def test_expired_lease_counts_as_a_revoke_of_unknown_outcome() -> None:
     assert not any(report.is_linearizable for report in both(recorder))
 
 
-def test_acknowledged_revoke_is_checked_at_its_own_revision() -> None:
+def test_checker_reports_a_lease_revoke_acknowledged_with_the_wrong_revision() -> None:
     recorder = Recorder()
     recorder.model.leases.add(7)
     recorder.call(put(b"a", b"1", lease=7))
@@ -272,7 +276,7 @@ def test_acknowledged_revoke_is_checked_at_its_own_revision() -> None:
     assert not any(report.is_linearizable for report in both(recorder))
 
 
-def test_history_can_start_from_an_existing_state(recorder: Recorder) -> None:
+def test_checker_accepts_a_history_that_starts_with_existing_keys(recorder: Recorder) -> None:
     start = Start(recorder.model.revision, list(recorder.model.state().values()))
     later = Recorder()
     later.model, later.now = recorder.model, recorder.now
@@ -290,7 +294,7 @@ def test_missing_revision_in_the_event_log_is_reported(recorder: Recorder) -> No
     assert "the log goes from revision 2 to 4" in str(report)
 
 
-def test_linearizability_check_is_undecided_at_its_step_limit() -> None:
+def test_linearizability_check_gives_no_verdict_when_it_reaches_its_step_limit() -> None:
     recorder = Recorder()
     for number in range(12):
         recorder.call(put(b"k%d" % number, b"1"), is_acknowledged=False)

@@ -42,7 +42,7 @@ def forms_of(cluster_version: str | None, other: str | None) -> EntryForms:
         ("3.7.0", "3.4.23", False),
     ],
 )
-def test_attributes_and_version_are_proposed_in_v2_format_if_a_member_may_run_etcd_3_4(
+def test_member_attributes_and_version_are_proposed_as_v2_requests_if_etcd_3_4_may_be_present(
     cluster_version: str | None, other: str | None, is_legacy: bool
 ) -> None:
     forms = forms_of(cluster_version, other)
@@ -93,7 +93,7 @@ def test_cluster_cannot_be_downgraded_to_version_3_4() -> None:
     assert (previous_minor("3.6.0"), previous_minor("3.5.0")) == ("3.5.0", "")
 
 
-def test_unknown_alarm_is_not_activated_if_it_would_stop_a_member() -> None:
+def test_alarm_of_unknown_type_is_rejected_if_an_etcd_3_5_member_would_crash_on_it() -> None:
     unknown = rpc_pb2.AlarmRequest.FromString(b"\x08\x01\x18\x09")
     with pytest.raises(errors.NotCapable):
         forms_of("3.5.0", "3.5.36").fit(Kind.ALARM, unknown)

@@ -59,7 +59,7 @@ async def test_pending_proposal_is_matched_to_its_raft_entry(leader: Proposer) -
     assert len(leader.proposals) == 1
 
 
-async def test_proposal_during_an_append_waits_for_the_next_batch(leader: Proposer) -> None:
+async def test_proposal_made_during_a_log_append_waits_for_the_next_batch(leader: Proposer) -> None:
     leader.propose()
     before = leader.node.last_index
     leader.proposals.give_to_raft(may_append=False)

@@ -67,7 +67,7 @@ def requests(harness: Harness) -> list[bytes]:
     return [m.entries[0].data for m in messages if m.type is MessageType.READ_INDEX]
 
 
-async def test_resent_read_index_request_is_confirmed_by_the_response_to_the_first(
+async def test_read_index_round_accepts_the_first_response_after_its_request_was_resent(
     harness: Harness,
 ) -> None:
     harness.node.step(Message(MessageType.HEARTBEAT, 1, 2, harness.node.term + 1))
@@ -121,7 +121,7 @@ async def test_expired_read_index_round_ignores_a_late_response(harness: Harness
     assert len(in_round) == 1
 
 
-async def test_sole_voter_serves_linearizable_reads_at_once(harness: Harness) -> None:
+async def test_sole_voter_serves_linearizable_reads_without_waiting(harness: Harness) -> None:
     harness.reads.is_immediate = True
     assert harness.reads.read(Recorder(), lambda: b"read") == b"read"
     await harness.reads.readable()

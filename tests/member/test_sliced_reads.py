@@ -88,7 +88,7 @@ def test_short_reads_do_not_keep_long_ones_waiting() -> None:
     assert not reads.is_full
 
 
-def test_reads_waiting_for_the_disk_count_towards_the_limit_of_long_reads() -> None:
+def test_reads_waiting_for_the_disk_count_towards_the_limit_on_concurrent_long_reads() -> None:
     # All running reads may be waiting for the disk while further reads wait for them.
     loop = ManualLoop()
     answered: list[str] = []
@@ -113,7 +113,7 @@ def test_reads_waiting_for_the_disk_count_towards_the_limit_of_long_reads() -> N
     assert len(answered) == LONG_READS_MAX + 1
 
 
-def test_new_long_read_does_not_overtake_one_that_waits() -> None:
+def test_new_long_read_does_not_start_before_a_long_read_that_is_already_waiting() -> None:
     loop = ManualLoop()
     answered: list[str] = []
     reads = reads_on(loop, is_active=False)

@@ -36,7 +36,7 @@ def test_member_with_invalid_unicode_can_be_stored() -> None:
 
 
 @pytest.mark.parametrize("record", [b"1", b'{"voters":["a"]}', b'{"voters":[-1]}'])
-def test_configuration_json_with_wrong_types_is_refused(record: bytes) -> None:
+def test_conf_state_json_with_wrong_types_is_rejected(record: bytes) -> None:
     with pytest.raises(ValueError, match="JSON"):
         decode_conf_state(record)
 

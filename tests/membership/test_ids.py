@@ -41,7 +41,7 @@ def test_id_of_an_added_member_depends_on_the_time() -> None:
     assert member_id(urls, "", 1700000000) != member_id(urls, "", 1700000001)
 
 
-def test_request_ids_keep_the_members_prefix_and_are_unique() -> None:
+def test_request_ids_are_unique_and_start_with_the_prefix_of_their_member() -> None:
     """The 300 IDs overflow the 8-bit counter (spec/raft-wire.md §3, test case 9)."""
     ids = RequestIds(0x58D52BB3814A8973, 1_700_000_000_000)
     generated = [ids.next() for _ in range(300)]

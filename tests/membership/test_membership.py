@@ -76,7 +76,7 @@ def test_promotion_and_update_keep_the_other_member_fields() -> None:
     assert changed.name == "a"
 
 
-def test_attributes_of_an_unknown_member_are_ignored() -> None:
+def test_publishing_attributes_for_an_unknown_member_changes_nothing() -> None:
     assert not membership_of(A).set_attributes(0x99, "x", [])
 
 
@@ -94,13 +94,13 @@ def test_conf_change_context_of_etcd_is_re_encoded_identically(context: bytes) -
     assert encode_conf_context(member, is_promote=is_promote, peer_urls=urls) == context
 
 
-def test_member_id_keeps_all_digits() -> None:
+def test_64_bit_member_id_is_decoded_from_json_without_rounding() -> None:
     """A 64-bit ID must not be rounded like a float (spec/raft-wire.md test case 10)."""
     member, _ = decode_conf_context(b'{"ID":17044188138381922251,"PeerURLs":["http://a:1"]}')
     assert member.id == 17044188138381922251
 
 
-def test_html_characters_are_escaped_as_in_go() -> None:
+def test_member_json_escapes_html_characters_as_go_does() -> None:
     """`<`, `>` and `&` become Unicode escapes (spec/raft-wire.md test case 11)."""
     member = Member(1, ("http://a:1/?x=1&y=<2>",))
     context = encode_conf_context(member)
@@ -122,7 +122,7 @@ def test_v2_store_snapshot_contains_every_member() -> None:
     assert zero["version"]["Value"] == "3.5.0"
 
 
-def test_release_older_than_the_cluster_version_is_refused() -> None:
+def test_server_version_older_than_the_cluster_version_is_rejected() -> None:
     tables = MemoryBackend()
     membership = Membership(tables)
     membership.set_version("3.7.0")

@@ -34,7 +34,7 @@ def test_sole_member_can_always_add_members() -> None:
         (voters(5), {1, 2, 3}, errors.Unhealthy),
     ],
 )
-def test_adding_a_voter_needs_a_started_and_connected_quorum(
+def test_adding_a_voter_requires_a_quorum_of_started_and_connected_members(
     members: list[Member], connected: set[int], error: type[errors.RequestError] | None
 ) -> None:
     if error is None:
@@ -44,7 +44,7 @@ def test_adding_a_voter_needs_a_started_and_connected_quorum(
             check_add(members, False, connected)
 
 
-def test_adding_a_learner_only_checks_connections() -> None:
+def test_adding_a_learner_requires_only_that_the_members_are_connected() -> None:
     check_add(voters(4, unstarted=1), True, {1, 2, 3})
     with pytest.raises(errors.Unhealthy):
         check_add(voters(3), True, {1})
@@ -73,7 +73,7 @@ def test_promoting_a_learner_needs_enough_started_voters() -> None:
         check_promote(voters(4, unstarted=3))
 
 
-def test_learner_with_nine_tenths_of_the_log_can_be_promoted() -> None:
+def test_learner_can_be_promoted_once_it_has_90_percent_of_the_leaders_log() -> None:
     """Learner with nine tenths of the log can be promoted (spec/cluster.md case 11 and §3.4)."""
     assert is_in_sync(90, 100)
     assert not is_in_sync(89, 100)

@@ -111,7 +111,7 @@ def test_log_file_that_cannot_be_renamed_keeps_growing(tmp_path: Path) -> None:
     sink.close()
 
 
-def test_log_rotation_flags_are_used(tmp_path: Path) -> None:
+def test_log_rotation_follows_its_command_line_flags(tmp_path: Path) -> None:
     path = tmp_path / "etcd.log"
     path.write_bytes(b"x" * (1 << 20))
     config = '{"maxsize": 1, "maxage": 3, "maxbackups": 2, "localtime": false, "compress": true}'

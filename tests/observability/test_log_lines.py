@@ -66,7 +66,7 @@ def test_errors_are_logged_with_a_stack_trace() -> None:
     assert handled["stacktrace"].startswith(f"{here}.<locals>.fail\n\t")
 
 
-def test_line_breaks_are_escaped() -> None:
+def test_line_breaks_in_log_messages_are_escaped() -> None:
     assert json_line(Level.WARN, "t", "c", "a\nb", {}).count("\n") == 1
     assert console_line(Level.WARN, "t", "c", "a\nb", {"k": "x\ny"}).count("\n") == 1
 
@@ -78,7 +78,7 @@ def test_console_format_separates_fields_by_tabs() -> None:
     assert console_line(Level.ERROR, "ts", "c", "msg", {}) == "ts\terror\tc\tmsg\n"
 
 
-def test_lower_log_levels_are_not_logged() -> None:
+def test_messages_below_the_configured_log_level_are_dropped() -> None:
     lines = Lines()
     log = Logger((lines,), Level.WARN)
     log.debug("d")
@@ -113,7 +113,7 @@ def test_log_lines_are_not_buffered() -> None:
     os.close(writing)
 
 
-def test_journal_sink_sends_the_journals_format(tmp_path: Path) -> None:
+def test_journal_sink_writes_log_entries_in_the_systemd_journal_format(tmp_path: Path) -> None:
     address = str(tmp_path / "journal")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
         journal.bind(address)
@@ -124,7 +124,7 @@ def test_journal_sink_sends_the_journals_format(tmp_path: Path) -> None:
     assert data.endswith(b"MESSAGE\n" + (4).to_bytes(8, "little") + b"line\n")
 
 
-def test_missing_journal_is_ignored(tmp_path: Path) -> None:
+def test_logging_continues_if_the_systemd_journal_is_missing(tmp_path: Path) -> None:
     sink = JournalSink(str(tmp_path / "none"))
     sink.write("line\n")
     sink.close()

@@ -44,7 +44,7 @@ def work() -> Work:
     return Work()
 
 
-def test_jobs_of_one_queue_share_its_time_budget_round_robin(work: Work) -> None:
+def test_jobs_of_one_queue_take_turns_within_the_time_budget_of_the_queue(work: Work) -> None:
     for name in "abcde":
         work.job(work.scheduler.requests, name, 0.6 * SLICE_SECONDS_MAX).wake()
     assert work.iterations(4) == ["ab", "cd", "ea", "bc"]
@@ -58,7 +58,9 @@ def test_full_queue_does_not_starve_the_other_queues(work: Work) -> None:
     assert work.iterations(3) == ["aAM", "bAM", "cAM"]
 
 
-def test_job_gets_one_step_per_iteration_until_it_is_done(work: Work) -> None:
+def test_scheduler_runs_one_step_of_a_job_per_event_loop_iteration_until_it_is_done(
+    work: Work,
+) -> None:
     job = work.job(work.scheduler.maintenance, "a", steps=2)
     job.wake()
     job.wake()
@@ -84,7 +86,9 @@ def test_stopped_scheduler_ends_background_jobs_but_still_runs_other_callbacks(w
     assert work.steps == ["b"]
 
 
-def test_wal_thread_and_priority_work_run_before_each_queue_is_served(work: Work) -> None:
+def test_scheduler_yields_the_gil_and_runs_priority_work_before_serving_each_queue(
+    work: Work,
+) -> None:
     work.loop = ManualLoop(yield_gil=lambda: work.steps.append("W"))
     queue = WorkQueue(work.loop.scheduler, STEP_SECONDS, lambda: work.steps.append("P"))
     work.job(queue, "a", steps=2).wake()
@@ -101,7 +105,9 @@ def test_time_budget_for_unqueued_work_resets_in_every_event_loop_iteration() ->
     assert not queue.is_over and not queue.check_clock()
 
 
-async def test_coroutines_share_the_time_budget_and_cancelled_ones_use_none() -> None:
+async def test_coroutines_share_one_time_budget_and_cancelled_coroutines_consume_none_of_it() -> (
+    None
+):
     turns: list[str] = []
     scheduler = Scheduler(asyncio.get_running_loop(), lambda: 0.0, lambda: turns.append(""))
     by_turn: dict[int, str] = {}

@@ -134,7 +134,9 @@ def test_follower_allowed_to_commit_early_commits_an_entry_after_writing_it(pair
     assert pair.leader.committed == index
 
 
-def test_follower_allowed_to_commit_early_commits_a_written_entry_at_once(pair: Pair) -> None:
+def test_follower_commits_an_already_written_entry_as_soon_as_early_commit_is_allowed(
+    pair: Pair,
+) -> None:
     index = pair.put()
     pair.deliver(OTHER)
     pair.write(pair.other)
@@ -305,7 +307,7 @@ def test_empty_append_with_an_unknown_context_commits_nothing_early(pair: Pair) 
 
 
 @pytest.mark.parametrize("supports_early_commit", [True, False])
-def test_forwarded_proposal_announces_that_the_follower_can_commit_early(
+def test_follower_announces_its_early_commit_support_in_forwarded_proposals(
     supports_early_commit: bool,
 ) -> None:
     other = node(

@@ -82,7 +82,7 @@ def test_raft_cluster_with_random_faults_stays_safe_and_makes_progress(profile: 
     assert early_commit_hints > SEEDS * 2 or EARLY_COMMITS not in profile
 
 
-def test_same_seed_gives_the_same_run() -> None:
+def test_raft_simulation_with_the_same_seed_produces_the_same_run() -> None:
     first, second = run("storms", 7), run("storms", 7)
     assert first.checker.chain == second.checker.chain
     assert first.checker.leaders == second.checker.leaders

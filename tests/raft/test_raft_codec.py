@@ -137,7 +137,7 @@ def test_conf_state_is_decoded_from_packed_and_unpacked_fields() -> None:
     assert encode_conf_state(CONF_STATE).hex() == "0801080210032800"
 
 
-def test_joint_conf_state_survives_a_round_trip() -> None:
+def test_joint_conf_state_is_unchanged_after_encoding_and_decoding() -> None:
     state = ConfState((1, 2), (3,), (1, 4), (4,), True)
     assert decode_conf_state(encode_conf_state(state)) == state
 
@@ -188,7 +188,7 @@ def test_remove_node_encoding_matches_the_test_vector() -> None:
     assert codec.encode_conf_change(change) == body
 
 
-def test_conf_change_v2_survives_a_round_trip() -> None:
+def test_conf_change_v2_is_unchanged_after_encoding_and_decoding() -> None:
     change = ConfChangeV2(
         (
             ConfChangeSingle(ConfChangeType.ADD_NODE, 4),
@@ -226,7 +226,7 @@ def test_malformed_message_is_refused() -> None:
         codec.decode_conf_change(Entry(1, 1, EntryType.CONF_CHANGE, b"\x22\x05abc"))
 
 
-def test_message_with_pre_encoded_entries_has_the_same_bytes() -> None:
+def test_message_encodes_to_the_same_bytes_whether_or_not_its_entries_are_pre_encoded() -> None:
     entries = encode_entries(APPEND.entries)
     assert codec.encode_message(APPEND, entries) == codec.encode_message(APPEND)
 
@@ -257,11 +257,11 @@ messages = st.builds(
 
 
 @given(messages)
-def test_messages_survive_a_round_trip(message: Message) -> None:
+def test_raft_messages_are_unchanged_after_encoding_and_decoding(message: Message) -> None:
     assert codec.decode_message(codec.encode_message(message)) == message
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_only_raise_malformed_message(body: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_no_error_other_than_malformed_message(body: bytes) -> None:
     with suppress(codec.MalformedMessage):
         codec.decode_message(body)

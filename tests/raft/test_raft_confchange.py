@@ -48,7 +48,7 @@ THREE = conf("1 2 3")
         (conf(), "add(1)", conf("1")),
     ],
 )
-def test_change_of_one_member_gives_the_expected_configuration(
+def test_adding_or_removing_one_member_produces_the_expected_configuration(
     before: Configuration, change: str, after: Configuration
 ) -> None:
     assert changed(before, change) == after
@@ -85,7 +85,7 @@ def test_multiple_or_explicit_changes_enter_a_joint_configuration(
     assert changed(before, change) == after
 
 
-def test_leaving_a_joint_configuration_demotes_the_planned_learners() -> None:
+def test_leaving_a_joint_configuration_turns_the_voters_marked_for_demotion_into_learners() -> None:
     assert changed(THREE, "learner(3)+add(4)", "leave") == conf("1 2 4", "3")
 
 
@@ -130,7 +130,9 @@ def test_adding_two_voters_at_once_needs_a_joint_configuration() -> None:
         ConfState((1, 2, 4), (5,), (1, 2, 3), (3,), True),
     ],
 )
-def test_conf_state_survives_a_round_trip(state: ConfState) -> None:
+def test_configuration_is_unchanged_after_conversion_to_a_conf_state_and_back(
+    state: ConfState,
+) -> None:
     assert confchange.restore(state).conf_state() == state
 
 
@@ -164,7 +166,7 @@ class TestTracker:
         assert tracker.progress[4].next == 1
         assert tracker.progress[4].is_learner
 
-    def test_remaining_members_keep_their_progress(self) -> None:
+    def test_conf_change_keeps_the_replication_progress_of_the_remaining_members(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1 2", "3"), 7)
         known = tracker.progress[3]
@@ -198,7 +200,7 @@ class TestTracker:
         tracker.record_vote(2, True)
         assert tracker.votes == {2: False}
 
-    def test_quorum_check_ignores_learners_and_resets_activity(self) -> None:
+    def test_quorum_check_ignores_learners_and_clears_the_recently_active_flags(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1 2 3", "4 5"), 1)
         tracker.take_quorum_active(1)

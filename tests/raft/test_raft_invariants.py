@@ -41,7 +41,7 @@ def test_failed_invariant_check_formats_its_error_message() -> None:
         (HardState(2, 1, 3), HardState(2, 0, 3)),
     ],
 )
-def test_lower_term_lower_commit_or_changed_vote_is_a_violation(
+def test_hard_state_with_a_lower_term_lower_commit_or_changed_vote_violates_an_invariant(
     before: HardState, after: HardState
 ) -> None:
     with pytest.raises(InvariantViolation):
@@ -56,7 +56,7 @@ def test_lower_term_lower_commit_or_changed_vote_is_a_violation(
         (HardState(2, 1, 3), HardState(2, 1, 3)),
     ],
 )
-def test_higher_term_higher_commit_or_first_vote_is_valid(
+def test_hard_state_with_a_higher_term_higher_commit_or_first_vote_is_valid(
     before: HardState, after: HardState
 ) -> None:
     check_hard_state(before, after)
@@ -96,7 +96,7 @@ def _candidate_that_voted_otherwise(broken: Raft) -> None:
 @pytest.mark.parametrize(
     "corrupt", [_leader_of_another, _candidate_that_follows, _candidate_that_voted_otherwise]
 )
-def test_role_that_contradicts_leader_or_vote_is_a_violation(
+def test_raft_role_that_contradicts_the_known_leader_or_vote_violates_an_invariant(
     corrupt: Callable[[Raft], None],
 ) -> None:
     broken = raft()

@@ -40,14 +40,14 @@ def terms(log: RaftLog) -> list[int]:
 
 
 class TestStorage:
-    def test_term_is_known_from_the_snapshot_index_to_the_last_entry(self) -> None:
+    def test_log_returns_the_term_of_every_index_from_the_snapshot_to_the_last_entry(self) -> None:
         storage = log(2, 3, snapshot=5).storage
         assert [storage.term(index) for index in range(4, 9)] == [None, 1, 2, 3, None]
 
     def test_index_0_has_term_0(self) -> None:
         assert MemoryStorage().term(0) == 0
 
-    def test_compaction_keeps_the_term_before_the_first_entry(self) -> None:
+    def test_log_compaction_keeps_the_term_of_the_last_compacted_entry(self) -> None:
         storage = log(2, 3, 4).storage
         storage.create_snapshot(2, CONF)
         storage.compact(2)
@@ -58,7 +58,7 @@ class TestStorage:
         storage.compact(1)
         assert storage.first_index == 3
 
-    def test_snapshot_can_be_repeated_at_the_same_index(self) -> None:
+    def test_snapshot_can_be_created_twice_at_the_same_index(self) -> None:
         storage = log(2, 3, 4).storage
         storage.create_snapshot(2, CONF)
         storage.compact(2)
@@ -129,11 +129,11 @@ class TestMerge:
         assert terms(merged) == result
         assert merged.last_index == len(result)
 
-    def test_conflict_at_or_below_commit_is_fatal(self) -> None:
+    def test_conflicting_entry_at_or_below_the_commit_index_is_fatal(self) -> None:
         with pytest.raises(InvariantViolation, match="conflicts"):
             log(1, 1, commit=2).merge(1, entries(2, first=2))
 
-    def test_entry_matches_by_index_and_term(self) -> None:
+    def test_entry_matches_the_log_only_if_both_index_and_term_are_equal(self) -> None:
         assert log(1, 2).matches(2, 2)
         assert log().matches(0, 0)
         assert not log(1, 2).matches(2, 1)
@@ -144,7 +144,7 @@ class TestConflictSearch:
     @pytest.mark.parametrize(
         ("index", "term", "found"), [(9, 6, 9), (8, 3, 3), (8, 2, 1), (9, 0, 0), (5, 4, 5)]
     )
-    def test_conflict_search_finds_the_last_index_up_to_a_term(
+    def test_conflict_search_returns_the_last_index_whose_term_is_at_most_the_given_term(
         self, index: int, term: int, found: int
     ) -> None:
         """The log is that of scenario S07 in spec/raft.md §11."""
@@ -161,7 +161,7 @@ class TestUpToDate:
         ("index", "term", "is_up_to_date"),
         [(2, 2, True), (3, 2, True), (1, 2, False), (9, 1, False), (1, 3, True)],
     )
-    def test_log_with_the_higher_last_term_or_more_entries_is_newer(
+    def test_log_with_the_higher_last_term_or_more_entries_is_more_up_to_date(
         self, index: int, term: int, is_up_to_date: bool
     ) -> None:
         """Logs are compared by term, then by length (thesis §3.6.1)."""
@@ -204,7 +204,7 @@ class TestCommitAndApply:
         applying = log(1, 1, 1, commit=3)
         assert [len(applying.take_committed(1)) for _ in range(4)] == [1, 1, 1, 0]
 
-    def test_applying_an_entry_that_the_log_has_not_handed_out_is_fatal(self) -> None:
+    def test_reporting_an_entry_as_applied_before_the_log_returned_it_is_fatal(self) -> None:
         applying = log(1, 1, commit=2)
         with pytest.raises(InvariantViolation, match="handed out"):
             applying.applied_to(1)
@@ -213,7 +213,7 @@ class TestCommitAndApply:
         with pytest.raises(InvariantViolation, match="handed out"):
             applying.applied_to(1)
 
-    def test_conf_change_counts_as_unapplied_once_it_is_committed(self) -> None:
+    def test_log_reports_an_unapplied_conf_change_only_after_it_is_committed(self) -> None:
         waiting = log(1, 1, commit=1)
         waiting.append([Entry(3, 1, EntryType.CONF_CHANGE, b"")])
         assert not waiting.has_unapplied_conf_change()
@@ -222,7 +222,7 @@ class TestCommitAndApply:
 
 
 class TestPendingWrites:
-    def test_several_writes_can_be_in_progress_and_finish_in_order(self) -> None:
+    def test_several_disk_writes_can_be_in_progress_and_finish_in_order(self) -> None:
         writing = log()
         for number in (1, 2, 3):
             writing.append(entries(1, first=number))
@@ -236,7 +236,9 @@ class TestPendingWrites:
         writing.persisted_up_to(3)
         assert (writing.persisted, writing.last_pending_write) == (3, 0)
 
-    def test_write_that_finishes_after_a_truncation_does_not_persist_new_entries(self) -> None:
+    def test_disk_write_finishing_after_a_truncation_does_not_mark_new_entries_as_persisted(
+        self,
+    ) -> None:
         replaced = log(1)
         replaced.append(entries(2, 2, first=2))
         replaced.take_unpersisted()
@@ -249,7 +251,7 @@ class TestPendingWrites:
         replaced.persisted_up_to(2)
         assert replaced.persisted == 2
 
-    def test_write_that_finishes_after_a_truncation_does_not_persist_an_identical_entry(
+    def test_disk_write_finishing_after_a_truncation_does_not_mark_an_identical_entry_persisted(
         self,
     ) -> None:
         """Entry 2 is written with term 2, then 3, then 2 again. Only the third write counts."""
@@ -266,7 +268,9 @@ class TestPendingWrites:
 
 
 class TestRestore:
-    def test_snapshot_replaces_the_log_and_waits_for_installation(self) -> None:
+    def test_received_snapshot_replaces_the_log_and_stays_pending_until_it_is_installed(
+        self,
+    ) -> None:
         """No entry is applied until the snapshot is installed (spec/raft.md §6.4)."""
         restored = log(1, 1, 1, commit=2, applied=2)
         snapshot = Snapshot(9, 4, CONF)

@@ -178,7 +178,9 @@ def test_entry_of_an_old_term_on_a_majority_is_not_committed() -> None:
     assert cluster.members[5].applied >= 7
 
 
-def test_checker_finds_committed_entry_of_an_old_term(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_safety_checker_detects_a_leader_that_commits_an_old_term_entry_by_counting_replicas(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     raft_mutants.commits_an_entry_of_an_old_term(monkeypatch)
     with pytest.raises(SafetyViolation, match="lacks committed 7:2"):
         figure_3_8(faultless_cluster(5, append_bytes_max=1))
@@ -208,7 +210,9 @@ def test_member_does_not_vote_again_after_a_restart() -> None:
     assert not cluster.members[2].node.is_leader
 
 
-def test_checker_finds_vote_lost_in_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_safety_checker_detects_a_member_that_forgets_its_vote_in_a_crash(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     start = SimMember.start
 
     def without_vote(self: SimMember) -> None:
@@ -243,13 +247,15 @@ def leader_loses_its_write(cluster: Cluster) -> None:
     cluster.check_member(three)
 
 
-def test_raft_stays_safe_if_the_leader_loses_an_entry_that_it_sent_but_did_not_write() -> None:
+def test_raft_stays_safe_if_the_leader_crashes_after_sending_an_entry_but_before_writing_it() -> (
+    None
+):
     """A leader sends entries while it writes them, and counts them when written (thesis
     §10.2.1)."""
     leader_loses_its_write(faultless_cluster(3))
 
 
-def test_checker_finds_entries_counted_before_they_are_on_the_leaders_disk(
+def test_safety_checker_detects_a_leader_that_counts_its_unwritten_entries_toward_a_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     append_datas = replication.append_datas
@@ -311,13 +317,15 @@ def test_replaced_leader_serves_no_reads() -> None:
         assert cluster.checker.reads_served == (1 if size == 3 else 0)
 
 
-def test_checker_finds_a_reused_read_id(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_safety_checker_detects_a_reused_read_id(monkeypatch: pytest.MonkeyPatch) -> None:
     raft_mutants.reuses_the_id_of_a_read(monkeypatch)
     with pytest.raises(SafetyViolation, match="serves a read"):
         read_with_a_late_heartbeat_response(faultless_cluster(3))
 
 
-def test_checker_finds_read_without_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_safety_checker_detects_a_read_served_without_a_quorum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def confirm(self: ReadOnly, configuration: Configuration, self_id: int) -> list[PendingRead]:
         reads, self._pending = list(self._pending), type(self._pending)()
         return reads
@@ -351,7 +359,9 @@ def test_learners_do_not_count_for_a_commit() -> None:
     assert cluster.members[4].node.last_index > cluster.members[4].node.committed
 
 
-def test_checker_finds_commit_that_counts_learners(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_safety_checker_detects_a_commit_that_counts_learners_toward_the_quorum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def committed_index(self: ProgressTracker) -> int:
         return joint_index(self.configuration.members, (), lambda m: self.progress[m].match)
 
@@ -392,7 +402,9 @@ def test_second_conf_change_is_ignored_until_the_first_is_applied() -> None:
     assert 5 not in cluster.members[1].conf_state.voters
 
 
-def test_checker_finds_two_conf_changes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_safety_checker_detects_two_concurrent_conf_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     raft_mutants.accepts_two_conf_changes_at_once(monkeypatch)
     with pytest.raises(SafetyViolation, match="lacks committed"):
         two_changes_at_once(faultless_cluster(5, voters=3))
@@ -423,7 +435,7 @@ def test_new_leader_commits_entries_of_its_predecessor() -> None:
     assert three.applied == three.node.last_index
 
 
-def test_leader_without_an_empty_entry_does_not_commit_older_ones(
+def test_leader_that_omits_its_initial_empty_entry_leaves_entries_of_earlier_terms_unapplied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     raft_mutants.starts_a_term_without_an_empty_entry(monkeypatch)

@@ -120,7 +120,7 @@ class TestElections:
             "to 2: Vote term 3 last 1:1",
         ]
 
-    def test_vote_is_counted_once(self) -> None:
+    def test_repeated_vote_from_one_member_is_counted_once(self) -> None:
         five = "voters 1,2,3,4,5 log 1:1 commit 1 term 1 prevote off"
         again = ("2 to 1: VoteResponse term 2", "2 to 1: VoteResponse term 2")
         assert after("1 timeout", *again, member=five) == ["nothing"]
@@ -210,7 +210,7 @@ class TestReplication:
             "disk 3:2=a",
         ]
 
-    def test_entry_is_committed_when_a_majority_has_it(self) -> None:
+    def test_entry_is_committed_when_a_majority_has_stored_it(self) -> None:
         output = leader("1 propose a", "3 to 1: AppendResponse term 2 index 3")
         assert output[-2:] == ["commit 3", "apply 3:2=a"]
 
@@ -224,7 +224,7 @@ class TestReplication:
         output = after(append, "2 to 1: Append term 1 prev 4:1 [] commit 3")
         assert output[:2] == ["commit 3", "apply 2:1=a 3:1=b"]
 
-    def test_append_must_match_the_previous_entry(self) -> None:
+    def test_follower_rejects_an_append_whose_previous_entry_does_not_match_its_log(self) -> None:
         assert after("2 to 1: Append term 1 prev 2:1 [3:1] commit 1") == [
             "follower of term 1, leader 2",
             "to 2: AppendResponse term 1 reject 2 hint 1:1",
@@ -254,7 +254,7 @@ class TestReplication:
         ],
         ids="abcdef",
     )
-    def test_leader_repairs_differing_logs(self, log: str) -> None:
+    def test_leader_repairs_follower_logs_that_differ_from_its_own(self, log: str) -> None:
         """The logs are those of figure 3.6 of the thesis."""
         script = Script()
         ours = "1:1 2:1 3:1 4:4 5:4 6:5 7:5 8:6 9:6 10:6"
@@ -281,7 +281,7 @@ class TestSafety:
         ("last", "is_granted"),
         [("3:2", True), ("4:2", True), ("2:2", False), ("9:1", False), ("1:3", True)],
     )
-    def test_vote_is_only_granted_if_the_log_has_all_committed_entries(
+    def test_vote_is_granted_only_if_the_candidates_log_is_up_to_date(
         self, last: str, is_granted: bool
     ) -> None:
         voter = "voters 1,2,3 log 1:1 2:2 3:2 commit 1 term 3"
@@ -332,7 +332,7 @@ class TestTransfer:
 class TestMembership:
     """Membership changes (thesis chapter 4)."""
 
-    def test_only_one_configuration_change_is_pending(self) -> None:
+    def test_only_one_configuration_change_can_be_pending_at_a_time(self) -> None:
         """Only one configuration change is pending (thesis §4.1)."""
         assert leader("1 conf add(4)", "1 conf add(5)")[-1] == "disk 4:2"
 
@@ -349,12 +349,16 @@ class TestMembership:
         output = after(*ELECT, "4 to 1: AppendResponse term 2 index 2", member=learner)
         assert not [line for line in output if line.startswith("commit")]
 
-    def test_removed_member_does_not_disturb_members_with_a_leader(self) -> None:
+    def test_vote_request_of_a_removed_member_is_ignored_by_members_that_have_a_leader(
+        self,
+    ) -> None:
         """Removed member does not disturb members with a leader (thesis §4.2.3)."""
         heartbeat = "2 to 1: Heartbeat term 1 commit 1"
         assert after(heartbeat, "3 to 1: Vote term 5 last 9:9", member=THREE) == ["nothing"]
 
-    def test_removed_member_disturbs_members_that_have_lost_their_leader(self) -> None:
+    def test_vote_request_of_a_removed_member_is_granted_by_a_member_that_lost_its_leader(
+        self,
+    ) -> None:
         learner = THREE.replace("voters 1,2,3", "voters 2,3 learners 1")
         heartbeat = "2 to 1: Heartbeat term 1 commit 1"
         request = "3 to 1: Vote term 5 last 9:9"
@@ -373,7 +377,7 @@ class TestMembership:
 class TestReads:
     """Linearizable reads (thesis §6.4)."""
 
-    def test_read_needs_heartbeat_responses_from_a_majority(self) -> None:
+    def test_linearizable_read_needs_heartbeat_responses_from_a_majority(self) -> None:
         assert leader("1 read r") == [
             "to 2: Heartbeat term 2 commit 2 ctx #1",
             "to 3: Heartbeat term 2 commit 2 ctx #1",
@@ -467,7 +471,9 @@ class TestPreVote:
             "candidate of term 6, leader 0"
         )
 
-    def test_votes_and_pre_votes_do_not_count_for_each_other(self) -> None:
+    def test_pre_vote_responses_do_not_count_as_votes_and_votes_do_not_count_as_pre_votes(
+        self,
+    ) -> None:
         won = ("1 timeout", "2 to 1: PreVoteResponse term 2")
         assert after(*won, "3 to 1: PreVoteResponse term 2", member=THREE) == ["nothing"]
         assert after("1 timeout", "3 to 1: VoteResponse term 1", member=THREE) == ["nothing"]
@@ -517,7 +523,7 @@ class TestDisk:
         assert after("1 disk holds", request) == ["nothing"]
         assert after("1 disk holds", request, "1 disk works")[-1] == "to 2: VoteResponse term 2"
 
-    def test_appends_are_pipelined(self) -> None:
+    def test_leader_sends_further_appends_without_waiting_for_acknowledgements(self) -> None:
         """Appends are pipelined (thesis §10.2.2)."""
         assert leader("1 propose a", "1 propose b")[0] == (
             "to 2: Append term 2 prev 3:2 [4:2=b] commit 2"

@@ -36,11 +36,11 @@ NOTHING = Ready(
 )
 
 
-def test_empty_ready_has_no_steps() -> None:
+def test_empty_raft_ready_produces_no_processing_steps() -> None:
     assert plan_ready(NOTHING) == []
 
 
-def test_ready_is_processed_in_the_order_send_append_apply_reads_responses() -> None:
+def test_raft_ready_is_planned_as_send_then_append_then_apply_then_reads_then_responses() -> None:
     state, read = HardState(2, 0, 4), ReadState(4, b"r")
     ready = NOTHING._replace(
         hard_state=state,
@@ -61,7 +61,7 @@ def test_ready_is_processed_in_the_order_send_append_apply_reads_responses() -> 
     ]
 
 
-def test_snapshot_is_saved_before_the_log_and_installed_after_it_is_on_disk() -> None:
+def test_received_snapshot_is_saved_before_the_wal_write_and_installed_after_it() -> None:
     snapshot = Snapshot(9, 2, ConfState((1, 2)))
     ready = NOTHING._replace(
         snapshot=snapshot,
@@ -78,11 +78,11 @@ def test_snapshot_is_saved_before_the_log_and_installed_after_it_is_on_disk() ->
     ]
 
 
-def test_responses_wait_for_the_write_of_an_earlier_ready() -> None:
+def test_raft_responses_wait_until_an_earlier_ready_is_written_to_disk() -> None:
     ready = NOTHING._replace(messages_after_persist=[LATER], after_persist=6)
     assert plan_ready(ready) == [plan.SendAfterPersist([LATER], after_persist=6)]
 
 
-def test_commit_index_alone_is_written_without_a_sync() -> None:
+def test_change_of_only_the_commit_index_is_written_without_fsync() -> None:
     ready = NOTHING._replace(hard_state=HardState(2, 0, 4))
     assert plan_ready(ready) == [plan.AppendEntries(7, HardState(2, 0, 4), [], must_sync=False)]

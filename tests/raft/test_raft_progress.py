@@ -50,13 +50,13 @@ class TestInflights:
 
 
 class TestProbe:
-    def test_probing_sends_one_append_at_a_time(self) -> None:
+    def test_leader_sends_one_append_at_a_time_to_a_follower_in_probe_state(self) -> None:
         follower = progress()
         follower.sent(2, 0)
         assert follower.is_paused
         assert follower.next == 5
 
-    def test_empty_append_does_not_pause_probing(self) -> None:
+    def test_empty_append_does_not_pause_a_follower_in_probe_state(self) -> None:
         follower = progress()
         follower.sent(0, 0)
         assert not follower.is_paused
@@ -70,7 +70,7 @@ class TestProbe:
     @pytest.mark.parametrize(
         ("rejected", "hint", "next_index"), [(4, 2, 3), (4, 9, 4), (4, 0, 1), (4, 4, 4)]
     )
-    def test_rejection_lowers_the_next_index_to_the_hint(
+    def test_rejected_append_lowers_the_next_index_to_the_followers_hint(
         self, rejected: int, hint: int, next_index: int
     ) -> None:
         follower = progress(5)
@@ -100,7 +100,7 @@ class TestReplicate:
         assert (follower.next, follower.is_paused) == (9, True)
         assert not follower.may_carry_entries
 
-    def test_acknowledgement_resumes_appends(self) -> None:
+    def test_acknowledgement_resumes_appends_to_a_paused_follower(self) -> None:
         follower = replicating(window=1)
         follower.sent(3, 0)
         assert follower.acknowledged(7)
@@ -117,25 +117,27 @@ class TestReplicate:
         follower.sent(0, 0)
         assert follower.is_paused
 
-    def test_old_acknowledgement_changes_nothing(self) -> None:
+    def test_outdated_acknowledgement_does_not_change_the_followers_progress(self) -> None:
         follower = replicating(match=4)
         assert not follower.acknowledged(4)
         assert not follower.acknowledged(2)
         assert follower.match == 4
 
-    def test_rejection_above_the_match_index_resends_from_the_match_index(self) -> None:
+    def test_append_rejected_above_the_match_index_makes_the_leader_resend_from_the_match_index(
+        self,
+    ) -> None:
         follower = replicating(match=4)
         follower.sent(5, 0)
         assert follower.maybe_step_back(9, 2)
         assert follower.next == 5
 
-    def test_rejection_at_or_below_the_match_index_is_ignored(self) -> None:
+    def test_append_rejection_at_or_below_the_match_index_is_ignored(self) -> None:
         follower = replicating(match=4)
         follower.sent(5, 0)
         assert not follower.maybe_step_back(4, 2)
         assert follower.next == 10
 
-    def test_probing_starts_after_the_match_index(self) -> None:
+    def test_entering_probe_state_sets_the_next_index_just_after_the_match_index(self) -> None:
         follower = replicating(match=4)
         follower.sent(5, 0)
         follower.become_probe()
@@ -155,7 +157,7 @@ class TestSnapshot:
         assert follower.is_paused
         assert follower.next == 11
 
-    def test_successful_snapshot_starts_probing_after_its_index(self) -> None:
+    def test_after_a_successful_snapshot_the_leader_probes_from_the_snapshot_index(self) -> None:
         """After a successful snapshot, probing starts with the next entry (spec/raft.md S12)."""
         follower = progress()
         follower.become_snapshot(10)
@@ -166,7 +168,7 @@ class TestSnapshot:
             True,
         )
 
-    def test_failed_snapshot_starts_probing_after_the_match_index(self) -> None:
+    def test_after_a_failed_snapshot_the_leader_probes_from_the_match_index(self) -> None:
         follower = progress()
         follower.become_snapshot(10)
         follower.snapshot_reported(is_success=False)
@@ -181,7 +183,7 @@ class TestSnapshot:
 
 
 class TestSentCommit:
-    def test_sent_commit_index_is_not_repeated(self) -> None:
+    def test_leader_does_not_send_the_same_commit_index_to_a_follower_twice(self) -> None:
         follower = replicating(match=4)
         assert follower.may_lack_commit(3)
         follower.record_sent_commit(3)
@@ -189,13 +191,13 @@ class TestSentCommit:
         follower.record_sent_commit(2)
         assert not follower.may_lack_commit(3)
 
-    def test_commit_index_beyond_sent_entries_is_not_sent(self) -> None:
+    def test_leader_does_not_send_a_commit_index_beyond_the_entries_it_has_sent(self) -> None:
         """A member cannot commit entries that it was not sent."""
         follower = replicating(match=4)
         follower.record_sent_commit(4)
         assert not follower.may_lack_commit(9)
 
-    def test_rejection_lowers_the_sent_commit_index(self) -> None:
+    def test_rejected_append_lowers_the_commit_index_recorded_as_sent_to_the_follower(self) -> None:
         follower = progress(9, match=1)
         follower.record_sent_commit(8)
         follower.maybe_step_back(8, 3)

@@ -29,14 +29,16 @@ from kvserver.raft.quorum import (
         ([], INFINITE_INDEX),
     ],
 )
-def test_majority_index_is_the_highest_index_on_a_majority(
+def test_majority_index_is_the_highest_index_stored_on_a_majority_of_voters(
     acknowledged: list[int], index: int
 ) -> None:
     assert majority_index(range(len(acknowledged)), lambda i: acknowledged[i]) == index
 
 
 @given(st.dictionaries(st.integers(1, 9), st.integers(0, 20), min_size=1))
-def test_majority_index_is_acknowledged_by_more_than_half(match: dict[int, int]) -> None:
+def test_more_than_half_of_the_voters_have_acknowledged_the_majority_index(
+    match: dict[int, int],
+) -> None:
     index = majority_index(match, match.__getitem__)
     assert sum(1 for value in match.values() if value >= index) * 2 > len(match)
     assert sum(1 for value in match.values() if value > index) * 2 <= len(match)
@@ -54,7 +56,9 @@ def test_majority_index_is_acknowledged_by_more_than_half(match: dict[int, int])
         ({8: True, 9: True}, VoteResult.PENDING),
     ],
 )
-def test_vote_of_three_is_decided_by_two(votes: dict[int, bool], result: VoteResult) -> None:
+def test_election_among_three_voters_is_decided_by_two_equal_votes(
+    votes: dict[int, bool], result: VoteResult
+) -> None:
     assert majority_vote((1, 2, 3), votes) is result
 
 
@@ -63,11 +67,11 @@ def test_half_of_the_voters_is_not_a_majority() -> None:
     assert majority_vote((1, 2, 3, 4), {1: False, 2: False}) is VoteResult.LOST
 
 
-def test_vote_without_voters_is_won() -> None:
+def test_election_with_an_empty_voter_set_counts_as_won() -> None:
     assert majority_vote((), {}) is VoteResult.WON
 
 
-def test_joint_index_needs_a_majority_of_both_voter_sets() -> None:
+def test_commit_index_of_a_joint_configuration_needs_a_majority_of_both_voter_sets() -> None:
     match = {1: 9, 2: 9, 3: 1, 4: 2, 5: 2}
     assert joint_index((1, 2, 3), (3, 4, 5), match.__getitem__) == 2
     assert joint_index((1, 2, 3), (), match.__getitem__) == 9
@@ -83,7 +87,7 @@ def test_joint_index_needs_a_majority_of_both_voter_sets() -> None:
         ({}, VoteResult.PENDING),
     ],
 )
-def test_joint_vote_needs_a_majority_of_both_voter_sets(
+def test_election_in_a_joint_configuration_needs_a_majority_of_both_voter_sets(
     votes: dict[int, bool], result: VoteResult
 ) -> None:
     assert joint_vote((1, 2, 3), (3, 4, 5), votes) is result

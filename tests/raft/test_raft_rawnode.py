@@ -77,7 +77,7 @@ def normal(index: int, term: int, data: bytes = b"") -> Entry:
 
 
 class TestReady:
-    def test_new_raw_node_has_no_ready_to_process(self) -> None:
+    def test_new_raw_node_has_no_pending_work(self) -> None:
         assert not node(1, 2, 3).has_ready()
 
     def test_sole_voter_leads_after_its_vote_is_on_disk(self) -> None:
@@ -102,7 +102,7 @@ class TestReady:
         member.applied(2)
         assert not member.has_ready()
 
-    def test_entries_and_messages_are_returned_in_only_one_ready(self) -> None:
+    def test_raw_node_returns_each_entry_and_message_only_once(self) -> None:
         member = leader_of_three()
         member.propose([b"a"])
         first = member.ready()
@@ -111,7 +111,9 @@ class TestReady:
         second = member.ready()
         assert not second.entries and not second.messages_now and second.hard_state is None
 
-    def test_next_ready_can_be_taken_while_the_previous_one_is_being_written(self) -> None:
+    def test_raw_node_returns_the_next_ready_batch_while_the_previous_one_is_being_written(
+        self,
+    ) -> None:
         member = single_leader()
         member.propose([b"a"])
         first = member.ready()
@@ -125,7 +127,7 @@ class TestReady:
         member.persisted(second.number)
         assert member.committed == 4
 
-    def test_reporting_a_ready_as_persisted_includes_earlier_ones(self) -> None:
+    def test_marking_a_ready_batch_as_persisted_also_marks_all_earlier_batches(self) -> None:
         member = single_leader()
         member.propose([b"a"])
         member.ready()
@@ -136,13 +138,13 @@ class TestReady:
         member.persisted(second.number)
         assert member.committed == 4
 
-    def test_committed_entries_are_returned_in_limited_amounts(self) -> None:
+    def test_raw_node_limits_the_committed_entries_returned_per_batch(self) -> None:
         member = single_leader(apply_bytes_max=1)
         member.propose([b"a", b"b", b"c"])
         rounds = [ready.committed_entries for ready in work(member)]
         assert [len(entries) for entries in rounds if entries] == [1, 1, 1]
 
-    def test_commit_index_alone_needs_no_sync(self) -> None:
+    def test_change_of_only_the_commit_index_requires_no_fsync(self) -> None:
         member = node(1, 2, 3)
         member.step(append(normal(2, 1)))
         work(member)
@@ -167,16 +169,18 @@ class TestReady:
         member.step(append(normal(2, 1)))
         assert member.ready().after_persist == 0
 
-    def test_each_ready_has_a_higher_sequence_number_than_the_previous_one(self) -> None:
+    def test_each_ready_batch_has_a_higher_sequence_number_than_the_previous_one(self) -> None:
         member = single_leader()
         numbers = [member.ready().number for _ in range(3)]
         assert numbers == [numbers[0], numbers[0] + 1, numbers[0] + 2]
 
-    def test_applied_index_beyond_returned_entries_is_fatal(self) -> None:
+    def test_reporting_an_applied_index_beyond_the_returned_committed_entries_is_fatal(
+        self,
+    ) -> None:
         with pytest.raises(InvariantViolation):
             single_leader().applied(9)
 
-    def test_old_vote_is_not_counted_after_a_new_campaign(self) -> None:
+    def test_candidate_does_not_count_its_own_vote_from_an_earlier_term(self) -> None:
         """The vote of term 2 reaches the disk while the member is already campaigning in term 3."""
         member = node(1, pre_vote=False)
         member.campaign()
@@ -188,7 +192,7 @@ class TestReady:
         member.persisted(second.number)
         assert member.is_leader and member.term == 3
 
-    def test_properties_show_the_state_of_a_new_leader(self) -> None:
+    def test_raw_node_reports_term_leader_and_log_indexes_after_winning_an_election(self) -> None:
         member = single_leader()
         assert (member.id, member.term, member.leader) == (1, 2, 1)
         assert (member.last_index, member.committed, member.applied_index) == (2, 2, 2)
@@ -232,7 +236,9 @@ class TestProposals:
             (lambda: _removed(), DropReason.REMOVED),
         ],
     )
-    def test_dropped_proposal_has_a_reason(self, prepare: object, reason: DropReason) -> None:
+    def test_dropped_proposal_reports_why_it_was_dropped(
+        self, prepare: object, reason: DropReason
+    ) -> None:
         member = prepare()  # type: ignore[operator]
         last = member.last_index
         with pytest.raises(ProposalDropped) as dropped:
@@ -253,7 +259,7 @@ class TestProposals:
         with pytest.raises(ProposalDropped):
             node(1, 2, 3).step(forwarded)
 
-    def test_follower_forwards_proposals(self) -> None:
+    def test_follower_forwards_proposals_to_the_leader(self) -> None:
         member = _following()
         member.propose([b"a", b"b"])
         (message,) = member.ready().messages_now
@@ -301,13 +307,13 @@ def _removed() -> RawNode:
 
 
 class TestReads:
-    def test_read_of_the_only_voter_is_answered_at_once(self) -> None:
+    def test_sole_voter_answers_a_read_index_request_immediately(self) -> None:
         member = single_leader()
         member.read_index(b"r")
         assert member.ready().read_states == [ReadState(2, b"r")]
         assert member.read_index_now() == 2
 
-    def test_read_of_the_only_voter_waits_for_a_commit_of_its_term(self) -> None:
+    def test_sole_voter_answers_a_read_index_request_only_after_a_commit_in_its_term(self) -> None:
         """The commit index on disk may be lower than what was acknowledged."""
         member = node(1)
         member.campaign()
@@ -320,7 +326,7 @@ class TestReads:
         member.persisted(empty.number)
         assert member.ready().read_states == [ReadState(2, b"r")]
 
-    def test_reads_with_several_voters_need_confirmation(self) -> None:
+    def test_leader_of_several_voters_confirms_its_leadership_before_answering_a_read(self) -> None:
         assert leader_of_three().read_index_now() is None
         assert node(1).read_index_now() is None
 

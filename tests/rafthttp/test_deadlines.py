@@ -105,7 +105,7 @@ async def test_stream_that_the_peer_does_not_read_is_closed_after_the_write_time
         assert await raft.unreachable.get() == 3
 
 
-def test_stream_timeouts_are_at_least_five_seconds() -> None:
+def test_peer_stream_read_and_write_timeouts_are_at_least_five_seconds() -> None:
     """Timeouts below 5 s are raised to 5 s (spec/config.md §2.1)."""
     assert io_deadlines(0.5, 0) == (PEER_IO_SECONDS_MIN, 4)
     reading, heartbeats = io_deadlines(60, 20)

@@ -90,7 +90,7 @@ def test_compact_append_frame_is_used_only_for_consecutive_entries_of_one_term()
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 30, 10_000])
-def test_appends_survive_a_round_trip_through_a_msgapp_stream(size: int) -> None:
+def test_append_messages_are_unchanged_after_passing_through_a_msgapp_stream(size: int) -> None:
     """Both frame types decode to the original messages (spec/peer.md case 3)."""
     writer = AppendWriter(EntryCache())
     data = b"".join([writer.encode(m) + writer.heartbeat for m in APPENDS])
@@ -142,7 +142,7 @@ def test_stream_of_an_etcd_leader_is_decoded() -> None:
         "0808",
     ],
 )
-def test_link_heartbeats_of_every_release_are_dropped(heartbeat: str) -> None:
+def test_decoder_discards_the_link_heartbeats_of_every_etcd_release(heartbeat: str) -> None:
     """Link heartbeats of every release are dropped (spec/peer.md case 6)."""
     body = bytes.fromhex(heartbeat)
     assert MessageReader().feed(LENGTH.pack(len(body)) + body) == []

@@ -63,7 +63,7 @@ class Client:
         (None, "prober detected unhealthy status", 0),
     ],
 )
-async def test_probe_results_are_counted_and_logged(
+async def test_peer_health_probe_results_are_counted_and_logged(
     ahead_seconds: float | None, message: str | None, observed: int
 ) -> None:
     clock, log, peer = Clock(), Lines(), Peer()

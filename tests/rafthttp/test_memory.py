@@ -28,7 +28,9 @@ APPENDS = 3 * PEER_STREAM_BYTES_MAX // APPEND_BYTES_MAX
 
 
 @pytest.mark.parametrize("kind", PATHS)
-async def test_memory_for_a_peer_that_stops_reading_is_limited(tmp_path: Path, kind: str) -> None:
+async def test_memory_buffered_for_a_peer_that_stops_reading_is_limited(
+    tmp_path: Path, kind: str
+) -> None:
     async with running(tmp_path) as member:
         port = Port(member)
         network = member.server._core.network

@@ -102,7 +102,7 @@ async def test_snapshots_with_impossible_configurations_are_rejected(port: Port)
         assert (await port.status_and_text("POST", "/raft", body))[0] == 400, state
 
 
-async def test_version_and_member_list_are_served(port: Port) -> None:
+async def test_peer_port_serves_the_version_and_the_member_list(port: Port) -> None:
     status, text = await port.status_and_text("GET", "/raft/probing")
     assert (status, json.loads(text)["OK"]) == (200, True)
     response = await port.request("GET", "/members")
@@ -148,7 +148,7 @@ async def test_peer_port_serves_lease_and_promotion_requests(port: Port) -> None
     assert (status, text) == (412, "etcdserver: can only promote a learner member\n")
 
 
-async def test_added_member_can_open_streams(port: Port) -> None:
+async def test_newly_added_member_can_open_raft_streams(port: Port) -> None:
     """The response headers come immediately and include the version, which etcd requires.
     Heartbeats follow."""
     added = await port.member.cluster.MemberAdd(

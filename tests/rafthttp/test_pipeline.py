@@ -106,7 +106,7 @@ async def linked(directory: Path, scheme: str) -> AsyncIterator[Link]:
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-async def test_messages_share_a_few_connections_and_are_sent_in_parallel(
+async def test_pipeline_sends_messages_in_parallel_over_a_few_shared_connections(
     tmp_path: Path, scheme: str
 ) -> None:
     async with linked(tmp_path, scheme) as link:
@@ -122,7 +122,7 @@ async def test_messages_share_a_few_connections_and_are_sent_in_parallel(
 
 
 @pytest.mark.parametrize("kind", [MessageType.HEARTBEAT, MessageType.PROPOSE])
-async def test_message_lost_with_its_connection_is_resent_unless_it_is_a_proposal(
+async def test_pipeline_resends_a_message_after_a_connection_loss_unless_it_is_a_proposal(
     tmp_path: Path, kind: MessageType
 ) -> None:
     """A proposal that arrives twice would be applied twice."""

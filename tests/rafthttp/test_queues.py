@@ -35,7 +35,7 @@ def make_stream(lost: Lost) -> PeerStreamWriter:
     return PeerStreamWriter(MessageWriter(EntryCache()), lost, PeerStats())
 
 
-def test_full_queue_drops_messages_and_reports_it() -> None:
+def test_full_peer_queue_drops_a_message_and_tells_the_sender() -> None:
     stream = make_stream(Lost())
     for term in range(PEER_STREAM_MESSAGES_MAX):
         assert stream.send(heartbeat(term + 1))
@@ -91,7 +91,7 @@ def appended(size: int) -> Message:
     return Message(MessageType.APPEND, 2, 1, 5, log_term=5, index=7, entries=(entry,))
 
 
-async def test_queue_is_limited_in_bytes() -> None:
+async def test_peer_send_queue_is_limited_in_bytes() -> None:
     """The limit bounds the leader's memory for a member that doesn't read."""
     stream = make_stream(Lost())
     size = PEER_STREAM_BYTES_MAX // 8
@@ -136,7 +136,7 @@ async def test_queued_messages_are_sent_together_and_in_order() -> None:
     assert not stream.send(messages[0])
 
 
-def test_heartbeats_that_a_peer_does_not_read_are_counted() -> None:
+def test_peer_stream_counts_the_heartbeats_that_the_peer_has_not_read() -> None:
     stream = make_stream(Lost())
     stream.send_heartbeat()
     for number in range(1, 4):
@@ -144,7 +144,7 @@ def test_heartbeats_that_a_peer_does_not_read_are_counted() -> None:
         assert stream.stuck_heartbeats == number
 
 
-async def test_slow_connection_is_not_closed() -> None:
+async def test_slow_peer_stream_that_makes_progress_does_not_count_as_stuck() -> None:
     """The queue is never empty at a heartbeat, but makes progress between heartbeats."""
     stream = make_stream(Lost())
     body = stream.body()
@@ -159,7 +159,7 @@ async def test_slow_connection_is_not_closed() -> None:
     assert stream.stuck_heartbeats == 4
 
 
-def test_only_the_last_of_consecutive_acknowledgements_is_sent() -> None:
+def test_consecutive_queued_append_responses_are_collapsed_into_the_last_one() -> None:
     def acknowledged(index: int, to: int = 1, *, reject: bool = False) -> Message:
         return Message(MessageType.APPEND_RESPONSE, to, 2, 5, index=index, reject=reject)
 
@@ -229,7 +229,7 @@ def test_peer_url_must_consist_of_scheme_host_and_port(url: str, is_good: bool) 
     assert is_peer_url(url) is is_good
 
 
-def test_membership_in_a_snapshot_survives_a_round_trip() -> None:
+def test_membership_is_unchanged_after_writing_and_reading_a_snapshot() -> None:
     """Membership in a snapshot survives a round trip (spec/raft-wire.md §6 and case 16)."""
     membership = Membership(MemoryBackend())
     voter = Member(0x628170C800DBCEE, ("http://a:1", "http://b:1"), "m1", ("http://c:1",))

@@ -99,7 +99,7 @@ async def test_client_cannot_disconnect_itself(tmp_path: Path) -> None:
             await stub.Disconnect(clients_pb2.DisconnectRequest(address=caller.address))
 
 
-async def test_slow_calls_are_listed(tmp_path: Path) -> None:
+async def test_slow_rpc_calls_appear_in_the_slow_call_list(tmp_path: Path) -> None:
     async with running(tmp_path, warning_unary_request_duration=0.05) as member:
         with slow_disk():
             await member.kv.Put(rpc_pb2.PutRequest(key=b"slow", value=b"sesame"))
@@ -134,7 +134,7 @@ async def test_busy_key_statistics_count_requests_per_key(tmp_path: Path) -> Non
             await stub.BusyKeys(clients_pb2.BusyKeysRequest())
 
 
-def test_number_of_counted_busy_keys_is_bounded() -> None:
+def test_busy_key_statistics_track_a_bounded_number_of_keys() -> None:
     loop, results = Mock(), []
     method = Method("/etcdserverpb.KV/Put", "unary", lambda call, body: None, 1)
     busy, handler = BusyKeys(loop), method.handler

@@ -65,7 +65,9 @@ async def test_downgrade_target_must_be_one_minor_version_lower(tmp_path: Path) 
         assert await downgrade_info(member) == (False, "")
 
 
-async def test_downgrade_lowers_the_version_and_survives_a_restart(tmp_path: Path) -> None:
+async def test_downgrade_lowers_the_cluster_version_and_persists_across_a_restart(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as member:
         await downgrade(member, ENABLE, "3.6.1")
         assert await downgrade_info(member) == (True, "3.6.0")

@@ -123,7 +123,7 @@ def test_election_campaign_proclaim_and_resign_work(rpc_client: RpcClient) -> No
     observer.cancel()
 
 
-def test_cancelled_campaign_leaves_the_queue(rpc_client: RpcClient) -> None:
+def test_cancelled_campaign_removes_its_candidate_from_the_election(rpc_client: RpcClient) -> None:
     """See spec/concurrency.md example 20, B5."""
     election = Election(rpc_client, b"cancelled")
     election.campaign(0xABC, b"v")
@@ -150,7 +150,9 @@ def test_candidate_that_is_not_yet_elected_can_proclaim_a_value(rpc_client: RpcC
     assert waiting.result().leader.rev == again.result().leader.rev == revision
 
 
-def test_late_observer_gets_the_current_leader(rpc_client: RpcClient) -> None:
+def test_observer_that_starts_after_the_election_gets_the_current_leader(
+    rpc_client: RpcClient,
+) -> None:
     """The first response has the header of the read that found the leader (E5)."""
     election = Election(rpc_client, b"late")
     elected = election.campaign(0xABC, b"v")

@@ -50,7 +50,7 @@ def test_gateway_watch_ends_when_its_client_disconnects(
     wait_until(lambda: handled(rpc_client, "Watch", "Canceled") > before, SECONDS_MAX, "canceled")
 
 
-def test_waiting_lock_is_cancelled_when_its_client_disconnects(
+def test_pending_gateway_lock_request_is_cancelled_when_its_client_disconnects(
     rpc_client: RpcClient, client: GatewayClient
 ) -> None:
     """See spec/concurrency.md B5."""
@@ -76,7 +76,7 @@ def test_lock_request_can_have_a_deadline(rpc_client: RpcClient, client: Gateway
     rpc_client.until_gone(b"late/2")
 
 
-def test_several_requests_share_a_connection(rpc_client: RpcClient) -> None:
+def test_several_gateway_requests_can_share_one_connection(rpc_client: RpcClient) -> None:
     """The response begins before the chunked request body ends."""
     with socket.create_connection(("127.0.0.1", rpc_client.server.client_port)) as connection:
         connection.settimeout(SECONDS_MAX)
@@ -121,14 +121,14 @@ def test_long_watch_history_reaches_a_slow_gateway_client(
     assert versions == list(range(1, 13))
 
 
-def test_snapshot_is_streamed(client: GatewayClient) -> None:
+def test_gateway_streams_a_database_snapshot(client: GatewayClient) -> None:
     with client.stream("/v3/maintenance/snapshot", {}) as lines:
         results = [line["result"] for line in lines]
     assert results[-1]["blob"]
     assert len(results) > 1
 
 
-def test_too_long_message_is_rejected(client: GatewayClient) -> None:
+def test_gateway_rejects_a_message_above_the_size_limit(client: GatewayClient) -> None:
     """The gateway has the size limit of the gRPC method (spec/wire-api.md §3.2)."""
     oversized = client.ask("/v3/kv/put", {"key": KEY, "value": b64(b"x" * 2_097_152)})
     assert (oversized.status, oversized.json["code"]) == (429, 8)
@@ -192,7 +192,7 @@ def test_cors_and_host_whitelist_apply_to_the_gateway(guarded: GatewayClient) ->
 
 
 @pytest.mark.processes
-def test_locks_are_requested_with_the_callers_permissions(guarded: GatewayClient) -> None:
+def test_gateway_lock_request_uses_the_permissions_of_its_caller(guarded: GatewayClient) -> None:
     """See spec/concurrency.md L7."""
     anonymous = guarded.ask("/v3/lock/lock", {"name": KEY})
     assert (anonymous.status, anonymous.json["code"]) == (500, 2)

@@ -21,7 +21,7 @@ from tests.support.in_process import running
 SECONDS_MAX = 20
 
 
-async def test_unexpected_error_ends_only_its_call(
+async def test_unexpected_exception_in_a_handler_fails_only_that_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*arguments: Any) -> None:
@@ -42,7 +42,7 @@ async def test_unexpected_error_ends_only_its_call(
         await member.kv.Put(rpc.PutRequest(key=b"k"), timeout=SECONDS_MAX)
 
 
-async def test_large_request_waits_until_the_login_of_its_token_is_applied(
+async def test_large_request_waits_until_the_login_that_issued_its_auth_token_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     campaign = CampaignRequest(name=b"e", value=bytes(UNKNOWN_CALLER_BYTES_MAX))

@@ -21,7 +21,7 @@ def answer(interceptor: Interceptor, *, learner_ok: bool = False, **metadata: st
     return interceptor.unary(lambda call, body: b"ok", learner_ok=learner_ok)(call, b"")
 
 
-def test_only_requests_that_require_a_leader_fail_without_one() -> None:
+def test_member_without_a_leader_rejects_only_requests_that_require_a_leader() -> None:
     interceptor = Interceptor(member(has_leader=False))
     with pytest.raises(errors.NoLeader):
         answer(interceptor, hasleader="true")
@@ -30,7 +30,7 @@ def test_only_requests_that_require_a_leader_fail_without_one() -> None:
     assert answer(Interceptor(member()), hasleader="true") == b"ok"
 
 
-def test_unknown_client_versions_are_accepted_and_counted_together() -> None:
+def test_unknown_client_api_versions_are_accepted_and_share_one_metric_label() -> None:
     interceptor = Interceptor(member())
     for version in ("3.6", "3.6", *(f"9.{number}" for number in range(100)), "nonsense"):
         assert answer(interceptor, client_api_version=version) == b"ok"
@@ -45,7 +45,7 @@ def test_unknown_client_versions_are_accepted_and_counted_together() -> None:
         )  # invalid UTF-8, as the transport stores it
 
 
-def test_learner_answers_permitted_requests() -> None:
+def test_learner_serves_the_requests_that_are_allowed_on_learners() -> None:
     interceptor = Interceptor(member(is_learner=True))
     with pytest.raises(errors.NotSupportedForLearner):
         answer(interceptor)

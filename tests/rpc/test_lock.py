@@ -46,7 +46,7 @@ def test_lock_without_a_lease_gets_a_60_second_lease(rpc_client: RpcClient) -> N
     assert granted.grantedTTL == 60
 
 
-def test_waiter_leaves_the_queue_at_its_deadline(rpc_client: RpcClient) -> None:
+def test_lock_waiter_leaves_the_queue_when_its_deadline_passes(rpc_client: RpcClient) -> None:
     """Its key is created and deleted; its lease stays (example 2, B5)."""
     first = lock(rpc_client, b"late", 0xDEF)
     before = rpc_client.revision()
@@ -61,7 +61,7 @@ def test_waiter_leaves_the_queue_at_its_deadline(rpc_client: RpcClient) -> None:
     assert rpc_client.revision() == before + 2
 
 
-def test_cancelled_waiter_leaves_the_queue(rpc_client: RpcClient) -> None:
+def test_cancelled_lock_waiter_leaves_the_queue(rpc_client: RpcClient) -> None:
     """See spec/concurrency.md B5."""
     lock(rpc_client, b"cancel", 0xABC)
     waiting = queue(rpc_client, b"cancel", 0xDEF)
@@ -96,7 +96,7 @@ def test_locking_again_with_the_same_lease_succeeds(rpc_client: RpcClient) -> No
     assert first.header.revision == again.header.revision
 
 
-def test_lock_names_are_prefixes_of_their_keys(rpc_client: RpcClient) -> None:
+def test_lock_key_consists_of_the_lock_name_and_the_lease_id_in_hex(rpc_client: RpcClient) -> None:
     """See spec/concurrency.md example 9, B1."""
     assert lock(rpc_client, b"", 0xABC).key == b"/abc"
     assert lock(rpc_client, b"neg", -255).key == b"neg/-ff"

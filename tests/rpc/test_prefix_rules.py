@@ -58,7 +58,7 @@ async def test_schema_of_a_prefix_rule_is_enforced_in_transactions_too(tmp_path:
         await put(member, "a/x", '{"port": 1}')
 
 
-async def test_rule_limits_value_size_and_number_of_keys(tmp_path: Path) -> None:
+async def test_prefix_rule_limits_the_value_size_and_the_number_of_keys(tmp_path: Path) -> None:
     async with member_with_rule(tmp_path, max_value_bytes=3, max_keys=2) as member:
         assert "has 4 bytes, more than 3" in await refusal(put(member, "a/x", "long"))
         for key in ("a/1", "a/2", "a/2"):
@@ -66,7 +66,7 @@ async def test_rule_limits_value_size_and_number_of_keys(tmp_path: Path) -> None
         assert "a/ may hold 2 keys and has 2" in await refusal(put(member, "a/3"))
 
 
-async def test_rule_rejects_deleting_too_many_keys(tmp_path: Path) -> None:
+async def test_prefix_rule_rejects_a_deletion_of_too_many_keys(tmp_path: Path) -> None:
     async with member_with_rule(tmp_path, max_deletes=1) as member:
         for key in ("a/1", "a/2", "b/1", "b/2"):
             await put(member, key)
@@ -78,7 +78,9 @@ async def test_rule_rejects_deleting_too_many_keys(tmp_path: Path) -> None:
         assert (await member.kv.DeleteRange(single_key)).deleted == 1
 
 
-async def test_prefix_rule_stops_applying_when_its_key_is_deleted(tmp_path: Path) -> None:
+async def test_prefix_rule_stops_applying_when_the_key_that_stores_it_is_deleted(
+    tmp_path: Path,
+) -> None:
     async with member_with_rule(tmp_path, max_value_bytes=0) as member:
         await refusal(put(member, "a/x"))
         await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"keydeck/rules/r"))
@@ -86,7 +88,7 @@ async def test_prefix_rule_stops_applying_when_its_key_is_deleted(tmp_path: Path
 
 
 @pytest.mark.processes
-async def test_invalid_rule_is_not_stored(tmp_path: Path) -> None:
+async def test_invalid_prefix_rule_is_not_stored(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         no_schema = "{prefix: a/, schema: {type: nothing}}"
         assert 'schema: "nothing"' in await refusal(put(member, "keydeck/rules/r", no_schema))
@@ -94,7 +96,7 @@ async def test_invalid_rule_is_not_stored(tmp_path: Path) -> None:
         assert error_text.startswith("keydeck: r is not a rule: 'formt' is unknown")
 
 
-async def test_rule_limits_reads_per_second(tmp_path: Path) -> None:
+async def test_prefix_rule_limits_reads_per_second(tmp_path: Path) -> None:
     async with member_with_rule(tmp_path, max_reads_per_second=0) as member:
         await put(member, "a/x")
         all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
@@ -116,7 +118,7 @@ async def test_rule_limits_reads_per_second(tmp_path: Path) -> None:
         await put(member, "a/x")
 
 
-async def test_rule_is_loaded_after_a_restart(tmp_path: Path) -> None:
+async def test_prefix_rule_still_applies_after_a_restart(tmp_path: Path) -> None:
     async with member_with_rule(tmp_path, max_value_bytes=0):
         pass
     async with running(tmp_path) as member:
@@ -152,7 +154,7 @@ async def test_locks_elections_and_leases_obey_prefix_rules(tmp_path: Path) -> N
             assert "1 keys under a/ would be deleted" in await refusal(call)
 
 
-async def test_waiter_rejected_by_a_rule_leaves_the_lock_queue(tmp_path: Path) -> None:
+async def test_lock_waiter_rejected_by_a_prefix_rule_leaves_the_lock_queue(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await put(member, "a/l/holder")
         await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))
@@ -188,7 +190,7 @@ async def test_lease_revocation_counts_only_its_keys_toward_the_delete_limit(
 
 @pytest.mark.processes
 @pytest.mark.parametrize("more", [{}, {"schema": {}}])
-async def test_parallel_puts_reach_but_never_exceed_the_max_keys_of_a_rule(
+async def test_concurrent_puts_never_exceed_the_key_count_limit_of_a_prefix_rule(
     tmp_path: Path, more: dict[str, Any]
 ) -> None:
     async with member_with_rule(tmp_path, max_keys=20, **more) as member:
@@ -200,7 +202,9 @@ async def test_parallel_puts_reach_but_never_exceed_the_max_keys_of_a_rule(
 
 
 @pytest.mark.parametrize("scope", ["prefix: k", "prefix: keydeck/rules/", "user: ''"])
-async def test_keys_that_store_rules_are_exempt_from_all_rules(tmp_path: Path, scope: str) -> None:
+async def test_prefix_rules_do_not_apply_to_the_keys_that_store_prefix_rules(
+    tmp_path: Path, scope: str
+) -> None:
     limits = "value_bytes", "keys", "deletes", "writes_per_second", "reads_per_second"
     rule = f"{scope}\nformat: json\n" + "".join(f"max_{name}: 0\n" for name in limits)
     rules = {"key": b"keydeck/rules/", "range_end": b"keydeck/rules0"}
@@ -212,7 +216,7 @@ async def test_keys_that_store_rules_are_exempt_from_all_rules(tmp_path: Path, s
 
 
 @pytest.mark.processes
-async def test_invalid_stored_rules_are_logged_and_ignored(
+async def test_invalid_stored_prefix_rules_are_logged_and_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invalid = {
@@ -237,7 +241,7 @@ async def test_invalid_stored_rules_are_logged_and_ignored(
 
 
 @pytest.mark.processes
-async def test_slow_schema_check_is_aborted_and_the_next_one_runs(
+async def test_slow_schema_validation_is_aborted_and_does_not_block_the_next_validation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow = json.dumps("".join(random.Random(0).choices("ab", k=1_000_000)))  # more than a minute
@@ -251,7 +255,7 @@ async def test_slow_schema_check_is_aborted_and_the_next_one_runs(
         await put(member, "a/x", '"c"')
 
 
-async def test_transaction_with_too_many_operations_for_the_rules_is_refused(
+async def test_transaction_with_too_many_operations_to_check_against_prefix_rules_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_rules, "COMPARISONS_MAX", 2)

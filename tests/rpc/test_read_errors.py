@@ -110,7 +110,7 @@ async def test_unreadable_previous_value_cancels_only_the_watch_that_needs_it(
     assert logged(member) == ["cancelling a watch that failed"]
 
 
-async def test_unreadable_event_fails_the_observer_of_an_election(
+async def test_election_observe_stream_fails_if_a_stored_event_cannot_be_read(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await put(member, b"e/1")
@@ -156,7 +156,9 @@ async def test_error_in_a_deferred_read_fails_only_its_call(
     assert logged(member) == ["handler failed"]
 
 
-async def test_damaged_log_of_change_authors_does_not_stop_the_member(tmp_path: Path) -> None:
+async def test_damaged_record_of_who_made_each_change_does_not_stop_the_member(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as member:
         await put(member, b"k")
     authors = tmp_path / "member" / "authors"

@@ -27,7 +27,7 @@ async def stats(member: Member, count: int = 1) -> list[dict]:
     return found
 
 
-async def test_put_delayed_by_the_disk_is_logged(tmp_path: Path) -> None:
+async def test_put_delayed_by_the_disk_is_logged_as_a_slow_request(tmp_path: Path) -> None:
     async with running(tmp_path, warning_unary_request_duration=THRESHOLD_SECONDS) as member:
         with slow_disk():
             await member.kv.Put(rpc_pb2.PutRequest(key=b"slow", value=b"sesame" * 9))
@@ -134,7 +134,7 @@ HEADER = rpc_pb2.ResponseHeader(revision=7)
         ),
     ],
 )
-def test_trace_has_etcds_fields(
+def test_slow_request_trace_has_the_same_log_fields_as_in_etcd(
     method: str, request_: Message, response: Message | None, operation: str, detail: str
 ) -> None:
     lines = Lines()
@@ -160,7 +160,7 @@ class Clock:
         return 1e9 + self.now
 
 
-def test_number_of_log_lines_is_limited() -> None:
+def test_number_of_slow_request_log_lines_is_limited() -> None:
     """The limit is ten lines per second; omitted lines are counted."""
     clock, lines = Clock(), Lines()
     stats = RequestStats(clock, Logger((lines,)), 0.1, deque())  # type: ignore[arg-type]

@@ -81,7 +81,7 @@ def signed_in(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SignedIn]:
 
 @pytest.mark.parametrize("has_own_lease", [True, False])
 @pytest.mark.parametrize("is_election", [True, False])
-def test_lock_waiter_with_a_revoked_token_may_retry_only_if_it_supplied_the_lease(
+def test_lock_waiter_whose_token_is_revoked_gets_a_retryable_error_only_with_its_own_lease(
     signed_in: SignedIn, has_own_lease: bool, is_election: bool
 ) -> None:
     rpc_client, root = signed_in.rpc_client, signed_in.root

@@ -50,7 +50,7 @@ def check_result(value: bytes | str, **fields: Any) -> str:
     ],
     ids=lambda param: param if isinstance(param, str) else "",
 )
-def test_invalid_rules_are_explained(value: bytes, reason: str) -> None:
+def test_invalid_prefix_rule_is_rejected_with_an_explanation(value: bytes, reason: str) -> None:
     with pytest.raises(BadRule, match=reason):
         parse_rule("r", value)
 
@@ -59,7 +59,7 @@ def test_invalid_rules_are_explained(value: bytes, reason: str) -> None:
     "fields",
     [{"prefix": "\U0001f600"}, {"prefix": "a", "schema": {"properties": {"k" * 1100: {}}}}],
 )
-def test_rule_can_be_json_that_is_not_valid_yaml(fields: dict[str, Any]) -> None:
+def test_prefix_rule_may_be_written_in_json_that_is_not_valid_yaml(fields: dict[str, Any]) -> None:
     assert parse_rule("r", json.dumps(fields).encode()) == Rule("r", **fields)
 
 
@@ -89,7 +89,7 @@ def test_schemas_that_cannot_be_checked_in_linear_time_are_rejected(
         check_schema(schema)
 
 
-def test_recursive_schema_with_a_backtracking_pattern_is_applied() -> None:
+def test_recursive_schema_with_a_backtracking_regex_rejects_a_long_mismatching_value() -> None:
     schema = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "properties": {"name": {"pattern": "^([a-z]+-?)+$"}, "child": SELF, "other": SELF},
@@ -110,7 +110,7 @@ def test_value_and_schema_both_at_the_nesting_limit_can_be_validated() -> None:
     assert "does not match" in check_result("[" * DEPTH_MAX + "1" + "]" * DEPTH_MAX, schema=schema)
 
 
-def test_unique_items_are_compared_as_json_values() -> None:
+def test_schema_keyword_unique_items_compares_items_as_json_values() -> None:
     schema = {"uniqueItems": True}
     assert check_result(json.dumps([2**70 + n for n in range(30_000)]), schema=schema) == "ok"
     assert check_result('[1, true, "1", [1], 1.5]', schema=schema) == "ok"
@@ -133,7 +133,9 @@ def test_nonstandard_json_is_rejected(value: bytes) -> None:
 
 
 @pytest.mark.parametrize("format_", ["json", "yaml"])
-def test_deep_nesting_is_always_rejected_and_huge_numbers_only_with_a_schema(format_: str) -> None:
+def test_deeply_nested_values_are_always_rejected_but_huge_numbers_only_if_there_is_a_schema(
+    format_: str,
+) -> None:
     assert check_result("[" * DEPTH_MAX + "]" * DEPTH_MAX, format=format_) == "ok"
     for depth in (DEPTH_MAX + 1, 500_000):
         assert re.search(
@@ -161,6 +163,6 @@ def test_yaml_merge_key_does_not_hide_fields_from_schema() -> None:
     assert check_result("'<<': {port: x}", format="yaml", schema=schema) == "ok"
 
 
-def test_yaml_is_read_as_json_values() -> None:
+def test_yaml_value_is_converted_to_json_types_for_validation() -> None:
     text = b"{1: 2020-01-01, b: [1e3, 0x10, ~, true, '1', !!str 2, {}]}"
     assert load_yaml(text) == {"1": "2020-01-01", "b": [1000.0, 16, None, True, "1", "2", {}]}

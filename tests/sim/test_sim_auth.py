@@ -42,7 +42,9 @@ def message_of(answer: object) -> str:
     return answer.message if isinstance(answer, errors.RequestError) else "ok"
 
 
-def test_token_of_an_old_password_is_invalid_on_a_lagging_member(scripted: Scripted) -> None:
+def test_token_issued_before_a_password_change_is_invalid_on_a_lagging_member(
+    scripted: Scripted,
+) -> None:
     """The member learns of the password change from a snapshot, not from its entry
     (spec/auth.md §7.1)."""
     leader, lagging = scripted.leader.name, scripted.followers[0]

@@ -60,7 +60,7 @@ def test_replaced_leader_does_not_expire_leases(make: Make) -> None:
     assert scripted.cluster.invariants.revoked == {}
 
 
-def test_paused_leader_confirms_its_leadership_before_it_continues(make: Make) -> None:
+def test_leader_that_was_paused_is_not_active_until_it_confirms_its_leadership(make: Make) -> None:
     scripted = make()
     leader = scripted.leader
     member = leader.core.member
@@ -78,7 +78,7 @@ def test_paused_leader_confirms_its_leadership_before_it_continues(make: Make) -
 @pytest.mark.parametrize("is_asked_directly", [True, False])
 @pytest.mark.parametrize("is_renewed", [True, False])
 @pytest.mark.parametrize("is_revoked", [True, False])
-def test_leader_applies_entries_that_followers_committed_early_before_lease_requests(
+def test_lease_request_sees_a_grant_or_revoke_that_a_follower_committed_before_the_leader(
     make: Make, is_revoked: bool, is_renewed: bool, is_asked_directly: bool
 ) -> None:
     """A follower may know that a lease was granted or revoked before its leader (spec/lease.md
@@ -159,7 +159,7 @@ def test_forwarded_write_during_a_leadership_transfer_waits_until_the_transfer_e
     assert (scripted.leader is target) or not is_reached
 
 
-def test_lease_expired_during_a_leadership_transfer_is_not_revoked_by_the_next_leader(
+def test_next_leader_does_not_revoke_a_lease_that_expired_during_the_leadership_transfer(
     make: Make,
 ) -> None:
     """Regression test: a lease expired during a leadership transfer, and the next leader revoked it
@@ -287,7 +287,7 @@ def test_removed_leader_does_not_retry_proposals_endlessly(
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_last_member_remembers_the_removal_of_the_other_after_a_crash(
+def test_last_remaining_member_still_knows_after_a_crash_that_its_peer_was_removed(
     make: Make, seed: int
 ) -> None:
     """The removed member never votes again, so the last member must not wait for it (found by seed

@@ -140,7 +140,7 @@ def test_leader_keeps_its_leadership_if_all_disks_are_slow(start: Callable[..., 
     assert scripted.leader.core.member.node.term == term
 
 
-def test_read_at_a_blocked_raft_loop_times_out(start: Callable[..., Scripted]) -> None:
+def test_read_times_out_while_the_raft_loop_is_blocked(start: Callable[..., Scripted]) -> None:
     scripted = start()
     leader = scripted.leader
     block_raft_loop(scripted, leader)

@@ -46,7 +46,9 @@ def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float 
     )
 
 
-def test_author_of_a_revision_is_found_also_after_a_restart(tmp_path: Path, time: Time) -> None:
+def test_author_log_returns_who_wrote_a_revision_also_after_a_restart(
+    tmp_path: Path, time: Time
+) -> None:
     log = opened(tmp_path, time)
     log.record(2, peer("10.0.0.1:5"), "ann", 1)
     log.record(5, peer("10.0.0.2:5"), "", 2)
@@ -63,7 +65,9 @@ def test_author_of_a_revision_is_found_also_after_a_restart(tmp_path: Path, time
     ]
 
 
-def test_entry_that_is_applied_again_keeps_its_author(tmp_path: Path, time: Time) -> None:
+def test_applying_a_revision_again_does_not_overwrite_its_recorded_client_address(
+    tmp_path: Path, time: Time
+) -> None:
     log = opened(tmp_path, time)
     log.record(2, peer("10.0.0.1:5"), "ann", 1)
     log.flush()
@@ -74,7 +78,9 @@ def test_entry_that_is_applied_again_keeps_its_author(tmp_path: Path, time: Time
     assert author.address == "10.0.0.1:5"
 
 
-def test_oldest_author_file_is_deleted_at_the_size_limit(tmp_path: Path, time: Time) -> None:
+def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
+    tmp_path: Path, time: Time
+) -> None:
     log = opened(tmp_path, time, entries=10)
     for revision in range(2, 202):
         log.record(revision, peer(f"host-{revision % 3}"), "", 1)
@@ -100,7 +106,9 @@ def test_lookup_by_time_returns_the_revision_at_that_time(tmp_path: Path, time: 
     assert log.revision_at(2**63 - 1) == (15, 0)
 
 
-def test_lookup_of_an_unrecorded_time_returns_a_revision_range(tmp_path: Path, time: Time) -> None:
+def test_lookup_by_time_returns_a_range_of_revisions_if_write_times_are_missing(
+    tmp_path: Path, time: Time
+) -> None:
     log = opened(tmp_path, time, entries=2)
     for revision, is_late in ((10, False), (20, False), (21, True), (22, False)):
         log.record(revision, peer(""), "ann", 1, is_late)
@@ -111,7 +119,7 @@ def test_lookup_of_an_unrecorded_time_returns_a_revision_range(tmp_path: Path, t
     assert log.find([21]) == [Author(21, 1_000_120, "", "ann", "Put")]
 
 
-def test_damaged_end_of_a_file_is_ignored(tmp_path: Path, time: Time) -> None:
+def test_author_log_ignores_a_damaged_end_of_its_file(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time)
     log.record(2, peer("a"), "", 1)
     log.flush()
@@ -121,13 +129,13 @@ def test_damaged_end_of_a_file_is_ignored(tmp_path: Path, time: Time) -> None:
     assert opened(tmp_path, time).find([2])[0].address == "a"
 
 
-def test_author_log_without_a_size_limit_is_disabled(tmp_path: Path) -> None:
+def test_author_log_is_disabled_if_no_size_is_configured(tmp_path: Path) -> None:
     assert not AuthorLog(str(tmp_path / "none")).is_enabled
     assert not (tmp_path / "none").exists()
 
 
 @pytest.mark.parametrize("line", ["1", "[]", "[1, 2, 3]"])
-def test_damaged_list_of_authors_means_unknown_authors(
+def test_lookup_of_who_wrote_a_revision_returns_nothing_if_the_file_of_user_names_is_damaged(
     tmp_path: Path, time: Time, line: str
 ) -> None:
     log = opened(tmp_path, time)

@@ -74,7 +74,7 @@ async def test_only_allowed_hostnames_are_accepted(files: Files) -> None:
             await admitted(tls, files.client(identity))
 
 
-def test_allowed_names_apply_to_outgoing_connections(files: Files) -> None:
+def test_allowed_certificate_names_are_also_checked_on_outgoing_connections(files: Files) -> None:
     _, client_side = handshake(ServerTls(files.settings(), Warnings([])).context(), files.client())
     trusted = {"trusted_ca_file": str(files.ca)}
     for more, is_allowed in (
@@ -102,12 +102,16 @@ def test_allowed_names_apply_to_outgoing_connections(files: Files) -> None:
         ("*", "example", False),
     ],
 )
-def test_wildcard_matches_one_label(pattern: str, name: str, matches: bool) -> None:
+def test_wildcard_in_a_certificate_name_matches_exactly_one_dns_label(
+    pattern: str, name: str, matches: bool
+) -> None:
     assert is_for({"subjectAltName": [("DNS", pattern)]}, name) is matches
 
 
 @given(st.text(max_size=20), st.text(max_size=20))
-def test_invalid_names_in_certificates_are_not_resolved(pattern: str, host: str) -> None:
+def test_hostname_check_does_not_raise_on_invalid_names_in_a_certificate(
+    pattern: str, host: str
+) -> None:
     leaf = {"subjectAltName": [("DNS", pattern), ("IP Address", pattern)]}
     assert is_for(leaf, host) in (True, False)
 
@@ -133,7 +137,9 @@ async def test_revoked_certificates_are_refused_and_the_revocation_list_is_reloa
     await admitted(tls, files.client(alice))
 
 
-async def test_invalid_revocation_list_keeps_the_previous_one(files: Files) -> None:
+async def test_previous_revocation_list_stays_in_use_if_the_new_one_is_invalid(
+    files: Files,
+) -> None:
     alice = files.authority.issue("alice")
     crl = files.directory / "crl"
     crl.write_bytes(files.authority.revoke(alice).public_bytes(Encoding.PEM))
@@ -147,7 +153,7 @@ async def test_invalid_revocation_list_keeps_the_previous_one(files: Files) -> N
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_revoked_intermediate_ca_rejects_its_certificates(
+async def test_certificates_issued_by_a_revoked_intermediate_ca_are_rejected(
     files: Files, version: ssl.TLSVersion
 ) -> None:
     intermediate = files.authority.subordinate("between")
@@ -219,7 +225,7 @@ def leaf(*names: tuple[str, str]) -> dict[str, object]:
     return {"subjectAltName": list(names)}
 
 
-async def test_certificate_must_match_the_address_or_a_name_that_resolves_to_it() -> None:
+async def test_peer_certificate_must_list_the_peers_ip_or_a_name_that_resolves_to_it() -> None:
     dns = FakeResolver({"m.example.com": ["10.0.0.9", "10.0.0.1"]}, {"10.0.0.2": ["w.a.org"]})
     for certificate in (
         leaf(),
@@ -237,7 +243,7 @@ async def test_certificate_must_match_the_address_or_a_name_that_resolves_to_it(
     assert dns.lookups == ["nowhere", "m.example.com", "m.example.com", "10.0.0.2"]
 
 
-async def test_members_certificate_is_rejected_from_another_address() -> None:
+async def test_peer_certificate_is_rejected_if_it_does_not_list_the_source_address() -> None:
     dns = FakeResolver({"m.example.com": ["10.0.0.9"]}, {"10.0.0.1": ["a.b.org"]})
     for certificate, text in (
         (

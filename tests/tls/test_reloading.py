@@ -37,7 +37,7 @@ async def test_next_handshake_uses_the_new_certificate(files: Files) -> None:
     assert warnings.lines == []
 
 
-async def test_invalid_new_files_keep_the_previous_certificate(files: Files) -> None:
+async def test_previous_certificate_stays_in_use_if_the_new_files_are_invalid(files: Files) -> None:
     warnings = Warnings([])
     tls = ServerTls(files.settings(), warnings)
     client = files.client()
@@ -55,7 +55,9 @@ async def test_invalid_new_files_keep_the_previous_certificate(files: Files) -> 
     assert "no such file or directory" in warnings.lines[-1]
 
 
-async def test_next_handshake_uses_the_new_authority(files: Files, tmp_path: Path) -> None:
+async def test_next_handshake_uses_the_replaced_ca_certificate(
+    files: Files, tmp_path: Path
+) -> None:
     (tmp_path / "other").mkdir()
     other = Files.in_directory(tmp_path / "other")
     tls = ServerTls(files.settings(trusted_ca_file=str(files.ca)), Warnings([]))

@@ -48,7 +48,7 @@ def test_self_signed_certificate_has_etcds_properties(tmp_path: Path) -> None:
     assert len(modes) == 4, "nothing else is left behind"
 
 
-def test_members_use_their_certificate_as_server_and_client(tmp_path: Path) -> None:
+def test_self_signed_peer_certificate_also_allows_client_authentication(tmp_path: Path) -> None:
     usage = create_certificate(
         tmp_path, is_for_clients_too=True
     ).extensions.get_extension_for_class(x509.ExtendedKeyUsage)
@@ -67,7 +67,7 @@ def test_certificate_validity_must_be_positive(tmp_path: Path) -> None:
         self_signed_pair(str(tmp_path), ["h"], 0, NOW)
 
 
-def test_self_signed_members_do_not_verify_each_other(tmp_path: Path) -> None:
+def test_members_with_self_signed_certificates_do_not_verify_their_peers(tmp_path: Path) -> None:
     sides = []
     for name in ("one", "two"):
         cert, key = self_signed_pair(str(tmp_path / name), ["10.0.0.1"], 1, NOW)

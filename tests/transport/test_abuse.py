@@ -62,7 +62,7 @@ async def test_control_frame_flood_ends_the_connection(
     await run.until(lambda: run.open_streams == 0)
 
 
-async def test_continuation_flood_is_stopped(run: Running) -> None:
+async def test_flood_of_http2_continuation_frames_is_stopped(run: Running) -> None:
     client = await RawClient.connect(run.port)
     client.send(frames.frame(frames.HEADERS, 0, 1, block()))
     for _ in range(200):
@@ -91,7 +91,7 @@ async def test_hpack_bomb_is_rejected_without_being_decompressed(run: Running) -
     await client.close()
 
 
-async def test_cancellations_are_allowed_in_proportion_to_finished_calls(run: Running) -> None:
+async def test_client_may_cancel_streams_in_proportion_to_its_finished_calls(run: Running) -> None:
     client = await RawClient.connect(run.port)
     for number in range(300):
         client.call(4 * number + 1, b"x")
@@ -101,7 +101,9 @@ async def test_cancellations_are_allowed_in_proportion_to_finished_calls(run: Ru
     await client.close()
 
 
-async def test_window_updates_are_allowed_in_proportion_to_sent_data(run: Running) -> None:
+async def test_client_may_send_window_updates_in_proportion_to_the_data_it_received(
+    run: Running,
+) -> None:
     run.service.chunks, run.service.chunk = 400, b"d" * 1019
     client = await RawClient.connect(run.port)
     client.send(opened(1, "Source"), frames.frame(frames.DATA, 1, 1, message(b"go")))

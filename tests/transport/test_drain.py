@@ -83,7 +83,7 @@ async def test_shutdown_finishes_an_open_http1_request() -> None:
         idle_writer.close()
 
 
-async def test_grpc_client_reconnects_without_an_error() -> None:
+async def test_grpc_client_fails_over_without_errors_when_one_server_shuts_down() -> None:
     """A client with two addresses sees no error when one server stops."""
     async with running() as first, running() as other:
         target = f"ipv4:127.0.0.1:{first.port},127.0.0.1:{other.port}"

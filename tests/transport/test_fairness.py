@@ -42,7 +42,7 @@ def test_busy_connections_take_turns_within_the_time_budget() -> None:
     assert seen == ["members", "a", "b", "members", "c", "a", "members", "b", "c"]
 
 
-def test_time_budget_for_new_input_resets_every_iteration() -> None:
+def test_time_budget_for_parsing_input_resets_in_every_event_loop_iteration() -> None:
     loop = ManualLoop()
     turns = Turns(loop.scheduler)
     assert not turns.check_clock()
@@ -108,7 +108,7 @@ class Waiting:
         return 0
 
 
-async def test_streams_with_a_closed_window_are_not_polled() -> None:
+async def test_server_does_not_poll_streams_whose_flow_control_window_is_closed() -> None:
     loop = asyncio.get_running_loop()
     output = FrameWriter(asyncio.Transport(), lambda: None, TransportLimits(), Outbox(loop))
     Waiting.window_reads = 0
@@ -124,7 +124,9 @@ async def test_streams_with_a_closed_window_are_not_polled() -> None:
 @pytest.mark.parametrize(
     "field", [("grpc-timeout", "x"), ("grpc-timeout", ""), ("content-length", "1" * 5000)]
 )
-async def test_malformed_field_ends_only_its_call(method: str, field: tuple[str, str]) -> None:
+async def test_malformed_header_field_fails_only_its_own_call(
+    method: str, field: tuple[str, str]
+) -> None:
     async with running() as run:
         client = await RawClient.connect(run.port)
         malformed = block(*replaced(path=f"/pkg.Svc/{method}"), field)

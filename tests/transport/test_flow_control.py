@@ -27,7 +27,7 @@ def received(client: RawClient, stream_id: int) -> bytes:
 
 
 @pytest.mark.parametrize("window", [1, 100, 16_384])
-async def test_response_respects_a_tiny_window(window: int) -> None:
+async def test_response_respects_a_tiny_flow_control_window(window: int) -> None:
     size = 50 * min(window, 1000)
     async with running() as run:
         hello = frames.PREFACE + frames.settings([(4, window)])
@@ -100,7 +100,7 @@ async def test_lowered_initial_window_can_make_a_stream_window_negative() -> Non
         await client.close()
 
 
-async def test_http2_settings_are_acknowledged_before_they_are_used() -> None:
+async def test_server_acknowledges_new_http2_settings_before_it_sends_data_under_them() -> None:
     async with running() as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
         client.send(opened(1, "Echo", b"held back"), frames.ping(b"barrier1"))
@@ -112,7 +112,7 @@ async def test_http2_settings_are_acknowledged_before_they_are_used() -> None:
         await client.close()
 
 
-async def test_larger_frames_are_used_when_allowed() -> None:
+async def test_server_sends_larger_frames_if_the_client_allows_them() -> None:
     async with running() as run:
         hello = frames.PREFACE + frames.settings([(4, 1 << 20), (5, 1 << 20)])
         client = await RawClient.connect(run.port, hello + frames.window_update(0, 1 << 20))
@@ -170,7 +170,7 @@ async def test_client_that_stops_reading_a_stream_blocks_only_that_stream() -> N
         await run.until(lambda: run.open_connections == 0)
 
 
-async def test_input_is_not_parsed_while_the_socket_is_full() -> None:
+async def test_server_stops_parsing_requests_while_its_send_buffer_is_full() -> None:
     limits = TransportLimits(socket_high_water_bytes=16 * 1024, flush_bytes=16 * 1024)
     async with running(limits) as run:
         loop = asyncio.get_running_loop()
@@ -197,7 +197,7 @@ async def test_input_is_not_parsed_while_the_socket_is_full() -> None:
         sock.close()
 
 
-async def test_unread_responses_cause_new_streams_to_be_refused() -> None:
+async def test_server_refuses_new_streams_while_the_client_leaves_responses_unread() -> None:
     limits = TransportLimits(unsent_bytes_max=1000)
     async with running(limits) as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
@@ -230,7 +230,9 @@ async def test_buffered_bytes_of_incomplete_requests_are_limited() -> None:
         await client.close()
 
 
-async def test_stream_window_stays_closed_while_messages_are_unread() -> None:
+async def test_server_does_not_reopen_a_stream_window_while_the_handler_has_unread_messages() -> (
+    None
+):
     async with running() as run:
         client = await H2Client.connect(run.port)
         stream = client.request("/pkg.Svc/Silent", None, end=False)

@@ -33,7 +33,7 @@ async def test_response_has_headers_message_and_trailers(client: H2Client) -> No
     )
 
 
-async def test_error_is_sent_as_trailers_only(client: H2Client) -> None:
+async def test_grpc_error_is_sent_as_a_trailers_only_response(client: H2Client) -> None:
     stream = client.request("/pkg.Svc/Refuse", message(b"hi"))
     assert await client.answer(stream) == (
         {
@@ -58,7 +58,7 @@ async def test_grpc_content_types_are_accepted(client: H2Client, content_type: s
 
 
 @pytest.mark.parametrize("content_type", ["", "application/json", "application/grpc-web"])
-async def test_other_content_types_are_rejected_with_415(
+async def test_non_grpc_content_types_are_rejected_with_http_415(
     client: H2Client, content_type: str
 ) -> None:
     stream = client.request("/pkg.Svc/Echo", message(b"hi"), content_type=content_type)
@@ -136,7 +136,9 @@ async def test_malformed_unary_request_fails_with_internal(
 
 
 @pytest.mark.parametrize("method", ["Echo", "Bidi"])
-async def test_too_long_message_is_rejected_by_its_length(client: H2Client, method: str) -> None:
+async def test_oversized_message_is_rejected_based_on_its_length_prefix(
+    client: H2Client, method: str
+) -> None:
     """The server doesn't wait for the body (spec/wire-api.md §3.2)."""
     prefix = b"\x00" + (2_097_153).to_bytes(4, "big")
     stream = client.request(f"/pkg.Svc/{method}", prefix, end=False)
@@ -147,7 +149,7 @@ async def test_too_long_message_is_rejected_by_its_length(client: H2Client, meth
     )
 
 
-async def test_compressed_bomb_is_rejected(client: H2Client) -> None:
+async def test_decompression_bomb_is_rejected(client: H2Client) -> None:
     bomb = message(gzip.compress(bytes(30 * 1024 * 1024)), compressed=True)
     stream = client.request("/pkg.Svc/Echo", None, [("grpc-encoding", "gzip")], end=False)
     client.h2.send_data(stream, bomb[:16_000])
@@ -184,7 +186,7 @@ async def test_server_ends_calls_at_their_deadline(
     await wait_for(run.service.cancelled)
 
 
-async def test_response_before_the_end_of_the_request_resets_the_stream_without_error(
+async def test_server_that_responds_before_the_request_ends_resets_the_stream_with_no_error(
     client: H2Client,
 ) -> None:
     """The server sends trailers and RST_STREAM, and ignores further frames (RFC 9113 §8.1)."""

@@ -46,7 +46,7 @@ async def test_concurrent_unary_calls_are_answered(run: Running, channel: grpc.a
     assert counters.messages_received == counters.messages_sent == 300
 
 
-async def test_blocking_client_is_served(run: Running) -> None:
+async def test_synchronous_grpcio_client_is_served(run: Running) -> None:
     def work() -> list[bytes]:
         with grpc.insecure_channel(run.target) as channel:
             call = channel.unary_unary("/pkg.Svc/Echo")
@@ -107,7 +107,7 @@ async def test_errors_have_their_grpc_status_and_text(
     assert (code.name, details) == (status, text)
 
 
-async def test_deadline_ends_the_call_and_informs_the_handler(
+async def test_expired_deadline_ends_the_call_and_notifies_the_handler(
     run: Running, channel: grpc.aio.Channel
 ) -> None:
     seconds = 0.1
@@ -120,7 +120,9 @@ async def test_deadline_ends_the_call_and_informs_the_handler(
     run.service.calls[0].reply(b"too late")
 
 
-async def test_cancel_reaches_the_handler(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_handler_is_notified_when_the_client_cancels_the_call(
+    run: Running, channel: grpc.aio.Channel
+) -> None:
     call = channel.unary_unary("/pkg.Svc/Never")(b"x")
     waiting = asyncio.ensure_future(call.wait_for_connection())
     await wait_for(run.service.arrived)
@@ -165,7 +167,7 @@ async def test_compressed_requests_are_decoded(run: Running, compression: grpc.C
         await stream.done_writing()
 
 
-async def test_compressed_bomb_is_not_unpacked(run: Running) -> None:
+async def test_decompression_bomb_is_not_decompressed(run: Running) -> None:
     gzip = grpc.Compression.Gzip
     async with grpc.aio.insecure_channel(run.target, compression=gzip) as channel:
         code, details = await failure(
@@ -192,7 +194,7 @@ async def test_bidirectional_stream_echoes_messages(
     ("body", "status", "text"),
     [(b"fail", "UNAVAILABLE", "as asked"), (b"break", "INTERNAL", "internal error")],
 )
-async def test_stream_can_fail_after_messages(
+async def test_stream_can_end_with_an_error_after_sending_messages(
     channel: grpc.aio.Channel, body: bytes, status: str, text: str
 ) -> None:
     call = channel.stream_stream("/pkg.Svc/Bidi")()
@@ -230,13 +232,15 @@ async def test_server_stream_delivers_all_messages(run: Running, channel: grpc.a
     assert received == [32_768] * 200
 
 
-async def test_empty_stream_is_trailers_only(run: Running, channel: grpc.aio.Channel) -> None:
+async def test_stream_without_messages_gets_a_trailers_only_response(
+    run: Running, channel: grpc.aio.Channel
+) -> None:
     call = channel.unary_stream("/pkg.Svc/Source")(b"go")
     assert await call.read() == grpc.aio.EOF
     assert await call.code() == grpc.StatusCode.OK
 
 
-async def test_header_blocks_and_messages_of_grpcio_use_the_fast_path(run: Running) -> None:
+async def test_requests_from_grpcio_are_parsed_by_the_fast_path(run: Running) -> None:
     """No header list is parsed twice, and no message is assembled from parts."""
     async with grpc.aio.insecure_channel(run.target) as channel:
         call = channel.unary_unary("/pkg.Svc/Echo")

@@ -69,7 +69,7 @@ async def test_health_watch_reports_status_changes() -> None:
 
 
 @pytest.mark.parametrize("version", ["v1", "v1alpha"])
-async def test_reflection_is_served_in_both_versions(version: str) -> None:
+async def test_grpc_reflection_is_served_as_v1_and_v1alpha(version: str) -> None:
     reflection = ReflectionService(SERVICES)
     async with channel_to(reflection.methods()) as channel:
         call = channel.stream_stream(

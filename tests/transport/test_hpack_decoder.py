@@ -42,7 +42,7 @@ def raw(fields: list[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
     return [(name.encode(), value.encode()) for name, value in fields]
 
 
-def test_header_block_without_table_changes_is_decoded_once() -> None:
+def test_header_block_that_does_not_change_the_hpack_table_is_decoded_once_and_cached() -> None:
     factory = CountingFactory()
     decoder = HeaderDecoder(factory)
     encoder = hpack.Encoder()

@@ -73,7 +73,7 @@ async def test_http10_connection_closes_after_the_response(run: Running) -> None
     assert (status, headers["connection"], body) == (200, "close", b"GET /x  0")
 
 
-async def test_post_body_can_have_a_length_or_be_chunked(run: Running) -> None:
+async def test_post_body_is_accepted_with_content_length_or_chunked_encoding(run: Running) -> None:
     fixed = get("/a", "Content-Length: 5", method="POST", close=False) + b"hello"
     chunked = get("/b", "Transfer-Encoding: chunked", method="POST")
     body = b"3\r\nabc\r\n4\r\ndefg\r\n0\r\n\r\n"
@@ -82,7 +82,7 @@ async def test_post_body_can_have_a_length_or_be_chunked(run: Running) -> None:
     assert b"POST /b  7" in received
 
 
-async def test_response_is_streamed(run: Running) -> None:
+async def test_http1_response_body_can_be_streamed(run: Running) -> None:
     status, headers, body = parsed(await exchange(run.port, get("/stream")))
     assert status == 200
     assert headers["transfer-encoding"] == "chunked"
@@ -223,7 +223,7 @@ async def test_client_disconnect_ends_a_streamed_response(run: Running) -> None:
     await asyncio.wait_for(ended.wait(), WAIT_SECONDS)
 
 
-async def test_slow_reader_pauses_its_stream(run: Running) -> None:
+async def test_streamed_response_pauses_while_the_client_reads_slowly(run: Running) -> None:
     produced = 0
 
     async def plenty() -> AsyncIterator[bytes]:
@@ -257,7 +257,9 @@ async def test_listener_can_serve_only_grpc_or_only_http(run: Running) -> None:
     await client.close()
 
 
-async def test_upgrade_to_an_unknown_protocol_keeps_the_body(run: Running) -> None:
+async def test_request_that_asks_to_upgrade_to_an_unknown_protocol_keeps_its_body(
+    run: Running,
+) -> None:
     inner = get("/inner")
     upgrade = ("Connection: keep-alive, Upgrade", "Upgrade: foo", f"Content-Length: {len(inner)}")
     outer = get("/outer", *upgrade, method="POST", close=False)

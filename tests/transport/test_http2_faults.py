@@ -226,7 +226,7 @@ async def test_padding_priority_continuation_and_reserved_bit_are_accepted(run: 
     await client.close()
 
 
-async def test_request_trailers_end_the_request(run: Running) -> None:
+async def test_trailers_sent_by_the_client_end_the_request(run: Running) -> None:
     client = await RawClient.connect(run.port)
     client.send(
         HEADERS_1,
@@ -237,7 +237,9 @@ async def test_request_trailers_end_the_request(run: Running) -> None:
     await client.close()
 
 
-async def test_smaller_hpack_table_size_is_confirmed_in_one_header_block_only(run: Running) -> None:
+async def test_server_confirms_a_smaller_hpack_table_size_only_in_its_next_header_block(
+    run: Running,
+) -> None:
     """The next header block begins with a table size update (RFC 7541 §4.2)."""
     client = await RawClient.connect(run.port)
     client.send(frames.settings([(frames.SETTING_HEADER_TABLE_SIZE, 0)]))
@@ -261,7 +263,7 @@ async def test_frames_split_at_any_byte_are_reassembled(run: Running) -> None:
     await client.close()
 
 
-async def test_stream_window_is_enforced(run: Running) -> None:
+async def test_server_rejects_data_that_exceeds_the_stream_window(run: Running) -> None:
     """The handler reads nothing, so the client may send exactly one window."""
     client = await RawClient.connect(run.port)
     fields = block(*replaced(path="/pkg.Svc/Silent"))

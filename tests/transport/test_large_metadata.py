@@ -59,7 +59,7 @@ async def test_megabyte_of_http1_headers_is_accepted() -> None:
     ],
     ids=["bytes", "fields", "path"],
 )
-async def test_metadata_beyond_a_limit_only_refuses_its_stream(
+async def test_oversized_metadata_fails_only_its_own_stream(
     fields: list[tuple[str, str]],
 ) -> None:
     async with running() as run:
@@ -72,7 +72,7 @@ async def test_metadata_beyond_a_limit_only_refuses_its_stream(
         await client.close()
 
 
-async def test_metadata_of_open_streams_is_limited() -> None:
+async def test_total_metadata_size_of_all_open_streams_is_limited() -> None:
     size = 250_000
     limits = TransportLimits(
         stream_window_bytes=size, connection_window_bytes=size, received_bytes_max=size

@@ -31,7 +31,7 @@ class Connection:
         self.flushes += 1
 
 
-def test_output_of_all_connections_is_written_in_the_next_iteration() -> None:
+def test_output_of_all_connections_is_written_in_the_next_event_loop_iteration() -> None:
     loop = Loop()
     outbox = Outbox(loop)  # type: ignore[arg-type]
     first, second = Connection(), Connection()
@@ -44,7 +44,7 @@ def test_output_of_all_connections_is_written_in_the_next_iteration() -> None:
     assert (first.flushes, second.flushes) == (1, 1)
 
 
-def test_flushed_output_is_not_written_again() -> None:
+def test_outbox_does_not_flush_a_connection_again_unless_it_has_new_output() -> None:
     loop = Loop()
     outbox = Outbox(loop)  # type: ignore[arg-type]
     connection = Connection()
@@ -71,7 +71,9 @@ class CountingOutbox:
         self.outbox.flush()
 
 
-async def test_response_to_a_write_is_sent_in_the_iteration_that_applies_it(tmp_path: Path) -> None:
+async def test_response_to_a_write_is_sent_in_the_event_loop_iteration_that_applies_the_write(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as member:
         traffic = member.server._services._traffic
         counting = CountingOutbox(traffic.outbox)

@@ -16,7 +16,9 @@ from kvserver.transport.turns import Turns
 from tests.transport.running import H2Client, message, running, wait_for
 
 
-def test_deadline_starts_at_arrival_not_at_the_start_of_the_loop_iteration() -> None:
+def test_call_deadline_counts_from_request_arrival_not_from_the_start_of_the_loop_iteration() -> (
+    None
+):
     async def scenario() -> None:
         async with running(
             turns=Turns(Scheduler(asyncio.get_running_loop(), time.monotonic))
@@ -38,7 +40,7 @@ def test_deadline_starts_at_arrival_not_at_the_start_of_the_loop_iteration() -> 
 
 
 @pytest.mark.parametrize("name", ["Never", "Slowly"])
-async def test_write_ends_with_unavailable_after_its_deadline(
+async def test_write_request_fails_with_unavailable_after_its_deadline(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deadlines, "WRITE_GRACE_SECONDS", 0.05)
@@ -51,7 +53,7 @@ async def test_write_ends_with_unavailable_after_its_deadline(
         await client.close()
 
 
-async def test_handler_that_the_server_cancels_ends_with_unavailable() -> None:
+async def test_call_fails_with_unavailable_if_the_server_cancels_its_handler() -> None:
     async with running() as run:
         client = await H2Client.connect(run.port)
         stream = client.request("/pkg.Svc/Slowly", message(b"x"))

@@ -193,7 +193,7 @@ async def test_multi_part_response_is_sent_by_a_thread(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("resource", ["os.dup", "threading.Thread.start"])
-async def test_event_loop_sends_if_no_descriptor_or_thread_is_available(
+async def test_event_loop_sends_the_data_itself_if_no_thread_or_file_descriptor_is_available(
     monkeypatch: pytest.MonkeyPatch, resource: str
 ) -> None:
     def fails(*_: object) -> None:

@@ -99,7 +99,7 @@ async def test_common_name_of_the_client_certificate_reaches_the_handler(
         assert run.service.calls[0].remote.common_name == "alice"
 
 
-async def test_plain_http_is_served_over_http2(certificates: Certificates) -> None:
+async def test_non_grpc_requests_are_served_over_http2(certificates: Certificates) -> None:
     """Any content type other than application/grpc is plain HTTP (spec/wire-api.md §3.4)."""
     async with running(ssl=server_context(certificates)) as run:
         client = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
@@ -124,7 +124,9 @@ async def test_plain_http_is_served_over_http2(certificates: Certificates) -> No
         await client.close()
 
 
-async def test_limits_apply_to_plain_http_over_http2(certificates: Certificates) -> None:
+async def test_body_size_limit_applies_to_non_grpc_requests_over_http2(
+    certificates: Certificates,
+) -> None:
     limits = TransportLimits(http_body_bytes_max=1000)
     async with running(limits, ssl=server_context(certificates)) as run:
         client = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
@@ -193,7 +195,7 @@ async def test_client_without_a_required_certificate_is_rejected(
         await rejected(run)
 
 
-async def test_handshake_has_a_deadline(certificates: Certificates) -> None:
+async def test_stalled_tls_handshake_times_out(certificates: Certificates) -> None:
     limits = TransportLimits(handshake_seconds=0.05)
     async with running(limits, ssl=server_context(certificates)) as run:
         client = await RawClient.connect(run.port, b"")
@@ -212,7 +214,9 @@ async def served(run: Running, context: ssl.SSLContext | None) -> H2Client:
     return client
 
 
-async def test_oldest_stalled_handshake_is_evicted_at_the_limit(certificates: Certificates) -> None:
+async def test_oldest_stalled_handshake_is_evicted_at_the_connection_limit(
+    certificates: Certificates,
+) -> None:
     limits = TransportLimits(handshakes_max=2, handshake_seconds=2 * WAIT_SECONDS)
     async with running(limits, ssl=server_context(certificates)) as run:
         stalled = [await RawClient.connect(run.port, HALF_A_HELLO) for _ in range(3)]
@@ -225,7 +229,7 @@ async def test_oldest_stalled_handshake_is_evicted_at_the_limit(certificates: Ce
 
 
 @pytest.mark.parametrize("sent", [b"", HALF_A_HELLO, b"GET / H", frames.PREFACE])
-async def test_connection_without_a_request_is_evicted_at_the_limit(
+async def test_connection_without_a_request_is_evicted_at_the_connection_limit(
     certificates: Certificates, sent: bytes
 ) -> None:
     seconds = 2 * WAIT_SECONDS
@@ -336,7 +340,7 @@ async def test_disconnect_at_any_handshake_step_leaks_nothing(certificates: Cert
         await run.until(lambda: not run.server.context.unused)
 
 
-async def test_open_connections_are_limited(certificates: Certificates) -> None:
+async def test_number_of_open_connections_is_limited(certificates: Certificates) -> None:
     """The remaining file descriptors are reserved for the WAL and the backend."""
     limits = TransportLimits(connections_max=2)
     async with running(limits, ssl=server_context(certificates)) as run:
@@ -385,7 +389,7 @@ async def test_mixed_listener_serves_grpc_and_http_with_and_without_tls(
         await run.until(lambda: run.server.context.connections_pending == 0)
 
 
-async def test_client_rejected_after_the_handshake_leaves_no_connection(
+async def test_connection_is_released_if_the_client_is_rejected_after_the_handshake(
     certificates: Certificates,
 ) -> None:
     tls = FixedTls(server_context(certificates, client_auth=True), refusal="not you")

@@ -90,7 +90,9 @@ def test_deadline_fires_at_most_one_timer_interval_late(seconds: list[float]) ->
 
 
 @pytest.mark.parametrize("late_seconds", [-0.0009, 0.004, 0.006, 0.009])
-def test_imprecise_timer_expires_no_call_early(late_seconds: float) -> None:
+def test_timer_that_fires_early_does_not_expire_a_call_before_its_deadline(
+    late_seconds: float,
+) -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     calls = [(loop.now + 1 + number / 2000, Waiting(loop)) for number in range(60)]
@@ -101,7 +103,7 @@ def test_imprecise_timer_expires_no_call_early(late_seconds: float) -> None:
     assert all(call.expired[0] >= deadline for deadline, call in calls)
 
 
-def test_ended_call_does_not_expire() -> None:
+def test_deadline_of_a_finished_call_does_not_fire() -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     ended, waiting = Waiting(loop), Waiting(loop)
@@ -159,7 +161,7 @@ def test_third_ping_that_comes_too_soon_ends_the_connection(
     assert not any(results[:-1])
 
 
-def test_sent_data_resets_the_count_of_early_pings() -> None:
+def test_sending_data_resets_the_count_of_too_frequent_pings() -> None:
     policy = PingPolicy(5.0, False)
     assert [policy.too_many(1.0, n % 3 == 0, True) for n in range(12)] == [False] * 12
 
@@ -203,13 +205,13 @@ def test_control_frame_flood_counter_decreases_with_time_down_to_zero() -> None:
     assert results == [False] * 10 + [True]
 
 
-def test_finished_work_is_credited_against_the_control_frame_limit_only_once() -> None:
+def test_control_frame_limiter_credits_the_same_finished_work_only_once() -> None:
     budget = ControlFrameLimiter(10, 0.0, now=0.0)
     results = [budget.add() and budget.exceeded(1.0, 64 * 20, 30) for _ in range(61)]
     assert results == [False] * 60 + [True]
 
 
-def test_contradictory_limits_are_rejected() -> None:
+def test_contradictory_transport_limits_are_rejected() -> None:
     with pytest.raises(AssertionError):
         TransportLimits(stream_low_water_bytes=2, stream_high_water_bytes=1)
     with pytest.raises(AssertionError):
@@ -268,7 +270,9 @@ def test_messages_split_at_any_position_are_reassembled(
 
 @given(st.binary(max_size=200), st.sampled_from([b"identity", b"gzip", b"deflate"]))
 @settings(deadline=None)
-def test_random_bytes_give_messages_or_an_error(data: bytes, encoding: bytes) -> None:
+def test_parsing_random_bytes_yields_grpc_messages_or_an_error(
+    data: bytes, encoding: bytes
+) -> None:
     reader = framing.MessageReader(encoding, 100)
     try:
         messages = reader.feed(data)

@@ -94,7 +94,9 @@ def holds(watcher: Watcher, key: bytes) -> bool:
     return watcher.key <= key and (watcher.end == NUL or key < watcher.end)
 
 
-def test_watchers_are_found_with_more_prefix_lengths_than_the_limit() -> None:
+def test_watcher_index_finds_all_watchers_when_there_are_more_prefix_lengths_than_its_limit() -> (
+    None
+):
     index = SyncedWatchers()
     stream = HubHarness().stream
     count = PREFIX_LENGTHS_MAX + 8

@@ -18,7 +18,7 @@ def revisions(responses: list[rpc_pb2.WatchResponse]) -> list[int]:
     return [e.kv.mod_revision for r in responses for e in r.events]
 
 
-def test_replay_is_sent_in_batches_of_a_thousand_revisions(
+def test_history_replay_is_sent_in_batches_of_a_thousand_revisions(
     harness: HubHarness,
 ) -> None:  # case 20, V5
     for _ in range(2500):
@@ -30,7 +30,7 @@ def test_replay_is_sent_in_batches_of_a_thousand_revisions(
     assert revisions(batches) == list(range(2, 2502))
 
 
-def test_batches_never_split_a_revision(harness: HubHarness) -> None:  # case 21
+def test_replay_batches_never_split_a_revision(harness: HubHarness) -> None:  # case 21
     for _ in range(1100):
         harness.put(b"a", b"b", b"c")
     harness.create(b"", b"\x00", start_revision=1)
@@ -73,7 +73,7 @@ def test_history_longer_than_a_batch_is_replayed_completely(
     assert revisions(batches) == list(range(2, 4002))
 
 
-def test_long_records_end_a_history_batch_early(
+def test_large_records_make_a_history_batch_end_early(
     harness: HubHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history_batch, "BATCH_BYTES_MAX", 25_000)
@@ -109,7 +109,7 @@ def test_deletion_of_many_keys_delays_only_streams_that_watch_them(harness: HubH
     assert revisions(harness.sink.read()) == [4]
 
 
-def test_compaction_after_a_mass_deletion_cancels_no_watcher_of_a_blocked_stream(
+def test_compaction_after_a_mass_deletion_cancels_no_watcher_whose_send_buffer_is_full(
     harness: HubHarness,
 ) -> None:
     harness.put(b"a", b"b")
@@ -169,7 +169,7 @@ def test_history_is_not_read_twice_for_a_slow_watcher(harness: HubHarness) -> No
     assert sum(harness.history.read_limits) < 4600
 
 
-def test_long_records_are_read_a_few_at_a_time(harness: HubHarness) -> None:
+def test_large_history_records_are_read_a_few_at_a_time(harness: HubHarness) -> None:
     for _ in range(60):
         harness.put(b"a", value=b"x" * 100_000)
     harness.create(b"a", start_revision=1)
@@ -191,7 +191,7 @@ def test_one_read_of_the_history_serves_many_watchers(harness: HubHarness) -> No
     assert sum(len(r.events) for r in responses) == 200 * 500 + 2 * 402
 
 
-def test_response_header_has_the_revision_of_the_time_of_sending(
+def test_response_header_contains_the_store_revision_at_the_time_the_response_is_sent(
     harness: HubHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # V5, also when watchers share what was encoded
     monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
@@ -209,7 +209,7 @@ def test_response_header_has_the_revision_of_the_time_of_sending(
 
 
 @pytest.mark.parametrize("work", [1, 600, 3000])
-def test_writes_during_a_replay_are_sent_after_it(
+def test_events_written_during_a_history_replay_are_sent_after_the_replayed_events(
     harness: HubHarness, monkeypatch: pytest.MonkeyPatch, work: int
 ) -> None:  # V8: also between reading a slice and sending it
     monkeypatch.setattr(hub, "STEP_WORK_MAX", work)
@@ -225,7 +225,7 @@ def test_writes_during_a_replay_are_sent_after_it(
     assert seen == list(range(2, harness.history.revision + 1))
 
 
-def test_new_watchers_do_not_starve_old_ones(harness: HubHarness) -> None:
+def test_new_watchers_do_not_keep_older_watchers_from_catching_up(harness: HubHarness) -> None:
     for _ in range(2000):
         harness.put(b"a")
     harness.create(b"a", start_revision=1, watch_id=7)
@@ -253,7 +253,7 @@ def test_watcher_of_a_slow_stream_catches_up_from_the_store(harness: HubHarness)
     assert revisions(harness.take()) == [52]
 
 
-def test_slow_stream_does_not_hold_up_others(harness: HubHarness) -> None:  # D2
+def test_slow_watch_stream_does_not_delay_other_streams(harness: HubHarness) -> None:  # D2
     harness.create(b"a")
     fast = FakeSink()
     other = WatchStream(harness.hub, fast)
@@ -279,7 +279,7 @@ def test_replay_resumes_after_the_send_buffer_was_full(harness: HubHarness) -> N
     assert seen == list(range(2, 3502))
 
 
-def test_blocked_watcher_can_be_cancelled(harness: HubHarness) -> None:
+def test_watcher_with_a_full_send_buffer_can_be_cancelled(harness: HubHarness) -> None:
     harness.create(b"a")
     harness.sink.room = 1
     harness.put(b"a")
@@ -340,7 +340,9 @@ def test_id_of_a_compacted_watcher_stays_taken_until_the_client_cancels_it(
     assert canceled.compact_revision == 0
 
 
-def test_tombstone_at_the_compact_revision_is_seen(harness: HubHarness) -> None:  # case 17, D5
+def test_watcher_receives_a_deletion_made_at_the_compact_revision(
+    harness: HubHarness,
+) -> None:  # case 17, D5
     harness.put(b"h")
     harness.commit((b"h", None))
     harness.history.compact(3)
@@ -356,7 +358,9 @@ def test_up_to_date_watcher_survives_a_compaction(harness: HubHarness) -> None: 
     assert revisions(harness.take()) == [2, 3]
 
 
-def test_compaction_cancels_a_blocked_watcher(harness: HubHarness) -> None:  # D1, D3
+def test_compaction_cancels_a_watcher_that_fell_behind_on_a_full_send_buffer(
+    harness: HubHarness,
+) -> None:  # D1, D3
     harness.create(b"a")
     harness.take()
     harness.sink.room = 1
@@ -387,7 +391,7 @@ def test_compaction_during_a_replay_cancels_the_watcher(
 
 
 @pytest.mark.parametrize("steps", range(12))
-def test_compaction_while_a_batch_is_read_does_not_read_compacted_history(
+def test_replay_does_not_read_history_that_is_compacted_in_the_middle_of_a_batch(
     harness: HubHarness, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:  # D3; the fake history fails on reads of compacted revisions
     monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
@@ -404,7 +408,7 @@ def test_compaction_while_a_batch_is_read_does_not_read_compacted_history(
     assert revisions(first) == list(range(2, 902)) or first[-1].compact_revision == 700
 
 
-def test_watchers_continue_after_an_installed_snapshot(harness: HubHarness) -> None:  # M4
+def test_watchers_continue_after_the_member_installs_a_snapshot(harness: HubHarness) -> None:  # M4
     harness.create(b"a")
     harness.create(b"a", start_revision=5)
     harness.create(b"a", start_revision=9)
@@ -423,7 +427,9 @@ def test_watchers_continue_after_an_installed_snapshot(harness: HubHarness) -> N
     assert got == {0: [3, 5, 6, 7, 8, 9], 1: [5, 6, 7, 8, 9], 2: [9], 3: [4]}
 
 
-def test_compacted_snapshot_cancels_watchers_that_are_behind_it(harness: HubHarness) -> None:  # M4
+def test_installing_a_snapshot_cancels_watchers_that_are_behind_its_compact_revision(
+    harness: HubHarness,
+) -> None:  # M4
     harness.create(b"a")
     harness.create(b"b", start_revision=20)
     harness.put(b"a")
@@ -446,7 +452,7 @@ def test_watcher_continues_after_a_snapshot_without_new_revisions(harness: HubHa
     assert revisions(harness.take()) == [2]
 
 
-def test_snapshot_with_an_older_revision_stops_the_member(harness: HubHarness) -> None:
+def test_installing_a_snapshot_with_an_older_revision_stops_the_member(harness: HubHarness) -> None:
     harness.put(b"a")
     harness.history.revision -= 1
     with pytest.raises(FatalError, match="takes the revision back from 2 to 1"):

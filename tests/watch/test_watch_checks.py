@@ -90,7 +90,7 @@ def test_watch_checker_accepts_a_missing_prev_kv_if_it_was_compacted(
     assert log_of(answer).check(history.truth, compacted=4) == []
 
 
-def test_watch_checker_joins_fragments(history: FakeHistory) -> None:  # D6
+def test_watch_checker_reassembles_fragmented_responses(history: FakeHistory) -> None:  # D6
     first, second = response(history, 2), response(history, 2)
     del first.events[1], second.events[0]
     first.fragment = True
@@ -98,7 +98,9 @@ def test_watch_checker_joins_fragments(history: FakeHistory) -> None:  # D6
     assert log.check(history.truth, complete_to=4) == []
 
 
-def test_watch_checker_follows_resumed_watches(history: FakeHistory) -> None:  # M6
+def test_watch_checker_detects_gaps_and_duplicates_across_a_resumed_watch(
+    history: FakeHistory,
+) -> None:  # M6
     first = log_of(response(history, 2))
     second = WatcherLog(Interest(b"a", b"c", 3, prev_kv=True))
     second.add(response(history, 3, 4))
@@ -109,7 +111,7 @@ def test_watch_checker_follows_resumed_watches(history: FakeHistory) -> None:  #
     assert check_resumed([first, first], history.truth, 2)
 
 
-def test_watch_checker_separates_a_stream_by_watcher(history: FakeHistory) -> None:
+def test_watch_checker_groups_the_responses_of_a_stream_by_watcher(history: FakeHistory) -> None:
     log = StreamLog()
     log.add_request(rpc_pb2.WatchCreateRequest(key=b"a", start_revision=2))
     log.add_request(rpc_pb2.WatchCreateRequest(key=b"z", range_end=b"b"))

@@ -13,7 +13,7 @@ def kinds(harness: HubHarness, watch_id: int = 0) -> list[int]:
     return [e.type for r in harness.take() if r.watch_id == watch_id for e in r.events]
 
 
-def test_every_watcher_gets_the_event(at_revision_6: HubHarness) -> None:  # case 9, V7
+def test_all_watchers_of_a_key_receive_its_event(at_revision_6: HubHarness) -> None:  # case 9, V7
     at_revision_6.create(b"k0")
     at_revision_6.create(b"k", b"l")
     at_revision_6.create(b"k0")
@@ -121,7 +121,7 @@ def test_key_changed_twice_in_one_revision_has_two_events(
     assert not any(e.HasField("prev_kv") for e in response.events)
 
 
-def test_prev_kv_of_a_second_change_is_the_state_before_the_revision(
+def test_second_change_of_a_key_in_one_revision_has_the_prev_kv_from_before_that_revision(
     harness: HubHarness,
 ) -> None:  # N3
     harness.put(b"a", value=b"old")
@@ -132,7 +132,9 @@ def test_prev_kv_of_a_second_change_is_the_state_before_the_revision(
     assert [e.prev_kv.value for e in response.events] == [b"old", b"old"]
 
 
-def test_lease_revoke_looks_like_a_delete(harness: HubHarness) -> None:  # cases 30, 31
+def test_lease_revocation_produces_ordinary_delete_events(
+    harness: HubHarness,
+) -> None:  # cases 30, 31
     harness.put(b"b", b"z", b"zz", lease=100)
     harness.create(b"a", b"\x00", prev_kv=True)
     harness.take()
@@ -146,7 +148,7 @@ def test_lease_revoke_looks_like_a_delete(harness: HubHarness) -> None:  # cases
     assert {e.prev_kv.lease for e in response.events} == {100}
 
 
-def test_changes_of_unwatched_keys_send_nothing(harness: HubHarness) -> None:
+def test_changes_of_unwatched_keys_send_no_events(harness: HubHarness) -> None:
     harness.create(b"a")
     harness.create(b"b", b"c")
     harness.take()
@@ -154,7 +156,7 @@ def test_changes_of_unwatched_keys_send_nothing(harness: HubHarness) -> None:
     assert harness.take() == []
 
 
-def test_sent_events_are_counted(harness: HubHarness) -> None:
+def test_sent_watch_events_are_counted_in_the_metrics(harness: HubHarness) -> None:
     harness.create(b"a")
     harness.create(b"a", b"b")
     harness.put(b"a")

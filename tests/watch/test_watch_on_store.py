@@ -58,7 +58,9 @@ def watched() -> WatchedStore:
     return WatchedStore()
 
 
-def test_replay_equals_the_events_of_synced_watchers(watched: WatchedStore) -> None:  # V1-V4, N1
+def test_replayed_events_equal_the_events_that_live_watchers_received(
+    watched: WatchedStore,
+) -> None:  # V1-V4, N1
     assert watched.watch(b"", b"\x00") == []
     watched.lessor.grant(5, 60, 0.0)
     watched.put(b"a")

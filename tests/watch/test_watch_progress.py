@@ -47,7 +47,7 @@ def test_progress_request_is_not_answered_while_a_watch_starts_at_a_future_revis
     assert harness.taken() == [(-1, 2, [])]
 
 
-def test_progress_request_with_a_blocked_watcher_is_not_answered(
+def test_progress_request_is_not_answered_while_a_watcher_waits_on_a_full_send_buffer(
     harness: HubHarness,
 ) -> None:  # W11, W12
     harness.create(b"a")
@@ -99,7 +99,7 @@ def test_periodic_progress_notification_is_skipped_once_after_events(
     assert harness.taken() == [(0, 2, []), (1, 2, [])]
 
 
-def test_no_periodic_progress_goes_to_unsynced_watchers_or_those_of_a_future_revision(
+def test_periodic_progress_is_not_sent_to_watchers_that_lag_or_start_at_a_future_revision(
     harness: HubHarness,
 ) -> None:  # G2, G4
     harness.put(b"a")

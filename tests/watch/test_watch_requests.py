@@ -42,7 +42,9 @@ def test_watch_replays_events_from_its_start_revision(at_revision_6: HubHarness)
     assert [e.kv.mod_revision for e in replay.events] == [2, 3, 4, 5, 6]
 
 
-def test_empty_key_watches_the_smallest_key_only(harness: HubHarness) -> None:  # case 3, W1
+def test_watch_on_the_empty_key_matches_only_the_zero_byte_key(
+    harness: HubHarness,
+) -> None:  # case 3, W1
     harness.create(b"")
     harness.put(b"\x00")
     harness.put(b"\x00\x00")
@@ -50,7 +52,9 @@ def test_empty_key_watches_the_smallest_key_only(harness: HubHarness) -> None:  
     assert harness.taken() == [(0, 1, []), (0, 2, [b"\x00"])]
 
 
-def test_empty_key_with_open_end_watches_everything(harness: HubHarness) -> None:  # W1
+def test_watch_on_the_empty_key_with_an_open_range_end_matches_all_keys(
+    harness: HubHarness,
+) -> None:  # W1
     harness.create(b"", b"\x00")
     harness.put(b"\x00")
     harness.put(b"zz")
@@ -76,7 +80,7 @@ def test_duplicate_watch_id_is_refused(harness: HubHarness) -> None:  # case 5
     assert refusal(refused) == (True, True, -1, DUPLICATE, 1)
 
 
-def test_explicit_watch_ids_do_not_advance_the_id_counter(
+def test_client_chosen_watch_ids_do_not_advance_the_automatic_id_counter(
     harness: HubHarness,
 ) -> None:  # case 6, W3
     for _ in range(4):
@@ -128,7 +132,9 @@ def test_watch_starting_at_the_next_revision_gets_the_next_event(
     assert at_revision_6.taken() == [(0, 6, []), (0, 7, [b"k0"])]
 
 
-def test_start_at_the_current_revision_replays_it(at_revision_6: HubHarness) -> None:  # W5
+def test_watch_starting_at_the_current_revision_receives_the_events_of_that_revision(
+    at_revision_6: HubHarness,
+) -> None:  # W5
     at_revision_6.create(b"k4", start_revision=6)
     assert at_revision_6.taken() == [(0, 6, []), (0, 6, [b"k4"])]
 
@@ -149,13 +155,13 @@ def test_negative_start_revision_is_refused(at_revision_6: HubHarness) -> None: 
     assert refused.compact_revision == 0
 
 
-def test_empty_request_is_ignored(harness: HubHarness) -> None:  # case 29
+def test_empty_watch_request_is_ignored(harness: HubHarness) -> None:  # case 29
     harness.stream.request(rpc_pb2.WatchRequest())
     harness.create(b"a")
     assert [r.created for r in harness.take()] == [True]
 
 
-def test_concurrent_creates_get_consecutive_ids(harness: HubHarness) -> None:  # case 39
+def test_concurrently_created_watches_get_consecutive_ids(harness: HubHarness) -> None:  # case 39
     for _ in range(5):
         harness.create(b"a")
     assert [(r.created, r.watch_id) for r in harness.take()] == [(True, i) for i in range(5)]
@@ -169,7 +175,7 @@ def test_negative_explicit_watch_id_is_accepted(harness: HubHarness) -> None:  #
     assert event.events[0].kv.key == b"a"
 
 
-def test_errors_of_a_watch_create_request_are_checked_in_a_fixed_order() -> None:  # W2, §6
+def test_watch_create_request_is_validated_in_a_fixed_order() -> None:  # W2, §6
     checked_ranges = []
 
     def authorize(key: bytes, end: bytes) -> str | None:
@@ -190,7 +196,9 @@ def test_errors_of_a_watch_create_request_are_checked_in_a_fixed_order() -> None
     assert checked_ranges == [(b"z", b"a"), (b"\x00", b"\x00")]
 
 
-def test_streams_have_separate_ids_and_end_independently(harness: HubHarness) -> None:  # W3, W14
+def test_watch_streams_have_separate_watch_ids_and_end_independently(
+    harness: HubHarness,
+) -> None:  # W3, W14
     sink = FakeSink()
     other = WatchStream(harness.hub, sink)
     request = rpc_pb2.WatchCreateRequest(key=b"a")

@@ -89,7 +89,7 @@ async def test_watch_is_created_gets_an_event_and_is_cancelled(
     assert (await client.read()).canceled
 
 
-async def test_replay_runs_in_the_background(served: Served) -> None:  # case 20
+async def test_history_replay_runs_in_the_background(served: Served) -> None:  # case 20
     for number in range(2500):
         served.member.commit((b"a", b"%d" % number))
     client = served.open()
@@ -98,7 +98,9 @@ async def test_replay_runs_in_the_background(served: Served) -> None:  # case 20
     assert [len((await client.read()).events) for _ in range(3)] == [1000, 1000, 500]
 
 
-async def test_half_close_does_not_end_the_stream(served: Served) -> None:  # case 28, W13
+async def test_watch_stream_stays_open_after_the_client_closes_its_sending_side(
+    served: Served,
+) -> None:  # case 28, W13
     client = served.open()
     await client.create(b"a")
     await client.read()
@@ -108,7 +110,7 @@ async def test_half_close_does_not_end_the_stream(served: Served) -> None:  # ca
     client.call.cancel()
 
 
-async def test_disconnect_ends_the_watchers(served: Served) -> None:  # W14
+async def test_client_disconnect_removes_its_watchers(served: Served) -> None:  # W14
     client = served.open()
     await client.create(b"a")
     await client.read()
@@ -158,7 +160,9 @@ async def test_watch_without_permission_is_refused(
     assert served.checked_ranges == [(b"\x00", b"\x00")]
 
 
-async def test_permission_is_only_checked_at_creation(served: Served) -> None:  # case 33, A3
+async def test_watch_permission_is_checked_only_when_the_watch_is_created(
+    served: Served,
+) -> None:  # case 33, A3
     client = served.open()
     await client.create(b"a")
     await client.read()
@@ -167,7 +171,7 @@ async def test_permission_is_only_checked_at_creation(served: Served) -> None:  
     assert len((await client.read()).events) == 1
 
 
-async def test_watch_stream_with_hasleader_is_refused_without_a_leader(
+async def test_watch_stream_that_requires_a_leader_is_refused_if_there_is_no_leader(
     served: Served,
 ) -> None:  # case 35, M2
     served.member.has_leader = False
@@ -179,7 +183,7 @@ async def test_watch_stream_with_hasleader_is_refused_without_a_leader(
 
 
 @pytest.mark.parametrize("half_closed", [False, True])
-async def test_open_hasleader_stream_ends_after_three_checks_without_a_leader(
+async def test_watch_stream_that_requires_a_leader_ends_after_three_checks_find_no_leader(
     served: Served, half_closed: bool
 ) -> None:  # case 34, M2
     wants, plain = served.open(hasleader="true"), served.open()
@@ -210,7 +214,7 @@ async def test_learner_refuses_watches(served: Served) -> None:  # M3
     assert details == "etcdserver: rpc not supported for learner"
 
 
-async def test_slow_client_catches_up(served: Served) -> None:  # D1
+async def test_slow_watch_client_eventually_receives_all_events(served: Served) -> None:  # D1
     client = served.open()
     await client.create(b"a")
     await client.read()
@@ -248,7 +252,9 @@ class FakeTimers:
         self.due.clear()
 
 
-def test_progress_ticker_keeps_its_interval(harness: HubHarness) -> None:  # case 22, G1
+def test_progress_ticker_sends_a_notification_after_each_interval(
+    harness: HubHarness,
+) -> None:  # case 22, G1
     harness.create(b"a", progress_notify=True)
     harness.take()
     timers = FakeTimers()

@@ -41,13 +41,13 @@ EVERY_RELEASE = [
 
 
 @pytest.mark.parametrize("unknown", EVERY_RELEASE, ids=len)
-def test_unknown_fields_of_a_request_do_not_reach_the_log(unknown: bytes) -> None:
+def test_unknown_fields_of_a_request_are_not_written_to_the_raft_log(unknown: bytes) -> None:
     request = decode_request(rpc_pb2.PutRequest, unknown + PUT)
     assert encode_command(Kind.PUT, request, HEADER) == delimited(Kind.PUT, PUT) + HEADER
 
 
 @pytest.mark.parametrize("tag", [b"\x22", b"\xa2\x00"])
-def test_unknown_fields_are_removed_at_every_depth(tag: bytes) -> None:
+def test_unknown_fields_are_removed_from_nested_messages_at_every_depth(tag: bytes) -> None:
     for depth in range(1, 131):
         txn = delimited(2, delimited(2, PUT + b"\x78\x01"))
         for _ in range(depth - 1):
@@ -74,7 +74,7 @@ def test_request_with_invalid_utf8_is_rejected() -> None:
         decode_request(rpc_pb2.AuthRoleAddRequest, delimited(1, b"\xff"))
 
 
-def test_depth_and_fields_of_a_request_are_limited() -> None:
+def test_nesting_depth_and_field_count_of_a_request_are_limited() -> None:
     decode_request(rpc_pb2.TxnRequest, nested_put(TXN_DEPTH_MAX))
     with pytest.raises(errors.TooManyOps):
         decode_request(rpc_pb2.TxnRequest, nested_put(TXN_DEPTH_MAX + 1))
@@ -109,7 +109,7 @@ def test_entry_with_unknown_fields_is_decoded(unknown: bytes, header: bytes) -> 
 
 
 @pytest.mark.parametrize("depth", [49, 50, 128, 3000])
-def test_all_readers_of_entries_handle_any_depth(depth: int) -> None:
+def test_deeply_nested_txn_entry_can_be_decoded_authorized_and_logged(depth: int) -> None:
     kind, txn, _ = decode_command(delimited(Kind.TXN, nested_put(depth)) + HEADER, 1)
     assert (kind, txn.SerializeToString()) == (Kind.TXN, nested_put(depth))
     assert list(required_permissions(txn, lambda _: ())) == [(WRITE, b"k", b"")]
@@ -118,7 +118,7 @@ def test_all_readers_of_entries_handle_any_depth(depth: int) -> None:
     assert message_text(txn).count("success:<") == depth
 
 
-def test_entry_keeps_names_that_are_not_utf8() -> None:
+def test_decoding_an_entry_preserves_user_and_role_names_that_are_not_utf8() -> None:
     header = delimited(100, b"\x08\x01" + delimited(2, b"\xfe") + b"\x18\x02")
     grant = delimited(Kind.AUTH_USER_GRANT_ROLE, delimited(1, b"u") + delimited(2, b"r\xff"))
     _, request, identity = decode_command(header + grant, 1)

@@ -140,7 +140,7 @@ def test_raft_message_bytes_match_protobuf(kind: int, values: Any, items: list[A
 
 
 @given(st.lists(st.integers(0, 2**31 - 1), min_size=1))
-def test_packed_field_of_protobuf_is_read(path: list[int]) -> None:
+def test_reader_decodes_a_packed_protobuf_field(path: list[int]) -> None:
     data = encoded(SourceCodeInfo.Location(path=path))
     start, end = fields.field_extent(data, 0)
     assert end == len(data)

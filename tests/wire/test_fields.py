@@ -44,7 +44,7 @@ def test_written_fields_are_read_back_in_order(fields: list[WireField]) -> None:
         pytest.param(b"\x0e\x00", id="wire type 6"),
     ],
 )
-def test_hostile_message_is_rejected(data: bytes) -> None:
+def test_field_reader_rejects_malformed_protobuf_messages(data: bytes) -> None:
     with pytest.raises(DecodeError):
         parse_fields(data)
 

@@ -42,7 +42,9 @@ ci = settings(derandomize=True, deadline=None, max_examples=200)
 
 @ci
 @given(kvs)
-def test_record_is_encoded_and_read_like_protobuf(kv: kv_pb2.KeyValue) -> None:
+def test_key_value_record_is_encoded_and_decoded_as_by_the_protobuf_library(
+    kv: kv_pb2.KeyValue,
+) -> None:
     record = key_value.encode_kv(
         kv.key,
         kv.create_revision,
@@ -59,7 +61,9 @@ def test_record_is_encoded_and_read_like_protobuf(kv: kv_pb2.KeyValue) -> None:
 
 @ci
 @given(kvs, st.booleans())
-def test_valueless_record_bytes_match_protobuf(kv: kv_pb2.KeyValue, keeps_lease: bool) -> None:
+def test_record_without_a_value_encodes_to_the_same_bytes_as_with_protobuf(
+    kv: kv_pb2.KeyValue, keeps_lease: bool
+) -> None:
     stripped = key_value.without_value(kv.SerializeToString(), keeps_lease)
     kv.value = b""
     if not keeps_lease:
@@ -83,7 +87,7 @@ def test_varints_match_known_encodings() -> None:
 
 @ci
 @given(leases)
-def test_varint_round_trips(number: int) -> None:
+def test_varint_is_unchanged_after_encoding_and_decoding(number: int) -> None:
     encoded = kv_pb2.KeyValue(lease=number).SerializeToString()
     assert encoded == (b"\x30" + varint(number) if number else b"")
     assert read_varint(varint(number), 0) == (number % 2**64, len(varint(number)))
@@ -104,7 +108,9 @@ def test_revision_keys_round_trip_and_sort_like_their_revisions(
 
 
 @pytest.mark.parametrize("main", [0, 1, 255, 2**40])
-def test_upper_bound_key_of_a_revision_sorts_between_it_and_the_next_revision(main: int) -> None:
+def test_upper_bound_key_separates_the_keys_of_a_revision_from_those_of_the_next_revision(
+    main: int,
+) -> None:
     bound = bound_after(main)
     assert tombstone_key(main, 2**40) < bound <= revision_key(main + 1, 0)
     assert bound_after(-1) == b""
@@ -121,7 +127,9 @@ def test_upper_bound_key_of_a_revision_sorts_between_it_and_the_next_revision(ma
         lease=st.just(0) | leases,
     )
 )
-def test_decoders_agree_with_protobuf_whatever_fields_are_missing(kv: kv_pb2.KeyValue) -> None:
+def test_decoders_match_the_protobuf_library_for_any_combination_of_missing_fields(
+    kv: kv_pb2.KeyValue,
+) -> None:
     record = kv.SerializeToString()
     assert key_value.key_of(record) == kv.key
     assert key_value.create_revision_of(record) == kv.create_revision

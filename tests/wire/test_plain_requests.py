@@ -79,7 +79,7 @@ def test_fast_path_never_misreads_arbitrary_bytes_as_a_request(body: bytes) -> N
         assert request == rpc_pb2.RangeRequest(key=key, serializable=serializable)
 
 
-def test_fast_path_put_has_the_default_lease_and_prev_kv() -> None:
+def test_put_decoded_by_the_fast_path_has_no_lease_and_no_prev_kv() -> None:
     put = PlainPut(b"", b"k", b"v")
     assert (put.lease, put.prev_kv) == (0, False)
 

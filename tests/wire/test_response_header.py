@@ -13,7 +13,7 @@ from kvserver.wire.response_header import ResponseHeaderEncoder
     st.integers(0, 2**63 - 1),
     st.integers(1, 2**40),
 )
-def test_header_bytes_equal_those_of_protobuf(
+def test_response_header_encodes_to_the_same_bytes_as_with_protobuf(
     cluster: int, member: int, revision: int, term: int
 ) -> None:
     header = ResponseHeaderEncoder(cluster, member)

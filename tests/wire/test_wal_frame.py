@@ -58,7 +58,7 @@ def test_first_wal_frame_has_the_same_bytes_as_in_etcd() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 7, 8, 9, 4095, 4096, 2**40 + 3])
-def test_length_field_carries_size_and_padding(size: int) -> None:
+def test_frame_length_field_encodes_the_record_size_and_the_padding(size: int) -> None:
     field = frame_length(size)
     assert split_length(int.from_bytes(field, "little")) == (size, -size % 8)
     assert (field[7] & 0x80 != 0) == (size % 8 != 0)
@@ -100,7 +100,7 @@ def test_small_crc_is_encoded_in_fewer_bytes() -> None:
     assert small > 0
 
 
-def test_wal_metadata_equals_etcds() -> None:
+def test_wal_metadata_encodes_to_the_same_bytes_as_in_etcd() -> None:
     # spec/raft-wire.md §7, captured from etcd
     data = bytes.fromhex("08f392aa8ab8f6caea5810c699f7a2d9d787b352")
     metadata = decode_metadata(data)
@@ -109,14 +109,14 @@ def test_wal_metadata_equals_etcds() -> None:
     assert decode_metadata(encode_metadata(WalMetadata(1, 2))) == WalMetadata(1, 2)
 
 
-def test_hard_state_encoding_equals_etcds() -> None:
+def test_hard_state_encodes_to_the_same_bytes_as_in_etcd() -> None:
     # spec/raft-wire.md §2
     assert encode_hard_state(2, 1, 3).hex() == "080210011803"
     assert decode_hard_state(b"") == HardState()
     assert decode_hard_state(bytes.fromhex("080210011803")) == HardState(2, 1, 3)
 
 
-def test_snapshot_record_equals_etcds() -> None:
+def test_snapshot_record_encodes_to_the_same_bytes_as_in_etcd() -> None:
     # spec/raft-wire.md §7, captured from etcd; every log begins with {0, 0}
     data = bytes.fromhex(
         "083410021a2208f392aa8ab8f6caea580891e08de5d7bbfacad70108cb9fb989edd9c7c4ec012800"
@@ -149,13 +149,13 @@ def test_unknown_entry_type_is_rejected() -> None:
     assert decode_entry(bytes.fromhex("080110011801")).type is EntryType.CONF_CHANGE
 
 
-def test_unreadable_metadata_is_a_wal_error() -> None:
+def test_unreadable_metadata_raises_a_wal_error() -> None:
     with pytest.raises(WalError, match="unreadable metadata"):
         decode_metadata(b"\xff")
 
 
 @given(st.sampled_from(RecordType), st.binary(min_size=1, max_size=300), st.integers(0, 2**32 - 1))
-def test_frame_end_is_found_only_for_an_intact_record(
+def test_intact_frame_end_returns_none_for_a_truncated_record_or_a_wrong_crc(
     kind: RecordType, data: bytes, crc: int
 ) -> None:
     frame, after = encode_record(kind, data, crc)

@@ -147,7 +147,7 @@ def test_datagram_on_a_slow_path_arrives_after_one_on_a_normal_path(hosts: Hosts
         pass
 
 
-def test_reset_breaks_connections_at_both_ends(hosts: Hosts) -> None:
+def test_injected_tcp_reset_breaks_connections_at_both_ends(hosts: Hosts) -> None:
     if not hosts.network.can_reset():
         missing("`ss --kill`", "use a kernel with CONFIG_INET_DIAG_DESTROY")
     with (

@@ -75,7 +75,9 @@ def test_five_members_survive_two_failures_and_a_member_replacement(tmp_path: Pa
         assert "m5" in names and len(names) == 5
 
 
-def test_chaos_round_detects_diverging_members_and_lost_events(tmp_path: Path) -> None:
+def test_chaos_test_detects_members_with_differing_data_and_lost_watch_events(
+    tmp_path: Path,
+) -> None:
     with chaos_cluster(tmp_path, 3, keydeck=planted("diverging_state", "lost_events")) as cluster:
         text = "\n".join(Rounds(cluster, seed=3).run([], 0).violations)
     assert "HashKV at revision" in text
@@ -83,7 +85,7 @@ def test_chaos_round_detects_diverging_members_and_lost_events(tmp_path: Path) -
     assert "w0.3000: Interest" in text
 
 
-def test_chaos_rounds_name_the_cause_of_injected_bugs(tmp_path: Path) -> None:
+def test_chaos_test_reports_the_cause_of_each_injected_bug(tmp_path: Path) -> None:
     """The tests above show that rounds without these bugs succeed."""
     causes = ["continued past the compaction", "which was revoked before"]
     members = planted("watch_past_compaction", "returning_lease")

@@ -17,7 +17,9 @@ pytestmark = pytest.mark.processes
 SECONDS_MAX = 400.0
 
 
-def test_namespaces_can_reach_each_other_unless_cut(tmp_path: Path) -> None:
+def test_network_namespaces_reach_each_other_unless_the_path_between_them_is_cut(
+    tmp_path: Path,
+) -> None:
     try:
         before = prefix()
     except NamespacesUnavailable as reason:

@@ -109,7 +109,7 @@ def test_peer_proxy_identifies_the_connecting_member(
     assert proxy.links() == [("a", "b")]
 
 
-def test_request_on_a_cut_network_path_arrives_after_healing(
+def test_peer_proxy_holds_a_request_during_a_partition_and_delivers_it_afterwards(
     proxy: PeerProxy, connection: socket.socket, echo: Echo
 ) -> None:
     proxy.cut([("a", "b")])
@@ -120,7 +120,7 @@ def test_request_on_a_cut_network_path_arrives_after_healing(
     assert received(connection, 5) == b"later"
 
 
-def test_response_on_a_cut_network_path_arrives_after_healing(
+def test_peer_proxy_holds_a_response_during_a_partition_and_delivers_it_afterwards(
     proxy: PeerProxy, connection: socket.socket, echo: Echo
 ) -> None:
     proxy.cut([("b", "a")])
@@ -131,7 +131,7 @@ def test_response_on_a_cut_network_path_arrives_after_healing(
     assert received(connection, 5) == b"heard"
 
 
-def test_close_on_a_cut_network_path_arrives_after_healing(
+def test_peer_proxy_reports_a_closed_connection_only_after_the_partition_ends(
     proxy: PeerProxy, connection: socket.socket, echo: Echo
 ) -> None:
     proxy.cut([("b", "a")])
@@ -151,7 +151,7 @@ def test_connection_reset_by_the_peer_proxy_is_seen_by_the_client(
     wait_until(lambda: proxy.links() == [], ANSWER_SECONDS_MAX, "the link is gone")
 
 
-def test_delayed_network_path_still_delivers_data(
+def test_peer_proxy_delivers_data_on_a_delayed_network_path(
     proxy: PeerProxy, connection: socket.socket
 ) -> None:
     proxy.slow([("a", "b")], 2 * SILENCE_SECONDS)

@@ -137,7 +137,9 @@ def test_commit_index_is_not_sent_separately_if_entries_follow_soon(leader: Lead
     assert leader.node.committed == leader.node.last_index - 1, "the second one is not committed"
 
 
-def test_commit_index_without_new_entries_is_sent_after_the_delay(leader: Leader) -> None:
+def test_leader_sends_the_commit_index_after_a_delay_if_no_new_entries_follow(
+    leader: Leader,
+) -> None:
     leader.put(SECOND)
     index = leader.put(SECOND)
     assert leader.appends == []
@@ -148,7 +150,7 @@ def test_commit_index_without_new_entries_is_sent_after_the_delay(leader: Leader
     assert leader.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
 
 
-def test_commit_index_of_each_write_is_delayed_separately(leader: Leader) -> None:
+def test_delay_before_sending_the_commit_index_restarts_with_each_write(leader: Leader) -> None:
     """With sequential writes, some commit index is delayed most of the time, but none for long."""
     leader.put(SECOND)
     leader.loop.move(COMMIT_DELAY_SECONDS * 0.75)
@@ -190,7 +192,7 @@ def test_follower_that_can_derive_the_commit_index_gets_no_commit_message(leader
     assert leader.early_commit_index == [SECOND, SECOND], "it has no clients that wait"
 
 
-def test_followers_may_not_commit_on_their_own_with_four_voters() -> None:
+def test_followers_may_not_commit_before_the_leader_in_a_cluster_of_four_voters() -> None:
     leader = Leader((OURS, SECOND, THIRD, 4))
     leader.commits.expect(SECOND, supports_early_commit=True)
     leader.node.propose([b"x"])

@@ -173,7 +173,7 @@ async def test_flush_thread_can_be_closed_without_being_started() -> None:
     await FlushThread(asyncio.get_running_loop(), SystemClock(), lambda error: None).close()
 
 
-async def test_backend_is_flushed_and_defragmented_next_to_a_busy_loop(
+async def test_flush_and_defragmentation_finish_while_the_event_loop_is_busy(
     harness: Harness, tmp_path: Path
 ) -> None:
     backend = LmdbBackend(str(tmp_path / "db"), 64 * 1024 * 1024)

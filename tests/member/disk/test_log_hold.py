@@ -26,14 +26,14 @@ def log(monkeypatch: pytest.MonkeyPatch) -> MemoryStorage:
 @pytest.mark.parametrize(
     ("last", "expected"), [(3, True), (5, True), (6, True), (15, True), (16, False)]
 )
-def test_log_kept_for_a_snapshot_receiver_is_limited_in_bytes(
+def test_raft_log_retained_for_a_follower_receiving_a_snapshot_is_limited_in_bytes(
     log: MemoryStorage, last: int, expected: bool
 ) -> None:
     assert may_hold(log, last) is expected
 
 
 @pytest.mark.parametrize(("last", "expected"), [(5, True), (8, True), (9, False)])
-def test_log_kept_for_a_snapshot_receiver_is_limited_in_entries(
+def test_raft_log_retained_for_a_follower_receiving_a_snapshot_is_limited_in_entries(
     log: MemoryStorage, monkeypatch: pytest.MonkeyPatch, last: int, expected: bool
 ) -> None:
     monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 3)

@@ -133,7 +133,7 @@ async def test_compaction_and_defragmentation_work_while_read_ahead_is_active(
         assert disk.jobs
 
 
-async def test_gets_waiting_for_the_disk_may_outnumber_lmdb_reader_slots(
+async def test_more_gets_than_lmdb_has_reader_slots_can_wait_for_the_disk_at_once(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delivered, run = threading.Event(), ReadAheadJob.run

@@ -44,7 +44,7 @@ async def harness() -> "Iterator[Harness]":
     harness.thread.stop()
 
 
-async def test_jobs_run_in_the_order_they_were_given(harness: Harness) -> None:
+async def test_worker_thread_runs_jobs_in_submission_order(harness: Harness) -> None:
     ran: list[int] = []
     last: asyncio.Future[float] = asyncio.get_running_loop().create_future()
     for number in range(50):
@@ -69,14 +69,16 @@ async def test_failed_job_is_reported_once_and_stops_later_jobs(harness: Harness
     assert ran == []
 
 
-async def test_duration_of_a_job_is_reported(harness: Harness) -> None:
+async def test_worker_thread_reports_the_duration_of_each_job(harness: Harness) -> None:
     harness.clock.durations.append(0.25)
     done: asyncio.Future[float] = asyncio.get_running_loop().create_future()
     harness.thread.submit(lambda: None, done.set_result)
     assert await done == pytest.approx(0.25)
 
 
-async def test_yielding_the_gil_lets_a_worker_run_next_to_a_busy_loop(harness: Harness) -> None:
+async def test_worker_thread_makes_progress_when_a_busy_event_loop_yields_the_gil(
+    harness: Harness,
+) -> None:
     ran: list[str] = []
     before = sys.getswitchinterval()
     sys.setswitchinterval(600)  # from here on only `yield_gil` releases the GIL

@@ -18,7 +18,7 @@ def run_periodic(retention: float, seconds: float, *, is_leader: bool = True) ->
     return found
 
 
-def test_periodic_compactor_waits_one_retention_period_and_compacts_to_its_start() -> None:
+def test_periodic_compactor_compacts_to_the_revision_of_one_retention_period_ago() -> None:
     """With a retention of 5 s, the startup revision is compacted after 5 s, and then a newer one
     every 5 s (A3)."""
     found = run_periodic(5.0, 16.0)
@@ -29,7 +29,7 @@ def test_periodic_compactor_waits_one_retention_period_and_compacts_to_its_start
         assert 5.0 <= time - (revision - 100) <= 6.5, "about eleven steps of half a second earlier"
 
 
-def test_long_retentions_compact_every_hour() -> None:
+def test_periodic_compactor_runs_hourly_if_the_retention_is_long() -> None:
     compactor = PeriodicCompactor(24 * 3600.0, now=0.0)
     assert compactor.step_seconds == 360.0
     found = []

@@ -53,7 +53,9 @@ def test_database_file_is_accessible_to_its_owner_only(open_lmdb: Open, tmp_path
         assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
 
 
-def test_leftovers_of_a_defragmentation_are_removed(open_lmdb: Open, tmp_path: Path) -> None:
+def test_temporary_files_left_by_a_defragmentation_are_removed(
+    open_lmdb: Open, tmp_path: Path
+) -> None:
     """Leftovers of a defragmentation are removed (spec/storage.md §8 case 14)."""
     for name in ("db.tmp.123", "db.tmp.123-lock", "other.tmp.1"):
         (tmp_path / name).write_bytes(b"left over")
@@ -127,7 +129,9 @@ def test_full_memory_map_is_fatal_and_suggests_a_higher_quota(open_lmdb: Open) -
     assert again.durable_index == 0 and again.scan(b"", b"\xff", 1) == []
 
 
-def test_full_disk_is_fatal_and_keeps_the_last_flush(open_lmdb: Open, tmp_path: Path) -> None:
+def test_full_disk_is_fatal_but_the_last_flushed_data_is_kept(
+    open_lmdb: Open, tmp_path: Path
+) -> None:
     """Full disk is fatal and keeps the last flush (spec/storage.md §8 case 25)."""
     backend = open_lmdb()
     fill(backend, 1, 10)
@@ -143,7 +147,9 @@ def test_full_disk_is_fatal_and_keeps_the_last_flush(open_lmdb: Open, tmp_path: 
     assert len(again.scan(b"", b"\xff", 100)) == 10
 
 
-def test_database_ahead_of_the_log_is_fatal(open_lmdb: Open, tmp_path: Path) -> None:
+def test_database_whose_applied_index_is_ahead_of_the_raft_log_is_fatal(
+    open_lmdb: Open, tmp_path: Path
+) -> None:
     """The flush must fail, because LMDB would silently skip a record that is out of order."""
     backend = open_lmdb()
     fill(backend, 5, 5)
@@ -157,7 +163,7 @@ def test_database_ahead_of_the_log_is_fatal(open_lmdb: Open, tmp_path: Path) -> 
     environment.close()
 
 
-def test_compaction_reduces_the_size_in_use_and_defragmentation_the_file_size(
+def test_compaction_reduces_the_used_size_and_defragmentation_reduces_the_file_size(
     open_lmdb: Open, tmp_path: Path
 ) -> None:
     """A compaction reduces the space in use, and a defragmentation the file size
@@ -271,7 +277,7 @@ def test_alternating_flushes_and_defragmentations_keep_all_records(open_lmdb: Op
     assert open_lmdb().durable_index == 50
 
 
-def test_every_table_is_in_the_file(open_lmdb: Open, tmp_path: Path) -> None:
+def test_database_file_contains_every_table(open_lmdb: Open, tmp_path: Path) -> None:
     """Every table is in the file (spec/storage.md §4.1)."""
     open_lmdb().close()
     environment = Environment(str(tmp_path / "db"), MAP_SIZE_BYTES)

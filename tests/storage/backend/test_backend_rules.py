@@ -35,7 +35,9 @@ def test_record_is_found_before_during_and_after_its_flush(subject: Subject) -> 
 
 
 @pytest.mark.parametrize("order", [[1, 2, 3], [9, 1, 5], [4, 6], [8, 7], [2, 2, 9], []])
-def test_get_many_keeps_the_order_of_the_keys(subject: Subject, order: list[int]) -> None:
+def test_get_many_returns_records_in_the_order_of_the_requested_keys(
+    subject: Subject, order: list[int]
+) -> None:
     in_three_layers(subject.backend)
     records = subject.backend.get_many([revision_key(main) for main in order])
     assert [int.from_bytes(record[:8]) for record in records] == order
@@ -52,7 +54,7 @@ def test_missing_record_of_an_indexed_revision_is_fatal(subject: Subject, where:
         subject.backend.get_many([revision_key(1), revision_key(99)])
 
 
-def test_appending_out_of_order_is_fatal(subject: Subject) -> None:
+def test_appending_a_revision_out_of_order_is_fatal(subject: Subject) -> None:
     fill(subject.backend, 5, 5)
     with pytest.raises(FatalError, match="out of order"):
         subject.backend.append(revision_key(5), b"again")
@@ -60,7 +62,7 @@ def test_appending_out_of_order_is_fatal(subject: Subject) -> None:
         subject.backend.append(revision_key(4), b"before")
 
 
-def test_order_of_revisions_is_enforced_after_a_restart(subject: Subject) -> None:
+def test_appending_an_old_revision_is_still_fatal_after_a_restart(subject: Subject) -> None:
     fill(subject.backend, 5, 5)
     flush(subject.backend)
     subject.crash()
@@ -86,7 +88,7 @@ def test_scan_merges_buffered_and_flushed_records_in_order(subject: Subject) -> 
         (1, 10, 0, []),
     ],
 )
-def test_scan_excludes_its_end_and_respects_the_limit(
+def test_scan_excludes_its_end_key_and_respects_the_limit(
     subject: Subject, first: int, last: int, limit: int, expected: list[int]
 ) -> None:
     in_three_layers(subject.backend)
@@ -200,7 +202,9 @@ def test_applied_index_and_term_are_stored_in_the_meta_table(subject: Subject) -
     ]
 
 
-def test_empty_conf_state_keeps_the_old_one(subject: Subject) -> None:
+def test_setting_the_applied_index_with_an_empty_conf_state_keeps_the_stored_conf_state(
+    subject: Subject,
+) -> None:
     subject.backend.set_applied_position(1, 1, b"{}")
     subject.backend.set_applied_position(2, 2, b"")
     assert subject.backend.applied_position == AppliedPosition(2, 2, b"{}")
@@ -233,7 +237,9 @@ def test_changes_of_a_flush_that_never_ran_are_lost_in_a_crash(subject: Subject)
     assert subject.backend.applied_position == AppliedPosition()
 
 
-def test_completed_flush_survives_a_crash_before_it_is_reported(subject: Subject) -> None:
+def test_flushed_data_survives_a_crash_before_the_flush_is_reported_as_complete(
+    subject: Subject,
+) -> None:
     fill(subject.backend, 1, 5)
     job = subject.backend.begin_flush()
     assert job is not None
@@ -246,7 +252,7 @@ def test_completed_flush_survives_a_crash_before_it_is_reported(subject: Subject
     assert mains(subject.backend.scan(*EVERYTHING)) == [1, 2, 3, 4, 5]
 
 
-def test_changes_during_a_flush_are_in_the_next_one(subject: Subject) -> None:
+def test_changes_made_during_a_flush_are_written_by_the_next_flush(subject: Subject) -> None:
     backend = subject.backend
     fill(backend, 1, 2)
     job = backend.begin_flush()
@@ -283,7 +289,9 @@ def test_flush_without_changes_does_nothing(subject: Subject) -> None:
     assert subject.backend.begin_flush() is None
 
 
-def test_applied_index_alone_is_flushed_but_not_counted_as_pending(subject: Subject) -> None:
+def test_change_of_only_the_applied_index_is_flushed_but_is_not_a_pending_record(
+    subject: Subject,
+) -> None:
     """Entries without effects advance the index too (spec/storage.md §4.3)."""
     subject.backend.set_applied_position(7, 2, b"")
     assert subject.backend.pending_records == 0
@@ -304,7 +312,7 @@ def test_unflushed_changes_are_counted_in_records_and_bytes(subject: Subject) ->
     assert (backend.pending_records, backend.pending_bytes) == (3, 0)
 
 
-def test_bytes_are_pending_until_their_flush_is_finished(subject: Subject) -> None:
+def test_written_bytes_count_as_pending_until_their_flush_finishes(subject: Subject) -> None:
     fill(subject.backend, 1, 3, size_bytes=92)
     job = subject.backend.begin_flush()
     assert job is not None
@@ -334,7 +342,7 @@ def test_snapshot_does_not_see_later_changes(subject: Subject) -> None:
     snapshot.close()
 
 
-def test_snapshot_during_a_flush_has_every_record_once(subject: Subject) -> None:
+def test_snapshot_opened_during_a_flush_contains_every_record_once(subject: Subject) -> None:
     backend = subject.backend
     fill(backend, 1, 3)
     job = backend.begin_flush()

@@ -36,7 +36,9 @@ def revision_keys(backend: LmdbBackend) -> list[bytes]:
 
 
 @pytest.mark.parametrize("last_revision", [1, 3])
-def test_start_rolls_back_a_partial_flush(tmp_path: Path, last_revision: int) -> None:
+def test_opening_the_database_rolls_back_an_incomplete_flush(
+    tmp_path: Path, last_revision: int
+) -> None:
     path = str(tmp_path / "db")
     write_crashed_database(path, last_revision)
     complete = [revision_key(main) for main in range(2, last_revision + 1)]
@@ -48,7 +50,7 @@ def test_start_rolls_back_a_partial_flush(tmp_path: Path, last_revision: int) ->
         assert revision_keys(backend) == [*complete, revision_key(4)], "the marker is gone"
 
 
-def test_tools_reject_a_partial_flush(tmp_path: Path) -> None:
+def test_offline_tools_reject_a_database_with_an_incomplete_flush(tmp_path: Path) -> None:
     path = str(tmp_path / "db")
     write_crashed_database(path, 3)
     with pytest.raises(FatalError, match="incomplete flush"), open_file(path):

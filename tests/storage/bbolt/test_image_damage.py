@@ -73,7 +73,7 @@ def test_truncated_file_is_rejected_at_once() -> None:
     assert "the file ends after" in refusal(with_meta(TREE, 0, high_water=10**6))
 
 
-def test_image_with_trailing_bytes_is_accepted() -> None:
+def test_bbolt_file_with_trailing_bytes_is_accepted() -> None:
     """A file from a data directory has unused space at its end (spec/bbolt.md F7)."""
     assert contents(TREE + bytes(999_936)) == {b"key": RECORDS}
 
@@ -154,7 +154,7 @@ SMALL = store_image({"key": RECORDS[:40], "lease": [(b"l%d" % n, b"") for n in r
     st.integers(0, len(SMALL)),
     st.booleans(),
 )
-def test_random_damage_raises_only_image_errors(
+def test_randomly_damaged_bbolt_file_raises_no_error_other_than_image_error(
     changes: list[tuple[int, bytes]], length: int, is_cut: bool
 ) -> None:
     """Fuzzing: only ImageError is raised, and reads stay within the file."""
@@ -174,7 +174,9 @@ def test_random_damage_raises_only_image_errors(
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_random_damage_of_page_headers_raises_only_image_errors(data: st.DataObject) -> None:
+def test_randomly_damaged_page_headers_raise_no_error_other_than_image_error(
+    data: st.DataObject,
+) -> None:
     """Like the previous test, but the damage targets page headers and element arrays of a deep
     tree."""
     content = TREE
@@ -191,12 +193,12 @@ def test_random_damage_of_page_headers_raises_only_image_errors(data: st.DataObj
 
 
 @given(st.binary(max_size=300), st.integers(0, 3))
-def test_random_bytes_are_rejected(noise: bytes, pages: int) -> None:
+def test_reader_rejects_a_file_of_random_bytes(noise: bytes, pages: int) -> None:
     with pytest.raises(ImageError), opened(noise + bytes(pages * 4096)):
         pass
 
 
-def test_page_with_a_huge_size_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_rejects_a_page_that_claims_a_huge_size(monkeypatch: pytest.MonkeyPatch) -> None:
     """A sparse file can declare a huge page, so the reader limits the size to bound its memory."""
     content = write_image([(b"b", [(b"k", bytes(10_000))])])
     assert contents(content) == {b"b": [(b"k", bytes(10_000))]}
@@ -214,12 +216,12 @@ def test_iteration_over_a_page_that_is_referenced_twice_fails(child: int) -> Non
                 list(islice(walk, 10 * len(RECORDS)))
 
 
-def test_image_with_overlapping_elements_is_rejected() -> None:
+def test_bbolt_file_with_overlapping_page_elements_is_rejected() -> None:
     """Otherwise thousands of elements could each return a copy of one very long value."""
     first_value_bytes = LEAF_PAGE * 4096 + HEADER.size + 12
     assert "lies outside" in refusal(put(TREE, first_value_bytes, struct.pack("<I", 1000)))
 
 
-def test_image_with_too_many_buckets_is_rejected() -> None:
+def test_bbolt_file_with_too_many_buckets_is_rejected() -> None:
     content = write_image([(b"%05d" % number, []) for number in range(reader.BUCKETS_MAX + 1)])
     assert "buckets" in refusal(content)

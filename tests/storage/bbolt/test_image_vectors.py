@@ -38,14 +38,14 @@ META_HEAD = "0000 0000 0000 0000 0400 0000 0000 0000 edda0ced 02000000 00100000 
 
 
 @pytest.mark.parametrize("name", VECTORS)
-def test_writer_and_reader_agree_with_the_test_vector(name: str) -> None:
+def test_bbolt_writer_and_reader_match_the_test_vector(name: str) -> None:
     buckets, digest = VECTORS[name]
     image = write_image(buckets)
     assert hashlib.sha256(image).hexdigest() == digest
     assert contents(image) == dict(buckets)
 
 
-def test_image_of_an_empty_store_matches_the_test_vector() -> None:
+def test_bbolt_file_of_an_empty_store_matches_the_test_vector() -> None:
     """The image and its status match vector F (spec/bbolt.md §4, S2)."""
     image = store_image({})
     assert hashlib.sha256(image).hexdigest() == EMPTY_STORE_SUM
@@ -74,7 +74,7 @@ def test_inline_bucket_matches_the_test_vector() -> None:
     )
 
 
-def test_unused_pages_of_bbolt_are_ignored() -> None:
+def test_reader_ignores_unreferenced_pages_of_a_bbolt_file() -> None:
     """The image has an unreferenced freelist in page 2 and an old root in page 3 (spec/bbolt.md
     vector G)."""
     meta = bytes.fromhex("edda0ced0200000000100000000000000400000000000000") + bytes(8)

@@ -42,7 +42,7 @@ def buckets(draw: st.DrawFn) -> Buckets:
 
 @settings(max_examples=60, deadline=None)
 @given(buckets(), st.sampled_from(PAGE_SIZES))
-def test_image_survives_a_round_trip_and_follows_the_rules_of_bbolt(
+def test_written_bbolt_file_is_well_formed_and_reads_back_unchanged(
     tables: Buckets, page_bytes: int
 ) -> None:
     image = write_image(sorted(tables.items()), page_bytes)
@@ -88,7 +88,7 @@ def test_branch_pages_have_at_least_two_children(children: int) -> None:
     assert contents(image) == {b"b": pairs}
 
 
-def test_values_of_two_kilobytes_share_pages() -> None:
+def test_writer_packs_several_two_kilobyte_values_into_one_page() -> None:
     """One value per page would take twice the space (spec/bbolt.md B4)."""
     pairs = [(revision(main), bytes(2048)) for main in range(1, 301)]
     image = write_image([(b"key", pairs)])

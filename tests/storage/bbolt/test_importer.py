@@ -31,7 +31,9 @@ from tests.support.memory_backend import MemoryBackend
         ("meta", b"confState", b'{"voters":1}'),
     ],
 )
-def test_import_of_an_unreadable_row_is_refused(table: str, key: bytes, value: bytes) -> None:
+def test_import_rejects_a_database_with_an_unreadable_row(
+    table: str, key: bytes, value: bytes
+) -> None:
     importer = Importer(MemoryBackend(), extra_tables=(MEMBERS, MEMBERS_REMOVED))
     with (
         opened(store_image({table: [(key, value)]})) as image,

@@ -102,7 +102,7 @@ def test_snapshot_status_is_printed_in_every_output_format(
     assert capsys.readouterr().out == shown["json"]
 
 
-def test_snapshot_status_ignores_the_digest(
+def test_snapshot_status_ignores_the_trailing_checksum_of_the_file(
     workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A missing or wrong digest is no error for this command (spec/bbolt.md F17)."""
@@ -116,7 +116,7 @@ def test_snapshot_status_ignores_the_digest(
 @pytest.mark.parametrize(
     "wal", ["r/member/wal/", "./r//member/wal", "{}/r/member/wal", "r/member/log", "r/log", "log/"]
 )
-def test_restore_accepts_any_spelling_of_the_wal_directory(workdir: Path, wal: str) -> None:
+def test_restore_accepts_equivalent_paths_for_the_wal_directory(workdir: Path, wal: str) -> None:
     wal = wal.format(workdir)
     assert run(["--data-dir", "r", "snapshot", "--wal-dir", wal, "restore", saved(workdir)]) == 0
     assert len(list(workdir.rglob("*.wal"))) == len(list((workdir / wal).glob("*.wal"))) == 1
@@ -230,7 +230,7 @@ def test_restore_creates_a_new_cluster_with_the_data(workdir: Path) -> None:
     assert (snapshot.index, snapshot.term, snapshot.conf_state.voters) == (1, 1, (LOCAL,))
 
 
-def test_restore_into_a_used_directory_is_rejected(
+def test_restore_into_a_non_empty_data_directory_is_rejected(
     workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """An empty directory is accepted, because it may be the mount point of a volume."""
@@ -287,7 +287,7 @@ def test_restore_of_an_invalid_snapshot_leaves_no_directory(
         assert not is_there or os.listdir(name) == []
 
 
-def test_restore_accepts_mount_points(workdir: Path) -> None:
+def test_restore_accepts_a_mount_point_as_its_target_directory(workdir: Path) -> None:
     for directory in ("d", "w"):
         os.makedirs(f"{directory}/lost+found")
     inode = os.stat("w").st_ino
@@ -319,7 +319,7 @@ def test_skip_hash_check_restores_a_file_without_a_digest(workdir: Path) -> None
         ({"cluster": [(b"clusterVersion", b"99.0.0")]}, "a cluster of version 99.0.0"),
     ],
 )
-def test_data_that_a_server_could_not_read_is_rejected(
+def test_restore_rejects_a_snapshot_whose_data_would_crash_the_server(
     workdir: Path, capsys: pytest.CaptureFixture[str], tables: dict[str, list[Pair]], words: str
 ) -> None:
     """etcd restores such snapshots and then crashes at startup (spec/bbolt.md §3.3)."""
@@ -327,7 +327,7 @@ def test_data_that_a_server_could_not_read_is_rejected(
 
 
 @pytest.mark.parametrize("missing", ["meta", "lease", "key", "members", "cluster", "auth"])
-def test_missing_bucket_counts_as_empty(workdir: Path, missing: str) -> None:
+def test_restore_treats_a_missing_bucket_as_empty(workdir: Path, missing: str) -> None:
     """Unknown buckets and invalid members are ignored too (spec/bbolt.md §3.2, §3.3, §6.10)."""
     tables: dict[str, list[Pair]] = {
         "key": RECORDS,
@@ -354,7 +354,7 @@ def test_restore_accepts_unusual_but_harmless_contents(workdir: Path) -> None:
     assert (found["key"], found["cluster"]) == (records, [])
 
 
-def test_bump_revision_adds_a_revision_and_schedules_a_compaction(
+def test_restore_with_bump_revision_raises_the_revision_and_schedules_a_compaction(
     workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """--bump-revision and --mark-compacted require each other (spec/bbolt.md R5)."""

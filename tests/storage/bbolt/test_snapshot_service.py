@@ -65,7 +65,9 @@ class Served:
             self.service.stop()
 
 
-async def test_snapshot_stream_has_the_image_in_chunks_and_then_its_digest(tmp_path: Path) -> None:
+async def test_snapshot_stream_sends_the_database_file_in_chunks_and_then_its_checksum(
+    tmp_path: Path,
+) -> None:
     """All chunks but the last are full, and each has the remaining size and the version
     (spec/maintenance.md N1-N5)."""
     served = Served(tmp_path)
@@ -103,7 +105,9 @@ def test_snapshot_messages_contain_the_number_of_remaining_bytes() -> None:
     assert (last.blob, last.remaining_bytes, last.version) == (b"d" * 32, 0, "")
 
 
-async def test_image_that_fills_its_last_chunk_gets_no_empty_chunk(tmp_path: Path) -> None:
+async def test_snapshot_stream_sends_no_empty_chunk_if_the_file_fills_its_last_chunk_exactly(
+    tmp_path: Path,
+) -> None:
     """The image is exactly two chunks long (spec/maintenance.md N3)."""
     served = Served(tmp_path)
     served.fill(11, 4000)  # eleven leaves, a branch, a root and the metas fill 16 pages
@@ -163,7 +167,9 @@ async def test_number_of_concurrent_snapshots_is_limited(tmp_path: Path) -> None
             call.cancel()
 
 
-async def test_full_disk_fails_the_snapshot_only(tmp_path: Path) -> None:
+async def test_full_disk_fails_the_snapshot_request_but_does_not_stop_the_member(
+    tmp_path: Path,
+) -> None:
     served = Served(tmp_path / "missing")
     served.fill(10, 10)
     async with served.stub() as stub:

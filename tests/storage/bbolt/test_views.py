@@ -51,7 +51,9 @@ def image_of(builder: ImageBuilder, seen: Callable[[], None] = lambda: None) -> 
     return builder.metas + b"".join(pages)[len(builder.metas) :]
 
 
-def test_snapshot_file_contains_buffered_writes_but_no_later_ones(backend: LmdbBackend) -> None:
+def test_snapshot_file_contains_unflushed_writes_but_not_writes_made_after_it_was_started(
+    backend: LmdbBackend,
+) -> None:
     """The image has the records in LMDB, in the buffer being flushed and in the active buffer, with
     the matching consistent index (spec/maintenance.md N1, N6)."""
     backend.append(revision(2), b"stored")
@@ -91,7 +93,7 @@ def test_snapshot_file_contains_buffered_writes_but_no_later_ones(backend: LmdbB
 @pytest.mark.parametrize(
     ("cluster", "storage"), [("3.5.0", ""), ("3.6.0", "3.6.0"), ("3.7.0", "3.7.0"), ("?", "")]
 )
-def test_storage_version_follows_the_cluster_version(
+def test_storage_version_in_a_snapshot_file_is_derived_from_the_cluster_version(
     backend: LmdbBackend, cluster: str, storage: str
 ) -> None:
     """The storage version never exceeds the cluster version, even after an import
@@ -203,7 +205,7 @@ def test_row_batch_ends_with_the_record_that_reaches_the_byte_limit(
         assert sum(len(value) for _, value in piece[:-1]) < bytes_max
 
 
-def test_temporary_snapshot_file_is_unnamed_and_leaves_disk_space_for_the_wal(
+def test_temporary_snapshot_file_has_no_name_and_leaves_free_disk_space_for_the_wal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = SpoolFile(str(tmp_path))

@@ -93,7 +93,7 @@ def test_permissions_of_other_users_are_removed_from_the_data_directory(layout: 
     assert mode(layout.database) == 0o600
 
 
-def test_data_that_the_group_can_read_stays_readable(layout: DataDir) -> None:
+def test_group_readable_data_directory_keeps_its_group_permissions(layout: DataDir) -> None:
     prepare_and_release(layout)
     Path(layout.database).touch()
     os.chmod(layout.database, 0o640)
@@ -123,7 +123,7 @@ def test_volume_that_rejects_chmod_causes_one_warning(layout: DataDir) -> None:
     }
 
 
-def test_locked_directory_is_rejected_with_the_pid_of_its_server(
+def test_locked_data_directory_is_rejected_with_the_pid_of_the_server_that_holds_it(
     layout: DataDir, held_lock: DataDirLock
 ) -> None:
     """The error names the process that holds the lock (spec/storage.md case 13)."""
@@ -131,7 +131,9 @@ def test_locked_directory_is_rejected_with_the_pid_of_its_server(
         prepare(FS, layout)
 
 
-def test_released_lock_can_be_acquired_again(layout: DataDir, held_lock: DataDirLock) -> None:
+def test_released_data_directory_lock_can_be_acquired_again(
+    layout: DataDir, held_lock: DataDirLock
+) -> None:
     held_lock.release()
     lock = prepare(FS, layout)
     with pytest.raises(DataDirLocked):
@@ -154,7 +156,7 @@ def test_temporary_files_are_removed_at_startup(layout: DataDir) -> None:
     assert not os.path.exists(layout.wal + ".tmp")
 
 
-def test_unknown_files_are_reported_and_kept(layout: DataDir) -> None:
+def test_unknown_files_in_the_data_directory_are_reported_and_kept(layout: DataDir) -> None:
     prepare_and_release(layout)
     Path(layout.root, "notes.txt").mkdir()
     text = prepare_and_release(layout)

@@ -20,7 +20,7 @@ def path(tmp_path: Path) -> str:
 
 
 @pytest.mark.parametrize("sync", [True, False])
-def test_data_is_written_at_its_offset(path: str, sync: bool) -> None:
+def test_file_write_puts_the_data_at_the_given_offset(path: str, sync: bool) -> None:
     handle = FS.create(path)
     FS.allocate(handle, 4096)
     FS.write(handle, b"hello", 100, sync=sync)
@@ -50,7 +50,9 @@ def test_synced_write_falls_back_to_fdatasync_without_rwf_dsync(
     assert synced == [handle]
 
 
-def test_short_write_is_completed(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_write_is_continued_until_all_bytes_are_written(
+    path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     real = os.pwritev
 
     def three_bytes(handle: int, buffers: object, offset: int, flags: int) -> int:

@@ -62,7 +62,7 @@ def test_compaction_to_a_future_or_compacted_revision_is_rejected(kv_store: Memo
     assert mains(kv_store) == ["2", "3", "4t", "5", "6", "7"]
 
 
-def test_revision_can_only_be_compacted_once(kv_store: MemoryStore) -> None:
+def test_compacting_the_same_revision_twice_is_rejected(kv_store: MemoryStore) -> None:
     # spec/kv.md case 18, Z1
     kv_store.compact(5)
     with pytest.raises(Compacted):
@@ -118,7 +118,9 @@ def test_tombstone_at_the_compact_revision_is_removed_by_the_next_compaction(
     assert mains(kv_store) == ["5", "6", "7"]
 
 
-def test_generations_before_the_compact_revision_are_removed(kv_store: MemoryStore) -> None:
+def test_compaction_removes_the_history_of_keys_deleted_before_the_compact_revision(
+    kv_store: MemoryStore,
+) -> None:
     # spec/kv.md Z3, M5
     kv_store.put(b"a", b"3")
     kv_store.put(b"a", b"4")
@@ -184,7 +186,7 @@ def test_unflushed_compaction_has_no_effect_after_a_crash(kv_store: MemoryStore)
     assert mains(kv_store) == ["2", "3", "4t", "5", "6", "7"]
 
 
-def test_compactions_run_in_their_order(kv_store: MemoryStore) -> None:
+def test_compactions_run_in_the_order_they_were_requested(kv_store: MemoryStore) -> None:
     first = kv_store.store.compact(4)
     second = kv_store.store.compact(6)
     finish(second)
@@ -277,7 +279,7 @@ def test_long_history_is_removed_in_batches(monkeypatch: pytest.MonkeyPatch) -> 
     assert kv_store.store.compactions.hashes == at_once.store.compactions.hashes
 
 
-def test_partly_removed_history_changes_no_key_after_a_restart(
+def test_restart_in_the_middle_of_a_compaction_changes_neither_keys_nor_hash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 1)
@@ -298,7 +300,9 @@ def test_compaction_removes_records_in_revision_order() -> None:
     assert kv_store.records() == before[10:]
 
 
-def test_compaction_waits_for_a_running_hash_of_a_later_revision(kv_store: MemoryStore) -> None:
+def test_compaction_waits_while_the_hash_of_a_later_revision_is_being_computed(
+    kv_store: MemoryStore,
+) -> None:
     expected = kv_store.hash_kv()
     hashing = HashJob(kv_store.store, 0)
     job = kv_store.store.compact(6)

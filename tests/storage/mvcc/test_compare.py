@@ -74,7 +74,7 @@ def test_values_are_compared_as_bytes(
     ] == expected
 
 
-def test_compare_without_a_value_uses_zero(kv_store: MemoryStore) -> None:
+def test_compare_without_an_operand_compares_against_zero(kv_store: MemoryStore) -> None:
     # spec/kv.md C2
     assert holds(kv_store, key=b"a", target=VERSION, result=GREATER)
     assert holds(kv_store, key=b"none", target=VERSION, result=EQUAL, mod_revision=7)
@@ -109,7 +109,9 @@ def test_compare_of_a_range_must_hold_for_every_key(kv_store: MemoryStore) -> No
     assert holds(kv_store, **ALL, target=LEASE, result=LESS, lease=6)
 
 
-def test_empty_range_is_compared_as_a_missing_key(kv_store: MemoryStore) -> None:
+def test_compare_on_a_range_without_keys_behaves_like_a_compare_on_a_missing_key(
+    kv_store: MemoryStore,
+) -> None:
     # spec/kv.md C4, case 32
     empty = {"key": b"c", "range_end": b"d", "target": VERSION}
     assert not holds(kv_store, **empty, result=GREATER, version=0)
@@ -117,7 +119,9 @@ def test_empty_range_is_compared_as_a_missing_key(kv_store: MemoryStore) -> None
     assert holds(kv_store, key=b"b", range_end=b"a", target=VERSION, result=EQUAL, version=0)
 
 
-def test_unknown_compare_target_is_equal_and_unknown_operator_true(kv_store: MemoryStore) -> None:
+def test_compare_treats_an_unknown_target_as_equal_and_an_unknown_operator_as_true(
+    kv_store: MemoryStore,
+) -> None:
     # spec/kv.md C5
     verdicts = [holds(kv_store, key=b"a", target=9, result=result) for result in range(4)]
     assert verdicts == [True, False, False, False]

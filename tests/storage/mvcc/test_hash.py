@@ -32,7 +32,7 @@ def kv_store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     return kv_store
 
 
-def test_every_revision_has_the_hash_of_etcd(kv_store: MemoryStore) -> None:
+def test_hash_at_every_revision_equals_the_hash_that_etcd_computes(kv_store: MemoryStore) -> None:
     # spec/kv.md case 40
     hashes = [kv_store.hash_kv(revision) for revision in range(1, 7)]
     assert [h.hash for h in hashes] == [
@@ -46,7 +46,7 @@ def test_every_revision_has_the_hash_of_etcd(kv_store: MemoryStore) -> None:
     assert {h.compact_revision for h in hashes} == {-1}
 
 
-def test_hash_after_a_compaction_equals_etcds(kv_store: MemoryStore) -> None:
+def test_hash_after_a_compaction_equals_the_hash_that_etcd_computes(kv_store: MemoryStore) -> None:
     # spec/kv.md case 41
     kv_store.compact(4)
     assert [kv_store.hash_kv(revision) for revision in (5, 6)] == [
@@ -55,7 +55,9 @@ def test_hash_after_a_compaction_equals_etcds(kv_store: MemoryStore) -> None:
     ]
 
 
-def test_hash_of_an_emptied_store_survives_a_restart(kv_store: MemoryStore) -> None:
+def test_hash_of_a_store_whose_keys_were_all_deleted_is_unchanged_by_a_restart(
+    kv_store: MemoryStore,
+) -> None:
     """The hash of an empty store, also after a restart (spec/kv.md case 42)."""
     kv_store.compact(4)
     kv_store.compact(6)
@@ -87,7 +89,9 @@ def test_hash_at_the_compact_revision_is_available_after_a_restart(kv_store: Mem
     assert kv_store.hash_kv(5).compact_revision == 5
 
 
-def test_hash_of_a_compaction_is_remembered(kv_store: MemoryStore) -> None:
+def test_hash_at_a_past_compact_revision_is_still_available_after_later_compactions(
+    kv_store: MemoryStore,
+) -> None:
     """The hash is stored with the previous compact revision, and only found by its exact revision
     (X5)."""
     at_4, at_6 = kv_store.hash_kv(4), kv_store.hash_kv(6)
@@ -101,7 +105,7 @@ def test_hash_of_a_compaction_is_remembered(kv_store: MemoryStore) -> None:
     assert kv_store.hash_kv(0) == KVHash(2062651116, 6, 6)
 
 
-def test_only_ten_hashes_of_compactions_are_remembered() -> None:
+def test_store_keeps_the_hashes_of_only_the_last_ten_compactions() -> None:
     # spec/kv.md X5
     kv_store = MemoryStore()
     for _ in range(12):
@@ -113,7 +117,7 @@ def test_only_ten_hashes_of_compactions_are_remembered() -> None:
     assert kv_store.hash_kv(13).compact_revision == 12
 
 
-def test_interrupted_compaction_has_no_hash(kv_store: MemoryStore) -> None:
+def test_interrupted_compaction_records_no_hash(kv_store: MemoryStore) -> None:
     """A compaction that began before the previous one had finished has no hash either (X5)."""
     kv_store.store.compact(3)
     job = kv_store.reopen()
@@ -135,7 +139,7 @@ def test_hash_does_not_depend_on_the_progress_of_a_compaction(kv_store: MemorySt
     assert len(seen) == 1
 
 
-def test_hash_without_live_keys_is_the_same_at_every_stage_of_a_compaction(
+def test_hash_of_a_store_with_only_deleted_keys_does_not_change_during_a_compaction(
     kv_store: MemoryStore,
 ) -> None:
     """Otherwise a leader could report itself as corrupt during a compaction."""
@@ -162,7 +166,9 @@ def test_hash_in_progress_delays_the_removal_of_compacted_records(kv_store: Memo
     assert job.hash == expected
 
 
-def test_hash_response_has_hash_compact_revision_and_hash_revision(kv_store: MemoryStore) -> None:
+def test_hash_response_contains_the_hash_the_compact_revision_and_the_hashed_revision(
+    kv_store: MemoryStore,
+) -> None:
     # spec/kv.md X4
     kv_store.compact(4)
     revision, body = finish(HashJob(kv_store.store, 5)).result()

@@ -21,7 +21,7 @@ def kv_store() -> MemoryStore:
     return kv_store
 
 
-def test_history_equals_the_events_of_watchers(kv_store: MemoryStore) -> None:
+def test_events_read_from_history_equal_the_events_sent_to_watchers(kv_store: MemoryStore) -> None:
     """Replayed events equal the live ones (V1 to V3)."""
     assert kv_store.store.events_from(1, 0, 6, 100) == kv_store.store.take_events()
 
@@ -46,14 +46,16 @@ def test_reading_the_history_can_start_in_the_middle_of_a_revision(
     assert [(e.main, e.sub) for e in kv_store.store.events_from(*first, last, limit)] == expected
 
 
-def test_deletion_event_has_key_and_revision(kv_store: MemoryStore) -> None:
+def test_delete_event_contains_the_key_and_the_revision(kv_store: MemoryStore) -> None:
     """Deletion event has key and revision (spec/watch.md V2)."""
     (deleted,) = kv_store.store.events_from(4, 2, 4, 1)
     assert deleted.is_delete
     assert kv_pb2.KeyValue.FromString(deleted.kv) == kv_pb2.KeyValue(key=b"a", mod_revision=4)
 
 
-def test_previous_value_is_that_of_one_revision_earlier(kv_store: MemoryStore) -> None:
+def test_key_lookup_at_a_past_revision_returns_the_value_at_that_revision(
+    kv_store: MemoryStore,
+) -> None:
     # spec/watch.md N1
     kv = kv_pb2.KeyValue.FromString(kv_store.store.kv_at(b"a", 3) or b"")
     assert (kv.value, kv.version, kv.mod_revision) == (b"2", 2, 3)

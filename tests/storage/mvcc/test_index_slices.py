@@ -28,7 +28,7 @@ def busy_store() -> MemoryStore:
     return kv_store
 
 
-def test_key_index_built_in_steps_equals_the_index_of_the_store() -> None:
+def test_key_index_built_incrementally_equals_the_key_index_of_the_store() -> None:
     kv_store = busy_store()
     built = IndexBuilder()
     for pairs in kv_store.backend.scan_all():
@@ -56,7 +56,7 @@ def test_store_can_use_a_key_index_that_was_built_in_advance() -> None:
     assert kv_store.put(b"and on").header.revision == before[0] + 1
 
 
-def test_replaced_key_index_is_freed_in_steps() -> None:
+def test_replaced_key_index_is_freed_incrementally() -> None:
     index = busy_store().store.index
     rounds = 1
     while not index.discard_some(1000):

@@ -27,7 +27,7 @@ def check_interval(tree: KeyTree, model: Model, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("leaf_keys", [2, 5, 16])
-def test_tree_that_grows_and_shrinks_equals_a_dictionary(
+def test_key_tree_holds_the_same_items_as_a_dict_after_inserts_and_deletes(
     monkeypatch: pytest.MonkeyPatch, leaf_keys: int
 ) -> None:
     monkeypatch.setattr(key_tree, "LEAF_KEYS_MAX", leaf_keys)

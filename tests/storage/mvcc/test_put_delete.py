@@ -18,7 +18,7 @@ def kv_store() -> MemoryStore:
     return MemoryStore(5, 7)
 
 
-def test_each_put_takes_one_revision(kv_store: MemoryStore) -> None:
+def test_each_put_increments_the_revision_by_one(kv_store: MemoryStore) -> None:
     # spec/kv.md case 2, M3, M4, P5
     assert kv_store.put(b"a", b"1").header.revision == 2
     response = kv_store.put(b"a", b"2", prev_kv=True)
@@ -28,7 +28,7 @@ def test_each_put_takes_one_revision(kv_store: MemoryStore) -> None:
     assert not kv_store.put(b"new", prev_kv=True).HasField("prev_kv")
 
 
-def test_identical_put_creates_a_revision(kv_store: MemoryStore) -> None:
+def test_put_of_an_unchanged_value_still_creates_a_revision(kv_store: MemoryStore) -> None:
     # spec/kv.md M6
     kv_store.put(b"a", b"1")
     kv_store.put(b"a", b"1")
@@ -36,14 +36,16 @@ def test_identical_put_creates_a_revision(kv_store: MemoryStore) -> None:
     assert kv_store.range(b"a").kvs[0].version == 2
 
 
-def test_deleting_nothing_changes_nothing(kv_store: MemoryStore) -> None:
+def test_deleting_a_missing_key_does_not_change_the_store(kv_store: MemoryStore) -> None:
     # spec/kv.md case 14, M8
     kv_store.put(b"a")
     response = kv_store.delete(b"zzz")
     assert (response.deleted, response.header.revision) == (0, 2)
 
 
-def test_put_after_a_deletion_starts_a_new_generation(kv_store: MemoryStore) -> None:
+def test_put_after_a_deletion_resets_the_version_and_create_revision_of_the_key(
+    kv_store: MemoryStore,
+) -> None:
     # spec/kv.md case 15, M5
     kv_store.put(b"a", b"1")
     response = kv_store.delete(b"a", prev_kv=True)
@@ -54,7 +56,9 @@ def test_put_after_a_deletion_starts_a_new_generation(kv_store: MemoryStore) -> 
     assert (kv.create_revision, kv.mod_revision, kv.version) == (4, 4, 1)
 
 
-def test_range_deletion_is_one_revision_in_key_order(kv_store: MemoryStore) -> None:
+def test_range_deletion_deletes_its_keys_in_key_order_in_one_revision(
+    kv_store: MemoryStore,
+) -> None:
     # spec/kv.md D1, D2, M3
     for key in (b"b", b"a", b"c"):
         kv_store.put(key)
@@ -144,7 +148,7 @@ def test_negative_lease_id_is_accepted(kv_store: MemoryStore) -> None:
     assert kv_store.range(b"a").kvs[0].lease == -9
 
 
-def test_revocation_deletes_the_keys_in_one_revision(kv_store: MemoryStore) -> None:
+def test_lease_revocation_deletes_the_keys_in_one_revision(kv_store: MemoryStore) -> None:
     """Revoking a lease without keys creates no revision (spec/lease.md V2)."""
     for key in (b"b", b"a", b"c"):
         kv_store.put(key, lease=5)
@@ -192,7 +196,7 @@ def test_records_are_stored_in_etcds_format(kv_store: MemoryStore) -> None:
     ]
 
 
-def test_store_operations_are_counted(kv_store: MemoryStore) -> None:
+def test_store_counts_its_operations_for_the_metrics(kv_store: MemoryStore) -> None:
     kv_store.put(b"a")
     kv_store.put(b"b")
     kv_store.delete(**ALL)

@@ -61,7 +61,7 @@ def test_inverted_range_is_empty(kv_store: MemoryStore, end: bytes) -> None:
     assert (keys(response), response.count) == ([], 0)
 
 
-def test_range_includes_its_key_and_excludes_its_end(kv_store: MemoryStore) -> None:
+def test_range_includes_its_start_key_and_excludes_its_end_key(kv_store: MemoryStore) -> None:
     # spec/kv.md K1 to K3
     assert keys(kv_store.range(b"b")) == [b"b"]
     assert keys(kv_store.range(b"b", b"c")) == [b"b", b"bb"]
@@ -81,7 +81,7 @@ def test_limit_truncates_the_keys_and_sets_the_more_flag(
 
 
 @pytest.mark.parametrize("options", [{"limit": 1}, {"min_mod_revision": 5}])
-def test_count_only_ignores_limit_and_filters(
+def test_count_only_range_ignores_the_limit_and_the_filters(
     kv_store: MemoryStore, options: dict[str, int]
 ) -> None:
     # spec/kv.md case 6, R5
@@ -89,7 +89,7 @@ def test_count_only_ignores_limit_and_filters(
     assert (list(response.kvs), response.more, response.count) == ([], False, 4)
 
 
-def test_filters_apply_before_the_limit(kv_store: MemoryStore) -> None:
+def test_range_applies_revision_filters_before_the_limit(kv_store: MemoryStore) -> None:
     # spec/kv.md case 7, R4, R9
     response = kv_store.all(min_mod_revision=5, limit=1)
     assert (keys(response), response.more, response.count) == ([b"bb"], True, 4)
@@ -159,14 +159,14 @@ def test_range_with_a_filter_is_sorted_before_it_is_limited(kv_store: MemoryStor
         (VALUE, DESCEND, b"bb b a c"),
     ],
 )
-def test_range_is_sorted_by_target_and_order(
+def test_range_is_sorted_by_the_requested_field_and_direction(
     kv_store: MemoryStore, target: int, order: int, expected: bytes
 ) -> None:
     """Ties stay in ascending key order, even in a descending sort (R7, R8)."""
     assert keys(kv_store.all(sort_target=target, sort_order=order)) == expected.split()
 
 
-def test_equal_sort_values_are_in_key_order() -> None:
+def test_keys_with_equal_sort_values_are_returned_in_key_order() -> None:
     """Keys with the same mod revision are ties, although their sub revisions differ (R8)."""
     kv_store = MemoryStore()
     run_txn(kv_store.store, txn(*(Put(key=key) for key in (b"c", b"a", b"b"))))
@@ -174,7 +174,7 @@ def test_equal_sort_values_are_in_key_order() -> None:
         assert keys(kv_store.all(sort_target=MOD, sort_order=order)) == [b"a", b"b", b"c"]
 
 
-def test_keys_only_sorts_by_the_real_values() -> None:
+def test_keys_only_range_can_be_sorted_by_the_values_that_it_omits() -> None:
     # spec/kv.md case 11, R7, R11
     kv_store = MemoryStore()
     for key, value in ((b"a", b"2"), (b"b", b"1"), (b"c", b""), (b"bb", b"x")):
@@ -185,7 +185,7 @@ def test_keys_only_sorts_by_the_real_values() -> None:
 
 
 @pytest.mark.parametrize(("target", "lease"), [(KEY, 0), (MOD, 0), (VALUE, 7)])
-def test_keys_only_leaves_the_lease_out(target: int, lease: int) -> None:
+def test_keys_only_range_omits_the_lease_id(target: int, lease: int) -> None:
     """The lease is only included if the range is sorted by value (R11)."""
     kv_store = MemoryStore(7)
     kv_store.put(b"a", b"value", lease=7)
@@ -218,7 +218,9 @@ def test_range_at_a_future_or_compacted_revision_is_rejected(kv_store: MemorySto
     assert keys(kv_store.all(revision=4)) == [b"a", b"b"]
 
 
-def test_range_at_an_old_revision_returns_keys_deleted_since(kv_store: MemoryStore) -> None:
+def test_range_at_an_old_revision_returns_keys_that_were_deleted_later(
+    kv_store: MemoryStore,
+) -> None:
     # R3
     kv_store.delete(b"b")
     kv_store.delete(b"a")
@@ -259,7 +261,9 @@ def many() -> MemoryStore:
     return kv_store
 
 
-def test_long_range_takes_several_steps_at_one_revision(many: MemoryStore) -> None:
+def test_long_range_is_read_in_several_steps_that_all_use_the_same_revision(
+    many: MemoryStore,
+) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.delete(b"k", b"l")

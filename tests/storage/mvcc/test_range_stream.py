@@ -89,7 +89,7 @@ def test_range_stream_chunks_start_small_and_grow(kv_store: MemoryStore) -> None
     assert chunks[-1].count == 100
 
 
-def test_chunks_shrink_when_they_are_large() -> None:
+def test_range_stream_chunks_get_fewer_keys_when_their_size_is_large() -> None:
     # spec/kv.md S2
     kv_store = MemoryStore()
     for number in range(20):
@@ -136,7 +136,7 @@ def test_stream_ends_when_its_revision_is_compacted(kv_store: MemoryStore) -> No
         ({"max_create_revision": 3}, "RangeStream does not support revision filters"),
     ],
 )
-def test_unsupported_options_of_a_stream_are_rejected(
+def test_range_stream_rejects_unsupported_options(
     kv_store: MemoryStore, fields: dict[str, int], message: str
 ) -> None:
     # spec/kv.md S1
@@ -156,14 +156,14 @@ def test_range_stream_handles_its_options_like_unary_range(kv_store: MemoryStore
         stream(kv_store, revision=49)
 
 
-def test_range_stream_chunks_are_limited_to_a_maximum_of_keys(
+def test_range_stream_limits_the_number_of_keys_per_chunk(
     kv_store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvserver.storage.mvcc.range_stream.CHUNK_KEYS_MAX", 30)
     assert [len(chunk.kvs) for chunk in stream(kv_store)] == [10, 20, 30, 30, 10]
 
 
-def test_keys_created_after_the_revision_are_not_in_the_stream(kv_store: MemoryStore) -> None:
+def test_range_stream_omits_keys_created_after_its_revision(kv_store: MemoryStore) -> None:
     """No message is sent for a chunk without keys (S2)."""
     revision = kv_store.store.revision
     for number in range(50):

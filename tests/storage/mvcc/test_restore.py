@@ -54,7 +54,7 @@ def test_restored_store_equals_the_original() -> None:
     assert kv_store.store.take_events() == []
 
 
-def test_versions_and_generations_continue_after_a_restart() -> None:
+def test_key_versions_and_create_revisions_continue_correctly_after_a_restart() -> None:
     """This holds even if the key's first put has been compacted (M4)."""
     kv_store = MemoryStore()
     for _ in range(3):
@@ -71,7 +71,7 @@ def test_versions_and_generations_continue_after_a_restart() -> None:
     assert (b.create_revision, b.mod_revision, b.version) == (5, 7, 2)
 
 
-def test_tombstone_without_its_puts_is_restored() -> None:
+def test_tombstone_whose_puts_were_compacted_is_still_compacted_after_a_restart() -> None:
     """A tombstone kept at the compact revision is removed by the next compaction, also after a
     restart (Z3)."""
     kv_store = MemoryStore()
@@ -100,7 +100,7 @@ def test_count_at_a_revision_before_a_restart_is_correct() -> None:
     assert kv_store.range(**ALL, revision=5, count_only=True).count == 4
 
 
-def test_key_of_a_missing_lease_is_not_attached() -> None:
+def test_restore_does_not_attach_a_key_to_a_lease_that_no_longer_exists() -> None:
     """Such a key shouldn't exist, but it must not keep the member from starting."""
     kv_store = MemoryStore(5)
     kv_store.put(b"a", lease=5)

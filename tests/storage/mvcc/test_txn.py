@@ -41,7 +41,9 @@ def test_empty_transaction_succeeds(kv_store: MemoryStore) -> None:
     assert (response.succeeded, list(response.responses), response.header.revision) == (True, [], 1)
 
 
-def test_transaction_operations_see_its_earlier_changes(kv_store: MemoryStore) -> None:
+def test_transaction_operation_sees_the_changes_of_earlier_operations_in_the_transaction(
+    kv_store: MemoryStore,
+) -> None:
     # spec/kv.md case 21, T11, T12
     response = kv_store.txn(
         Range(key=b"a"),
@@ -109,7 +111,9 @@ def test_nested_read_only_transaction_creates_no_revision(kv_store: MemoryStore)
     assert response.responses[0].response_txn.succeeded
 
 
-def test_open_ended_deletion_and_put_of_one_key_run_in_list_order(kv_store: MemoryStore) -> None:
+def test_open_ended_deletion_and_put_of_the_same_key_run_in_transaction_order(
+    kv_store: MemoryStore,
+) -> None:
     # Case 26
     kv_store.put(b"b")
     kv_store.txn(Delete(key=b"a", range_end=b"\0"), Put(key=b"b"))
@@ -186,7 +190,9 @@ def test_range_in_a_transaction_reads_past_revisions_unless_they_are_compacted(
         kv_store.txn(Range(key=b"a", revision=2))
 
 
-def test_range_at_the_current_revision_ignores_its_own_transaction(kv_store: MemoryStore) -> None:
+def test_range_that_names_the_current_revision_does_not_see_changes_of_its_transaction(
+    kv_store: MemoryStore,
+) -> None:
     """A Range that names the current revision doesn't see the transaction's changes (T11)."""
     kv_store.put(b"a", b"1")
     kv_store.put(b"b")
@@ -206,7 +212,7 @@ def test_prev_kv_reflects_earlier_changes_of_the_same_transaction(kv_store: Memo
     assert (gone.value, gone.version, gone.mod_revision) == (b"2", 2, 3)
 
 
-def test_failing_compares_run_the_other_branch(kv_store: MemoryStore) -> None:
+def test_transaction_runs_the_failure_branch_if_a_compare_fails(kv_store: MemoryStore) -> None:
     # spec/kv.md T12
     response = kv_store.txn(
         Put(key=b"a"),
@@ -218,7 +224,7 @@ def test_failing_compares_run_the_other_branch(kv_store: MemoryStore) -> None:
     assert keys(response.responses[1].response_range) == [b"b"]
 
 
-def test_put_keeping_the_value_of_a_key_deleted_in_its_transaction_stores_an_empty_one(
+def test_put_with_ignore_value_stores_an_empty_value_if_its_transaction_deleted_the_key(
     kv_store: MemoryStore,
 ) -> None:
     """etcd stops in this case, and the specification doesn't cover it. The result must be the same
@@ -231,7 +237,9 @@ def test_put_keeping_the_value_of_a_key_deleted_in_its_transaction_stores_an_emp
     assert (kv.value, kv.lease, kv.version, kv.create_revision) == (b"", 0, 1, 3)
 
 
-def test_transactions_of_kubernetes_work(kv_store: MemoryStore) -> None:
+def test_create_update_and_delete_transactions_used_by_kubernetes_succeed(
+    kv_store: MemoryStore,
+) -> None:
     """Kubernetes' create, update and delete transactions work, and so do their failure branches
     (§15)."""
 
@@ -249,7 +257,7 @@ def test_transactions_of_kubernetes_work(kv_store: MemoryStore) -> None:
     assert kv_store.all().count == 0
 
 
-def test_ops_keep_their_order_in_the_response(kv_store: MemoryStore) -> None:
+def test_transaction_responses_are_in_the_order_of_the_operations(kv_store: MemoryStore) -> None:
     request = txn(*(Put(key=b"%d" % n) for n in range(9)))
     assert ops(*[]) == []
     revision, body = run_txn(kv_store.store, request)
@@ -269,7 +277,7 @@ PLAIN_CHANGES = (Put(value=b"v"), Put(value=b"v", lease=5), Put(value=b"v", leas
         )
     )
 )
-def test_fast_path_transaction_has_the_same_effect_as_its_protobuf_form(
+def test_transaction_has_the_same_effect_whether_decoded_by_the_fast_path_or_by_protobuf(
     calls: list[tuple[bytes, int, Any, bool]],
 ) -> None:
     """Plain transactions change a key if its mod revision matches, and otherwise read it. Lease 6

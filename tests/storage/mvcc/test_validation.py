@@ -46,7 +46,7 @@ def delete(key: bytes, end: bytes = b"") -> Delete:
         txn(A, A, txn(*[A] * 124), txn(*[A] * 124)),
     ],
 )
-def test_maximum_number_of_operations_is_accepted(request_: Txn) -> None:
+def test_transaction_with_the_maximum_number_of_operations_is_accepted(request_: Txn) -> None:
     """Sibling transactions don't share their budget, and an empty one needs none (case 28, T1,
     T2)."""
     check_txn(request_, MAX)
@@ -70,7 +70,7 @@ def test_transaction_with_too_many_operations_is_rejected(request_: Txn) -> None
         check_txn(request_, MAX)
 
 
-def test_empty_operation_is_rejected() -> None:
+def test_transaction_with_an_empty_operation_is_rejected() -> None:
     """Empty operation is rejected (spec/kv.md case 31, T3)."""
     with pytest.raises(KeyNotFound):
         check_txn(Txn(success=[Op()]), MAX)
@@ -89,14 +89,18 @@ def test_empty_operation_is_rejected() -> None:
         (txn(failure=(Put(),)), EmptyKey),
     ],
 )
-def test_each_op_is_checked_in_both_branches(op: Any, error: type[Exception]) -> None:
+def test_validation_checks_the_operations_of_both_transaction_branches(
+    op: Any, error: type[Exception]
+) -> None:
     # spec/kv.md T1, T5
     for request in (txn(op), txn(failure=(op,)), txn(txn(op))):
         with pytest.raises(error):
             check_txn(request, MAX)
 
 
-def test_transaction_checks_have_a_fixed_order() -> None:
+def test_validation_checks_compares_then_success_branch_then_failure_branch_then_duplicates() -> (
+    None
+):
     """The order is compares, success branch, failure branch (T1), and then duplicate keys (T4)."""
     with pytest.raises(EmptyKey):
         check_txn(txn(Range(key=b"a", sort_order=9), compare=[Compare()]), MAX)
@@ -194,7 +198,7 @@ def test_total_operations_of_a_nested_transaction_are_limited() -> None:
 
 
 @given(st.lists(st.tuples(KEYS, KEYS, st.booleans()), max_size=12), KEYS)
-def test_put_is_a_duplicate_exactly_when_a_deleted_range_holds_its_key(
+def test_put_counts_as_a_duplicate_key_exactly_when_its_transaction_deletes_a_range_with_it(
     deleted: list[tuple[bytes, bytes, bool]], key: bytes
 ) -> None:
     inner = txn(*(delete(first, end) for first, end, is_nested in deleted if is_nested))

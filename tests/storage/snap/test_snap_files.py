@@ -50,7 +50,7 @@ def log_with_snapshots(*indexes: int, last: int) -> tuple[SimFs, Snapshotter]:
     return fs, files
 
 
-def test_file_name_contains_term_and_index() -> None:
+def test_snapshot_file_name_contains_term_and_index() -> None:
     fs, files = snapshotter()
     path = files.save(snapshot(0x65, 2))
     assert path == f"{SNAP}/0000000000000002-0000000000000065.snap"
@@ -67,7 +67,7 @@ def test_snapshot_files_are_sorted_by_term_then_index() -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"\x08", b"\x08\x01\x12\x02ab", b"\xff" * 40])
-def test_damaged_file_is_renamed_and_an_older_one_used(damage: bytes) -> None:
+def test_damaged_snapshot_file_is_renamed_and_an_older_snapshot_is_loaded(damage: bytes) -> None:
     """Damaged file is renamed and an older one used (spec/storage.md case 11)."""
     fs, files = snapshotter()
     files.save(snapshot(5))
@@ -81,7 +81,7 @@ def test_damaged_file_is_renamed_and_an_older_one_used(damage: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_invalid_content_is_rejected_with_a_reason(content: bytes) -> None:
+def test_snapshot_file_with_invalid_content_is_rejected_with_a_reason(content: bytes) -> None:
     with pytest.raises(ValueError, match="snap:"):
         decode_file(content)
 
@@ -104,7 +104,7 @@ def test_saving_a_snapshot_twice_leaves_one_file() -> None:
     assert list(files.newest_first()) == [snapshot(5)]
 
 
-def test_purge_keeps_the_newest_files_of_each_kind() -> None:
+def test_purge_keeps_the_newest_snapshot_files_and_database_files() -> None:
     """Purge keeps the newest files of each kind (spec/storage.md cases 3 and 22)."""
     fs, files = snapshotter()
     for index in range(1, 8):
@@ -121,7 +121,7 @@ def test_purge_keeps_the_newest_files_of_each_kind() -> None:
     assert files.files() == [SnapshotFile(1, 7)]
 
 
-def test_received_databases_of_older_snapshots_are_deleted() -> None:
+def test_database_files_received_with_older_snapshots_are_deleted() -> None:
     fs, files = snapshotter()
     for index in (4, 5, 6):
         fs.close(fs.create(f"{SNAP}/{snapshot_db_name(index)}"))
@@ -159,7 +159,7 @@ def test_snapshot_file_without_a_wal_record_is_ignored() -> None:
     assert fs.exists(f"{SNAP}/{SnapshotFile(1, 20)}")
 
 
-def test_uncommitted_snapshot_is_ignored() -> None:
+def test_snapshot_beyond_the_commit_index_is_ignored_at_restart() -> None:
     fs, files = log_with_snapshots(10, last=25)
     wal = open_starting_point(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES).wal
     files.save(snapshot(40))

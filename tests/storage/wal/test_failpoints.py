@@ -27,7 +27,7 @@ def test_inactive_failpoints_do_nothing() -> None:
     assert failpoints.hit("raftBeforeSave") is None
 
 
-def test_failpoint_with_a_return_term_returns_its_text() -> None:
+def test_failpoint_set_to_return_yields_the_configured_text() -> None:
     failpoints.arm("beforeCommit", 'return("text")')
     assert failpoints.hit("beforeCommit") == "text"
     assert failpoints.hit("afterCommit") is None
@@ -70,7 +70,7 @@ def test_panic_failpoint_kills_the_process() -> None:
 
 
 @pytest.mark.parametrize("term", ["", "explode", 'sleep("soon")', "return(", "x*panic"])
-def test_invalid_failpoint_term_is_rejected(term: str) -> None:
+def test_invalid_failpoint_expression_is_rejected(term: str) -> None:
     with pytest.raises(ValueError, match="could not parse"):
         failpoints.arm("beforeCommit", term)
 

@@ -121,7 +121,7 @@ def test_wal_of_etcd_is_read_and_re_encoded_identically(
         assert ours == theirs
 
 
-def test_log_of_etcd_is_opened_at_its_newest_snapshot(etcd: ServerProcess) -> None:
+def test_wal_written_by_etcd_is_opened_at_its_newest_snapshot(etcd: ServerProcess) -> None:
     etcd.flags = [*etcd.flags, "--snapshot-count=50"]
     etcd.start()
     put(etcd, 1, KEYS)

@@ -155,7 +155,7 @@ def test_io_error_at_any_point_loses_no_acknowledged_entry(number: int) -> None:
         recovered(after, done)
 
 
-def test_full_disk_stops_the_log_without_losses() -> None:
+def test_full_disk_stops_wal_writes_and_loses_no_acknowledged_entry() -> None:
     """Acknowledged entries survive a full disk (spec/storage.md §5, last row; §8 case 25)."""
     for capacity in range(1000, 2 * SEGMENT_BYTES, 500):
         fs, done = disk(capacity=capacity), Acknowledged()
@@ -168,7 +168,7 @@ def test_full_disk_stops_the_log_without_losses() -> None:
         recovered(after, done)
 
 
-def test_synced_write_makes_earlier_ones_durable() -> None:
+def test_synced_write_also_makes_earlier_unsynced_writes_durable() -> None:
     """Syncing a range only covers that range: the writer must write the rest again.
 
     The unsynced hard states fill their own sector, which the disk then loses.

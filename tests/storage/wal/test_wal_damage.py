@@ -65,7 +65,7 @@ def test_lost_sector_in_the_last_record_is_repaired() -> None:
 
 
 @pytest.mark.parametrize("keep", [1, 7, 8, 9, 600, 1499])
-def test_segment_that_ends_in_its_last_record_is_repaired(keep: int) -> None:
+def test_wal_segment_truncated_inside_its_last_record_is_repaired(keep: int) -> None:
     """The incomplete record is dropped (spec/storage.md §8 case 5)."""
     fs, name, found = large_log()
     handle = fs.open(f"{DIRECTORY}/{name}")
@@ -111,14 +111,14 @@ def test_wal_record_with_a_changed_byte_is_rejected() -> None:
     assert not fs.exists(f"{DIRECTORY}/{name}.broken")
 
 
-def test_impossible_length_in_the_last_record_is_repaired() -> None:
+def test_impossible_length_field_in_the_last_record_is_repaired() -> None:
     """The record counts as torn, as in newer etcd releases (spec/storage.md §8 case 7)."""
     fs, name, found = large_log()
     patch(fs, name, found[-1][0] - FRAME_LENGTH_BYTES, (2**50).to_bytes(8, "little"))
     assert open_at(fs).read_all().entries == entries(1, 2, size=700)
 
 
-def test_impossible_length_before_valid_records_is_rejected() -> None:
+def test_wal_with_an_impossible_length_field_followed_by_valid_records_is_rejected() -> None:
     """A crash can't damage a length and leave its record and the following ones intact."""
     fs, name, found = large_log()
     patch(fs, name, found[-2][0] - FRAME_LENGTH_BYTES, (2**50).to_bytes(8, "little"))
@@ -154,7 +154,7 @@ def test_segment_without_its_first_records_is_rejected(which: int) -> None:
         open_at(fs).read_all()
 
 
-def test_earlier_segment_truncated_at_a_record_is_rejected() -> None:
+def test_earlier_wal_segment_truncated_at_a_record_boundary_is_rejected() -> None:
     fs, _ = written(120)
     name = segments(fs)[1]
     handle = fs.open(f"{DIRECTORY}/{name}")
@@ -225,7 +225,9 @@ def test_second_torn_record_after_a_repair_is_fatal(monkeypatch: pytest.MonkeyPa
 
 @given(st.binary(max_size=300), st.integers(0, 2500))
 @settings(max_examples=150, deadline=None)
-def test_arbitrary_bytes_only_raise_wal_errors(noise: bytes, offset: int) -> None:
+def test_reading_arbitrary_bytes_raises_no_error_other_than_a_wal_error(
+    noise: bytes, offset: int
+) -> None:
     """The entries that are read are a prefix of those written, or the log is rejected."""
     fs, name, _ = large_log()
     patch(fs, name, offset, noise)
@@ -239,7 +241,7 @@ def test_arbitrary_bytes_only_raise_wal_errors(noise: bytes, offset: int) -> Non
 
 @given(st.binary(max_size=2000))
 @settings(max_examples=150, deadline=None)
-def test_segment_of_random_bytes_is_rejected_or_empty(noise: bytes) -> None:
+def test_wal_segment_of_random_bytes_is_rejected(noise: bytes) -> None:
     fs = disk()
     fs.make_dir(DIRECTORY)
     handle = fs.create(f"{DIRECTORY}/0000000000000000-0000000000000000.wal")

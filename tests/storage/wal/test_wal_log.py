@@ -36,7 +36,7 @@ from tests.storage.wal.logs_for_tests import (
 from tests.support.sim_fs import SimFs
 
 
-def test_new_log_has_one_segment_and_a_preallocated_one() -> None:
+def test_new_wal_has_one_active_segment_and_one_preallocated_segment() -> None:
     """New log has one segment and a preallocated one (spec/storage.md §8 case 1)."""
     fs = disk()
     create(fs)
@@ -46,7 +46,7 @@ def test_new_log_has_one_segment_and_a_preallocated_one() -> None:
     assert not fs.exists(DIRECTORY + ".tmp")
 
 
-def test_written_entries_are_read() -> None:
+def test_entries_written_to_the_wal_are_read_back() -> None:
     fs = disk()
     wal = create(fs)
     wal.save(HardState(1, 11, 0), entries(1, 3))
@@ -59,7 +59,7 @@ def test_written_entries_are_read() -> None:
     assert contents.snapshots == [SnapshotRecord(0, 0)]
 
 
-def test_log_can_be_appended_after_reopening() -> None:
+def test_wal_accepts_appends_after_it_is_reopened() -> None:
     fs = disk()
     create(fs).close()
     for index in range(1, 60):
@@ -81,7 +81,7 @@ def test_several_batches_may_be_encoded_before_the_first_is_written() -> None:
     assert open_at(fs).read_all().entries == entries(1, 99)
 
 
-def test_full_segment_is_completed_and_a_new_one_started() -> None:
+def test_full_wal_segment_is_closed_and_a_new_segment_is_started() -> None:
     """The full segment is truncated, and the next one continues its CRC (spec/storage.md §2.2)."""
     fs, all_entries = written(60)
     names = segments(fs)
@@ -97,7 +97,7 @@ def test_full_segment_is_completed_and_a_new_one_started() -> None:
     assert METADATA in content(fs, names[1])[:80]
 
 
-def test_preallocated_segments_alternate_between_two_names() -> None:
+def test_preallocated_segments_alternate_between_two_temporary_file_names() -> None:
     fs = disk()
     wal = create(fs)
     seen = set()
@@ -126,7 +126,7 @@ def test_wal_with_a_gap_in_its_entries_is_rejected() -> None:
         open_at(fs).read_all()
 
 
-def test_reading_begins_at_the_snapshot() -> None:
+def test_reading_the_wal_returns_only_entries_after_the_snapshot() -> None:
     fs = disk()
     wal = create(fs)
     wal.save(HardState(1, 11, 0), entries(1, 50))
@@ -145,7 +145,7 @@ def test_opening_the_wal_at_a_snapshot_that_it_does_not_record_fails() -> None:
         open_at(fs, (2, 1)).read_all()
 
 
-def test_snapshot_record_of_another_term_is_rejected() -> None:
+def test_opening_the_wal_fails_if_its_snapshot_record_has_a_different_term() -> None:
     fs = disk()
     wal = create(fs)
     wal.save(None, entries(1, 3))
@@ -155,7 +155,7 @@ def test_snapshot_record_of_another_term_is_rejected() -> None:
         open_at(fs, (3, 2)).read_all()
 
 
-def test_entries_after_a_received_snapshot_continue_at_its_index() -> None:
+def test_wal_accepts_entries_that_continue_from_the_index_of_a_received_snapshot() -> None:
     fs = disk()
     wal = create(fs)
     wal.save(HardState(1, 11, 3), entries(1, 3))
@@ -166,7 +166,7 @@ def test_entries_after_a_received_snapshot_continue_at_its_index() -> None:
     assert int(segments(fs)[1][17:33], 16) > 500
 
 
-def test_missing_segment_is_rejected() -> None:
+def test_wal_with_a_missing_segment_is_rejected() -> None:
     fs, _ = written(120)
     fs.unlink(f"{DIRECTORY}/{segments(fs)[1]}")
     with pytest.raises(WalFileNotFound, match="wal: file not found"):
@@ -180,7 +180,7 @@ def test_log_that_begins_after_the_snapshot_is_rejected() -> None:
         open_at(fs, (1, 1))
 
 
-def test_unknown_files_are_kept() -> None:
+def test_unknown_files_in_the_wal_directory_are_kept() -> None:
     fs, all_entries = written(3)
     for name in ("notes.txt", "0000-1.wal", "0000000000000000-0000000000000000.wal.broken"):
         fs.close(fs.create(f"{DIRECTORY}/{name}"))
@@ -188,7 +188,7 @@ def test_unknown_files_are_kept() -> None:
     assert fs.exists(f"{DIRECTORY}/notes.txt")
 
 
-def test_segment_of_another_log_is_rejected() -> None:
+def test_segment_that_belongs_to_another_wal_is_rejected() -> None:
     fs, _ = written(60)
     other = disk()
     wal = Wal.create(other, DIRECTORY, b"\x08\x01\x10\x01", segment_bytes=SEGMENT_BYTES)
@@ -205,7 +205,7 @@ def test_segment_of_another_log_is_rejected() -> None:
         open_at(fs).read_all()
 
 
-def test_two_servers_cannot_have_the_log_open() -> None:
+def test_two_servers_cannot_open_the_same_wal() -> None:
     fs, _ = written(3)
     first = open_at(fs)
     with pytest.raises(WalLocked, match="another process"):
@@ -246,7 +246,7 @@ def test_log_can_be_created_in_an_empty_directory() -> None:
     assert has_segments(fs, DIRECTORY)
 
 
-def test_appending_before_reading_is_refused() -> None:
+def test_appending_to_a_reopened_wal_before_reading_it_is_refused() -> None:
     fs, _ = written(3)
     with pytest.raises(WalError, match="not read yet"):
         open_at(fs).encode(None, entries(4, 4), True)
@@ -260,7 +260,7 @@ def test_empty_hard_state_is_not_written() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
-def test_after_a_failed_write_nothing_is_written(number: int) -> None:
+def test_wal_refuses_all_writes_after_a_failed_write(number: int) -> None:
     """The log must never continue after a failed sync (spec/storage.md §2.3)."""
     fs = disk()
     wal = create(fs)
@@ -275,7 +275,9 @@ def test_after_a_failed_write_nothing_is_written(number: int) -> None:
     wal.close()
 
 
-def test_log_without_space_for_the_next_segment_works_until_the_current_one_is_full() -> None:
+def test_wal_that_cannot_preallocate_a_segment_accepts_writes_until_the_current_one_is_full() -> (
+    None
+):
     fs = disk(capacity=SEGMENT_BYTES + 1000)
     wal = create(fs)
     assert fs.listdir(DIRECTORY) == segments(fs), "half a segment would only take space"
@@ -329,7 +331,7 @@ def test_releasing_old_segments_keeps_the_one_with_the_given_index() -> None:
     wal.save(None, [entry(201)])
 
 
-def test_closing_makes_unsynced_bytes_durable() -> None:
+def test_closing_the_wal_syncs_unsynced_bytes() -> None:
     fs = disk()
     wal = create(fs)
     wal.save(HardState(1, 11, 0), entries(1, 2))

@@ -38,7 +38,7 @@ def entry_bytes(index: int, term: int = 1, data: bytes | None = None) -> bytes:
     return message.SerializeToString()
 
 
-def test_log_without_entries_yields_its_metadata() -> None:
+def test_reading_a_wal_without_entries_returns_its_metadata() -> None:
     contents = read(image(*HEAD, ROOT))
     assert contents.metadata == HEAD[1][1]
     assert contents.entries == []
@@ -48,7 +48,7 @@ def test_log_without_entries_yields_its_metadata() -> None:
 @pytest.mark.parametrize(
     "data", [entry_bytes(1, data=b""), b"\x18\x01\x10\x01", b"\x10\x01\x18\x01\x78\x05"]
 )
-def test_every_encoding_of_an_entry_is_read(data: bytes) -> None:
+def test_reader_accepts_every_protobuf_encoding_of_an_entry(data: bytes) -> None:
     """An entry may have explicit zeros, any field order and unknown fields
     (spec/raft-wire.md §2)."""
     (entry,) = read(image(*HEAD, ROOT, (RecordType.ENTRY, data))).entries
@@ -76,11 +76,11 @@ def test_record_with_a_valid_crc_and_invalid_content_is_rejected(
     assert refusal.value.offset > 0
 
 
-def test_repeated_metadata_is_accepted() -> None:
+def test_reader_accepts_a_repeated_metadata_record() -> None:
     assert read(image(*HEAD, ROOT, HEAD[1])).metadata == HEAD[1][1]
 
 
-def test_last_hard_state_is_used() -> None:
+def test_reader_returns_the_last_hard_state_in_the_wal() -> None:
     states = [(RecordType.STATE, encode_hard_state(t, 1, t)) for t in (1, 2, 3)]
     assert read(image(*HEAD, ROOT, *states)).hard_state == HardState(3, 1, 3)
 
@@ -132,7 +132,7 @@ def test_record_whose_length_exceeds_the_file_counts_as_a_torn_write(
         read(overlong(record, following))
 
 
-def test_invalid_protobuf_is_rejected() -> None:
+def test_reader_rejects_a_record_with_invalid_protobuf() -> None:
     garbage = b"\xff" * 16
     with pytest.raises(WalCorrupt, match="unreadable record"):
         read(image(*HEAD, ROOT) + frame_length(16) + garbage)

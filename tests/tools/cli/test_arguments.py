@@ -76,7 +76,7 @@ def test_txn_comparisons_are_parsed() -> None:
         (["completion", "tcsh"], 1, 'invalid argument "tcsh" for "kvctl completion"'),
     ],
 )
-def test_bad_arguments_give_error_message_and_exit_code(
+def test_invalid_arguments_produce_an_error_message_and_an_exit_code(
     arguments: list[str], code: int, error: str
 ) -> None:
     result = call(*arguments)
@@ -85,7 +85,7 @@ def test_bad_arguments_give_error_message_and_exit_code(
     assert result.out == ""
 
 
-def test_unknown_command_suggests_a_similar_one() -> None:
+def test_unknown_command_error_suggests_a_similar_command() -> None:
     assert "Did you mean this?\n\tcompaction" in call("compacton").err
 
 
@@ -121,11 +121,11 @@ def test_table_for_a_terminal_has_aligned_columns() -> None:
         ("/a", b"just text", ""),
     ],
 )
-def test_edit_detects_the_format_of_a_value(name: str, value: bytes, kind: str) -> None:
+def test_edit_command_detects_the_format_of_a_value(name: str, value: bytes, kind: str) -> None:
     assert kind_of(name, value) == kind
 
 
-def test_edit_reports_syntax_errors_of_a_value() -> None:
+def test_edit_command_reports_syntax_errors_of_a_value() -> None:
     assert "line 1 column 2" in problem(b"{", "json")
     assert "line 1" in problem(b"a: [", "yaml")
     assert problem(b"{", "") == ""

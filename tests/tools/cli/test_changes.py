@@ -95,7 +95,7 @@ def test_at_option_reads_keys_as_of_a_past_time(kvctl: Run, done: Done) -> None:
     assert nonsense.code != 0 and "is not a time" in nonsense.err
 
 
-def test_time_of_last_write_before_shutdown_is_recorded(tmp_path: Path) -> None:
+def test_get_at_a_past_time_finds_the_last_write_made_before_a_shutdown(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         member.put(b"k", b"old")

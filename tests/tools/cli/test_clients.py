@@ -37,7 +37,7 @@ def address_of(done: Done) -> str:
     return address
 
 
-def test_watch_of_a_client_is_listed_and_cancelled(
+def test_clients_command_lists_and_cancels_the_watch_of_a_client(
     watch: grpc.Call, kvctl: Run, done: Done
 ) -> None:
     address = address_of(done)

@@ -113,7 +113,7 @@ def test_kubernetes_get_lists_the_objects_of_a_namespace(get: Callable[..., str]
     assert rows[0].split()[:4] == ["default", "web", "2026-01-31T12:00:00Z", "2"]
 
 
-def test_kubernetes_get_accepts_all_names_of_a_resource(get: Callable[..., str]) -> None:
+def test_kubernetes_get_accepts_every_alias_of_a_resource_type(get: Callable[..., str]) -> None:
     assert get("no", "-o", "name") == "nodes/worker\n"
     for word in ("ct", "crontabs.example.com", "CronTab"):
         assert get(word, "-o", "name") == "crontabs.example.com/nightly\n"
@@ -167,7 +167,7 @@ def test_kubernetes_decode_in_batch_mode_processes_each_line() -> None:
     assert second.startswith("ERROR:")
 
 
-def test_kubernetes_checksum_is_equal_for_snapshot_and_data_directory(
+def test_kubernetes_checksum_of_a_snapshot_equals_that_of_its_data_directory(
     sources: dict[str, Get],
 ) -> None:
     assert sources["snapshot"]("checksum").out == sources["directory"]("checksum").out

@@ -39,7 +39,9 @@ def editor(tmp_path: Path) -> Callable[[str], str]:
     return make
 
 
-def test_edited_value_is_stored_with_its_lease(done: Done, editor: Callable[[str], str]) -> None:
+def test_edit_command_stores_the_new_value_and_keeps_the_lease_of_the_key(
+    done: Done, editor: Callable[[str], str]
+) -> None:
     lease = done("lease", "grant", "600").split()[1]
     done("put", "edit/a", '{"n": 1}', f"--lease={lease}")
     done("edit", "edit/a", VISUAL=editor("sed -i s/1/2/ $1"))
@@ -49,7 +51,7 @@ def test_edited_value_is_stored_with_its_lease(done: Done, editor: Callable[[str
     assert done("edit", "edit/a", VISUAL=editor("true")) == "not changed\n"
 
 
-def test_edit_creates_a_key(done: Done, editor: Callable[[str], str]) -> None:
+def test_edit_command_creates_a_missing_key(done: Done, editor: Callable[[str], str]) -> None:
     done("edit", "edit/new", VISUAL=editor("printf hello > $1"))
     assert done("get", "edit/new") == "edit/new\nhello\n"
 
@@ -78,7 +80,7 @@ def test_edit_does_not_overwrite_a_concurrent_change(
 
 
 @pytest.mark.parametrize("script", ["exit 1", "printf mine > $1; exit 1"])
-def test_edit_keeps_the_file_after_editor_failure_only_if_it_was_changed(
+def test_edit_command_keeps_its_temporary_file_after_an_editor_failure_only_if_it_was_changed(
     kvctl: Run, done: Done, editor: Callable[[str], str], tmp_path: Path, script: str
 ) -> None:
     done("put", "edit/d", "secret")
@@ -115,7 +117,7 @@ def test_output_path_that_is_a_pipe_is_not_replaced(
     assert path.is_fifo()
 
 
-def test_history_has_the_newest_change_first(done: Done) -> None:
+def test_history_command_lists_the_newest_change_first(done: Done) -> None:
     first = revision(done) + 1
     done("put", "history/a", "one")
     done("put", "history/a", "two\n")
@@ -171,7 +173,7 @@ def test_undelete_restores_deleted_keys(kvctl: Run, done: Done) -> None:
     assert (result.code, result.err[:28]) == (1, "Error: no deleted key found\n"[:28])
 
 
-def test_tree_counts_the_keys_of_folders(done: Done) -> None:
+def test_tree_command_counts_the_keys_under_each_prefix(done: Done) -> None:
     for key in ("tree/a/1", "tree/a/2", "tree/a/b/c", "tree/a", "tree/z"):
         done("put", key, "x")
     assert done("tree", "tree/", "--depth=1").splitlines() == ["tree/", "├── a/  3", "└── z"]
@@ -204,7 +206,7 @@ def test_exported_keys_can_be_imported(kvctl: Run, done: Done, tmp_path: Path, s
     assert done("get", f"{suffix}/binary", "--hex", "--print-value-only") == "\\xff\\x00\n"
 
 
-def test_damaged_file_is_not_imported(kvctl: Run, done: Done, tmp_path: Path) -> None:
+def test_import_rejects_a_damaged_export_file(kvctl: Run, done: Done, tmp_path: Path) -> None:
     path = tmp_path / "keys.ndjson"
     path.write_text('{"key": "damaged/a", "value": "x"}\n{"key": "damaged/b"')
     result = kvctl("import", str(path), "--yes")
@@ -213,7 +215,7 @@ def test_damaged_file_is_not_imported(kvctl: Run, done: Done, tmp_path: Path) ->
     assert done("get", "damaged/", "--prefix") == ""
 
 
-def test_top_prints_every_table_once_without_a_terminal(done: Done) -> None:
+def test_top_command_prints_its_tables_once_if_stdout_is_not_a_terminal(done: Done) -> None:
     shown = done("top", "--interval=1")
     assert all(title in shown for title in ("Members", "Requests", "Most written prefixes", "m0"))
 
@@ -227,7 +229,7 @@ def test_doctor_checks_a_running_member(kvctl: Run) -> None:
     assert result.code == bool(problems)
 
 
-def test_snapshot_save_writes_a_complete_file_or_none(
+def test_snapshot_save_writes_a_complete_file_or_no_file(
     kvctl: Run, done: Done, tmp_path: Path
 ) -> None:
     path = tmp_path / "backup.db"
@@ -248,7 +250,7 @@ def test_snapshot_with_a_wrong_digest_is_not_saved(
     assert "digest" in result.err
 
 
-def test_diff_of_repeating_lines_shows_only_the_changed_ones(done: Done) -> None:
+def test_diff_of_a_value_with_repeated_lines_shows_only_the_changed_lines(done: Done) -> None:
     """Guards against difflib's heuristic, which reports all frequent lines as changed."""
     done("put", "repeating", "first\n" + "x\n" * 8000 + "last\n")
     before = revision(done)
@@ -257,7 +259,7 @@ def test_diff_of_repeating_lines_shows_only_the_changed_ones(done: Done) -> None
     assert [line for line in lines if line[0] in "+-"] == ["-first", "+FIRST", "-last", "+LAST"]
 
 
-def test_import_of_long_keys_stays_below_the_request_limit(done: Done) -> None:
+def test_import_of_long_keys_keeps_each_request_below_the_size_limit(done: Done) -> None:
     """Long keys count twice, because each is also in a comparison of its transaction."""
     entries = (f'{{"key": "long/{number:08000}", "value": ""}}\n' for number in range(120))
     assert done("import", "--yes", stdin="".join(entries).encode()).endswith("120 keys stored\n")

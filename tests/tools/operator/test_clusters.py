@@ -43,7 +43,9 @@ def test_new_cluster_serves_clients(kubernetes: Kubernetes, three: Any) -> None:
     assert shown[1].split()[:2] == ["three", "3/3"]
 
 
-def test_deleted_pod_returns_as_the_same_member(kubernetes: Kubernetes, three: Any) -> None:
+def test_member_keeps_its_identity_after_its_pod_is_deleted_and_recreated(
+    kubernetes: Kubernetes, three: Any
+) -> None:
     pod = three["members"][0]["name"]
     with kubernetes.operator():
         uid = kubernetes.get("pod", pod)["metadata"]["uid"]
@@ -56,7 +58,7 @@ def test_deleted_pod_returns_as_the_same_member(kubernetes: Kubernetes, three: A
     assert member_ids(after) == member_ids(three)
 
 
-def test_member_without_its_volume_is_replaced(kubernetes: Kubernetes, three: Any) -> None:
+def test_member_that_lost_its_volume_is_replaced(kubernetes: Kubernetes, three: Any) -> None:
     lost = three["members"][1]["name"]
     with kubernetes.operator():
         kubernetes.plane.kubectl("delete", "pvc", lost, "--wait=false")
@@ -72,7 +74,7 @@ def test_member_without_its_volume_is_replaced(kubernetes: Kubernetes, three: An
 
 
 @pytest.mark.usefixtures("three")
-def test_no_write_is_lost_while_the_size_changes(kubernetes: Kubernetes) -> None:
+def test_no_write_is_lost_while_the_cluster_is_scaled(kubernetes: Kubernetes) -> None:
     """The operator is killed repeatedly while it scales the cluster."""
     chance = random.Random(5)
     replicas = 3
@@ -110,7 +112,9 @@ def test_scaling_to_zero_replicas_keeps_the_data(kubernetes: Kubernetes) -> None
     assert kubernetes.run_in(member["name"], "kvctl", "get", "a").split() == ["a", "1"]
 
 
-def test_image_changes_from_etcd_to_keydeck_and_back_under_load(kubernetes: Kubernetes) -> None:
+def test_operator_switches_the_image_from_etcd_to_keydeck_and_back_under_load(
+    kubernetes: Kubernetes,
+) -> None:
     """The spec is edited again during the second rollout; the last edit wins."""
     edit(kubernetes, "moving", image=ETCD37)
     with kubernetes.operator():

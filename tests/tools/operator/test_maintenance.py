@@ -126,7 +126,7 @@ def test_backup_is_verified_and_restored(kubernetes: Kubernetes) -> None:
     kubernetes.plane.kubectl("delete", "ec", "vault", "same", "later")
 
 
-def test_scheduled_backups_go_to_s3(kubernetes: Kubernetes) -> None:
+def test_scheduled_backups_are_uploaded_to_s3(kubernetes: Kubernetes) -> None:
     """A backup is also restored from S3. The schedule keeps only one backup."""
     kubernetes.plane.apply(S3_SECRET, S3_SERVER)
     kubernetes.wait("S3 answers", lambda: create_bucket(kubernetes))
@@ -165,7 +165,9 @@ def create_bucket(kubernetes: Kubernetes) -> bool:
         return False
 
 
-def test_operator_frees_a_full_database_and_enables_authentication(kubernetes: Kubernetes) -> None:
+def test_operator_reclaims_space_in_a_full_database_and_enables_authentication(
+    kubernetes: Kubernetes,
+) -> None:
     secret = {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -198,7 +200,7 @@ def test_operator_frees_a_full_database_and_enables_authentication(kubernetes: K
     kubernetes.plane.kubectl("delete", "ec", "small")
 
 
-def test_certificates_are_renewed_in_time(kubernetes: Kubernetes) -> None:
+def test_operator_renews_certificates_before_they_expire(kubernetes: Kubernetes) -> None:
     """New connections succeed from before the renewal until after the first certificate expires."""
     kubernetes.plane.apply(cluster("brief", replicas=1))
     with kubernetes.operator(f"--certificate-days={CERTIFICATE_SECONDS / 24 / 3600}"):

@@ -38,13 +38,13 @@ def check_settled(world: World) -> None:
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3, 5])
-def test_new_cluster_reaches_its_size(replicas: int) -> None:
+def test_new_cluster_grows_to_the_requested_number_of_members(replicas: int) -> None:
     world = World(replicas)
     run(world)
     check_settled(world)
 
 
-def test_restarted_pod_is_the_same_member() -> None:
+def test_restarted_pod_rejoins_as_the_same_member() -> None:
     world = World(3)
     run(world)
     before = [(entry.id, entry.name) for entry in world.members]
@@ -103,7 +103,7 @@ def test_rolling_update_replaces_the_leader_last() -> None:
     assert len(stopped) == 3 and stopped[-1] == leader
 
 
-def test_rolling_change_stops_at_the_first_member_that_does_not_return() -> None:
+def test_rolling_update_stops_at_the_first_member_that_does_not_come_back() -> None:
     world = World(3)
     run(world)
     world.revision = BAD_REVISION
@@ -135,7 +135,7 @@ def test_single_member_with_bad_settings_recovers_after_the_spec_is_corrected() 
     check_settled(world)
 
 
-def test_lost_quorum_changes_nothing_until_recovery_is_requested() -> None:
+def test_operator_changes_nothing_after_quorum_loss_until_recovery_is_requested() -> None:
     world = World(3)
     run(world)
     kept, *others = [entry.name for entry in world.members]
@@ -153,7 +153,7 @@ def test_lost_quorum_changes_nothing_until_recovery_is_requested() -> None:
     assert kept in {entry.name for entry in world.members}
 
 
-def test_recovery_of_an_unreachable_cluster_does_not_start() -> None:
+def test_operator_does_not_start_recovery_if_no_member_is_reachable() -> None:
     world = World(3)
     run(world)
     world.recover_from = world.members[0].name
@@ -204,7 +204,7 @@ def history(seed: int) -> None:
 
 
 @pytest.mark.parametrize("first", range(0, HISTORIES, CHUNK))
-def test_cluster_converges_after_random_faults_and_edits(first: int) -> None:
+def test_cluster_reaches_its_desired_state_after_random_faults_and_spec_changes(first: int) -> None:
     """The operator never bootstraps a second cluster, never breaks the quorum and loses no
     write."""
     for seed in range(first, first + CHUNK):

@@ -45,12 +45,12 @@ def test_cluster_that_rejects_the_operators_password_is_degraded_but_available()
     assert "password" in found["Degraded"]["message"]
 
 
-def test_ready_pods_that_do_not_respond_leave_the_availability_unknown() -> None:
+def test_availability_is_unknown_if_pods_are_ready_but_do_not_respond() -> None:
     found = conditions((0, SILENT, PODS, 3), (600, SILENT, PODS, 3))
     assert (found["Available"]["status"], found["QuorumLost"]["status"]) == ("Unknown", "False")
 
 
-def test_quorum_lost_condition_is_set_only_after_the_evidence_persists() -> None:
+def test_quorum_lost_condition_is_set_only_after_the_quorum_has_been_missing_for_a_while() -> None:
     passes = [(0, SILENT, PODS, 3), (600, SILENT, (), 3), (620, SILENT, (), 3)]
     assert conditions(*passes)["QuorumLost"]["status"] == "False"
     lost = conditions(*passes, (630, SILENT, (), 3))["QuorumLost"]
@@ -58,6 +58,6 @@ def test_quorum_lost_condition_is_set_only_after_the_evidence_persists() -> None
     assert "spec.recovery.fromMember" in lost["message"]
 
 
-def test_time_scaled_to_zero_replicas_does_not_count_as_a_lost_quorum() -> None:
+def test_time_spent_with_zero_replicas_does_not_count_toward_the_quorum_lost_condition() -> None:
     found = conditions((0, SILENT, (), 0), (600, SILENT, (), 3), (601, SILENT, (), 3))
     assert found["QuorumLost"]["status"] == "False"

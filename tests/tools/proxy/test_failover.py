@@ -147,7 +147,7 @@ def test_grpc_proxy_write_to_frozen_member_fails_after_ping_timeout(cluster: Clu
             os.kill(used.pid, signal.SIGCONT)
 
 
-def test_grpc_proxy_auto_sync_finds_and_logs_other_members(cluster: Cluster) -> None:
+def test_grpc_proxy_auto_sync_discovers_and_logs_other_members(cluster: Cluster) -> None:
     leader, (known, _) = cluster.roles()
     flag = "--endpoints-auto-sync-interval=100ms"
     with running_proxy("grpc-proxy", [known.process.endpoint], flag) as proxy:
@@ -180,7 +180,7 @@ def test_gateway_moves_client_to_another_member_after_failure(
             assert b"etcdserver" in page(proxy, "/version")
 
 
-def test_gateway_uses_its_only_endpoint_as_soon_as_it_recovers_and_leaks_no_sockets() -> None:
+def test_gateway_reuses_its_only_endpoint_once_it_recovers_and_leaks_no_sockets() -> None:
     with socket.socket() as endpoint:
         endpoint.bind(("127.0.0.1", 0))
         endpoint.settimeout(SECONDS_MAX)

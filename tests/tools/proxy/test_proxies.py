@@ -74,14 +74,16 @@ def twins(
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_etcdctl_prints_the_same_through_a_proxy(
+def test_etcdctl_prints_the_same_output_through_a_proxy_as_directly(
     twins: Twins, script: Callable[[Twins], None]
 ) -> None:
     script(twins)
 
 
 @pytest.mark.parametrize("kind", PROXIES)
-def test_etcd3_client_gives_the_same_output_through_a_proxy(kind: str, tmp_path: Path) -> None:
+def test_etcd3_client_gives_the_same_output_through_a_proxy_as_directly(
+    kind: str, tmp_path: Path
+) -> None:
     outputs = []
     for name in ("plain", "fronted"):
         with quick_directory(tmp_path) as directory, ExitStack() as ends:

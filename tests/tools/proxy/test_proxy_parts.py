@@ -25,7 +25,9 @@ def test_gateway_picks_active_endpoints_round_robin() -> None:
     assert Counter(str(proxy.pick()) for _ in range(10)) == {"a:1": 5, "b:1": 5}
 
 
-def test_gateway_picks_lowest_priority_and_distributes_by_weight() -> None:
+def test_gateway_picks_endpoints_with_the_lowest_srv_priority_in_proportion_to_their_weight() -> (
+    None
+):
     best = Remote("a", 1, priority=1, weight=3)
     proxy = gateway(best, Remote("b", 1, priority=1, weight=1), Remote("c", 1, priority=2))
     picked = Counter(str(proxy.pick()) for _ in range(4000))

@@ -108,7 +108,9 @@ async def test_new_watch_does_not_wait_for_client_that_stopped_reading(proxy: Pr
     assert (await client.read()).events[0].kv.mod_revision == 3
 
 
-async def test_new_watch_does_not_wait_for_watch_that_reads_history(proxy: Proxy) -> None:
+async def test_new_watch_does_not_wait_for_another_watch_that_is_replaying_history(
+    proxy: Proxy,
+) -> None:
     await proxy.watch(1000, start=2)
     client, member = await proxy.watch(1000)
     member.put(1001)
@@ -129,7 +131,7 @@ async def test_compaction_cancels_only_watches_that_need_its_revisions(proxy: Pr
     assert proxy.watches.combined == 0
 
 
-async def test_proxy_watch_with_expired_token_at_failover_makes_client_reconnect(
+async def test_proxy_ends_a_watch_with_unavailable_if_its_token_has_expired_at_failover(
     proxy: Proxy,
 ) -> None:
     client, member = await proxy.watch(1)

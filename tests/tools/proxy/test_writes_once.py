@@ -65,7 +65,7 @@ def proxy_setup() -> Iterator[tuple[Proxy, Members, Callable[[], None]]]:
 ProxySetup = tuple[Proxy, Members, Callable[[], None]]
 
 
-def test_proxy_write_that_fails_at_member_is_not_retried_and_returns_unavailable(
+def test_proxy_returns_unavailable_and_does_not_retry_a_write_that_fails_at_the_member(
     proxy_setup: ProxySetup,
 ) -> None:
     proxy, members, _ = proxy_setup
@@ -81,7 +81,7 @@ def test_proxy_write_that_fails_at_member_is_not_retried_and_returns_unavailable
     assert members.puts == [code for code, _ in failures]
 
 
-def test_proxy_write_that_times_out_before_the_client_does_returns_unavailable(
+def test_proxy_returns_unavailable_if_a_write_times_out_before_the_client_gives_up(
     proxy_setup: ProxySetup,
 ) -> None:
     """The client sends the timeout header but doesn't enforce the timeout itself."""
@@ -104,7 +104,7 @@ def test_proxy_write_that_times_out_before_the_client_does_returns_unavailable(
 
 
 @pytest.mark.parametrize("stopped", ["proxy", "member"])
-def test_proxy_write_during_shutdown_is_not_retried_and_returns_unavailable(
+def test_proxy_returns_unavailable_and_does_not_retry_a_write_during_shutdown(
     proxy_setup: ProxySetup, stopped: str
 ) -> None:
     proxy, members, stop_members = proxy_setup
