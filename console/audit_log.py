@@ -1,8 +1,7 @@
-"""The audit log. Every write to a cluster has a row with its outcome.
+"""Writes the console's audit log, which has one row for every write to a cluster.
 
-The row is stored before the write is sent, with the outcome `sent`, which the response replaces. If
-the console ends in between, the row says correctly that the outcome is unknown.
-"""
+The row is stored with the outcome `sent` before the write is sent, and updated when the response
+arrives. If the console stops in between, `sent` shows that the outcome is unknown."""
 
 from __future__ import annotations
 
@@ -69,8 +68,8 @@ def start_row(
     command: str = "",
     revision_before: int | None = None,
 ) -> AuditRow:
-    """Save and return a row with the outcome `sent`. The caller later sets the real outcome and
-    saves the row again."""
+    """Save and return an audit log row for a write that is about to be sent to a cluster. Its
+    outcome is `sent` until the caller stores the real one."""
     row = _row(request, action, target, getattr(request, "cluster", None))
     # Values aren't stored, because readers of the audit may not have access to the cluster, and a
     # deleted value should be gone. The value is in the key's history, at `revision_after`.
@@ -90,7 +89,7 @@ def note(
     cluster: Cluster | None = None,
     account_name: str | None = None,
 ) -> None:
-    """Record an action in the console itself, such as a sign-in or a changed connection."""
+    """Write an audit log row for an action in the console itself, such as a sign-in."""
     row = _row(request, action, target, cluster)
     row.outcome, row.detail = outcome, detail
     if account_name is not None:

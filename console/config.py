@@ -46,7 +46,8 @@ def client_address(peer: str, forwarded_for: str, proxies: list[Network]) -> str
 
 
 def read_or_random(path: Path) -> str:
-    """The secret in the file, or a new random one that is only valid for this process."""
+    """Return the secret stored in the file `path`, or a new random secret if the file doesn't
+    exist."""
     try:
         return path.read_text(encoding="ascii").strip()
     except FileNotFoundError:
@@ -54,7 +55,8 @@ def read_or_random(path: Path) -> str:
 
 
 def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
-    """Django's database settings: SQLite in `directory` unless `url` names something else."""
+    """Convert a database URL to Django's database settings. Without a URL, use SQLite in
+    `directory`."""
     if not url:
         return sqlite(directory / "console.sqlite3")
     parts = urlsplit(url)

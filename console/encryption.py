@@ -1,8 +1,7 @@
-"""Encrypts the secrets of connections with a key that isn't in the database.
+"""Encrypts the passwords and TLS client keys that the console stores for cluster connections.
 
-The key is in a file (0600) or in KEYDECK_ENCRYPTION_KEY. If it is lost, only the stored passwords
-and client keys are lost and have to be entered again.
-"""
+The encryption key is in a file (0600) or in KEYDECK_ENCRYPTION_KEY, never in the database. If it is
+lost, these secrets have to be entered again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command `keydeck`, which is `manage.py` in a checkout: `keydeck serve`, `keydeck migrate`."""
+"""The entry point of the installed `keydeck` command. It does the same as `manage.py`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The console's data: accounts, cluster connections, roles, audit rows. Never the content of a
-cluster."""
+"""The console's database models, such as accounts, cluster connections, jobs and the audit log."""
 
 from __future__ import annotations
 
@@ -58,7 +57,7 @@ class Account(AbstractBaseUser):
 
 
 LOCAL = "local"
-"""The slug of the connection that `serve` creates."""
+"""The slug of the cluster connection that `manage.py serve` creates automatically."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +92,8 @@ class Cluster(models.Model):
     etcd_password_encrypted = models.TextField(blank=True, default="")
     asks_sign_in = models.BooleanField(default=False)
     snapshot_directory = models.CharField(max_length=80, editable=False)
-    """The connection's subdirectory of the snapshot directory. It is never reused: a new connection
-    may have the slug and the ID of a removed one, but must not see its backups."""
+    """The name of the subdirectory for this connection's snapshots. The name is never reused, so a
+    new connection can't see the backups of a removed one."""
     changed_at = models.DateTimeField(auto_now=True)
     reported_problem = models.CharField(max_length=200, blank=True, default="", editable=False)
     """The title of the problem that notifications were last sent about; empty for none."""
@@ -144,8 +143,8 @@ class ClusterGrant(models.Model):
 
 
 class VisitedKey(models.Model):
-    """A key that an account opened lately, or a key or prefix it marked as a favourite.
-    `key`: as byte text (domain/byte_text.py)."""
+    """A key that an account opened recently, or a key or prefix that it marked as a favourite.
+    `key` is stored as escaped text (domain/byte_text.py)."""
 
     account = models.ForeignKey(Account, on_delete=models.CASCADE, related_name="visited_keys")
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="visited_keys")
@@ -174,8 +173,8 @@ class LoginFailure(models.Model):
 class Job(models.Model):
     """A background operation on a cluster, such as a defragmentation (jobs/worker.py).
 
-    A cluster runs only one job with the same `lane` at a time. `steps` has one entry per member or
-    stage, with IDs as hexadecimal text."""
+    Jobs with the same `lane` can't run at the same time on one cluster. `steps` records the
+    progress for each member or stage."""
 
     class State(models.TextChoices):
         RUNNING = "running", "running"
@@ -282,7 +281,8 @@ class SnapshotSchedule(models.Model):
 
 
 class Snapshot(models.Model):
-    """A saved snapshot: a file below the snapshot directory. The row outlives its file."""
+    """The database record of a saved snapshot file. The record remains after the file is
+    deleted."""
 
     class State(models.TextChoices):
         WRITING = "writing", "being written"
@@ -310,8 +310,8 @@ class Snapshot(models.Model):
 
 
 class Sample(models.Model):
-    """The status of one member at one time. `second` is a Unix time and a
-    multiple of `grain_seconds`. If a member didn't answer, `is_up` is False."""
+    """One periodic measurement of a member's status. `second` is its Unix time, a multiple of the
+    sampling interval `grain_seconds`. `is_up` is False if the member didn't respond."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="samples")
     second = models.BigIntegerField()
@@ -343,8 +343,8 @@ class Sample(models.Model):
 
 
 class LeaderChange(models.Model):
-    """A change of leader between two samples. `before` is empty for the first leader that was
-    seen."""
+    """A leader change that the console's health polling noticed. `before` is the previous leader,
+    or empty if none was known."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="leader_changes")
     second = models.BigIntegerField()
@@ -373,15 +373,15 @@ class NotificationTarget(models.Model):
     base_url = models.CharField(max_length=200)
     """The address of the console, for links in messages."""
     has_failed = models.BooleanField(null=True)
-    """Whether the last message was refused; None if there was none."""
+    """Whether sending the last notification failed; None if none has been sent yet."""
 
     class Meta:
         ordering: ClassVar = ["name"]
 
 
 class AuditRow(models.Model):
-    """One action in the audit log, stored before its request is sent. Names are copied, so that the
-    row outlives its account and cluster."""
+    """One action in the audit log. The account and cluster names are copied into the row, so that
+    it stays readable after they are deleted."""
 
     class Outcome(models.TextChoices):
         SENT = "sent", "sent, outcome unknown"

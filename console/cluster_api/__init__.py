@@ -1,10 +1,8 @@
-"""All access to clusters. It makes gRPC calls, and returns immutable records or raises one of a few
-errors.
+"""The only package of the console that calls clusters. It makes gRPC calls and returns the results
+as immutable records.
 
-A `Reader` has no method that changes anything. Views for GET requests get one, so that opening a
-page can't write. A `Writer` is a `Reader` that can. Only this package makes calls and uses
-protobuf messages.
-"""
+A `Reader` can only read, and a `Writer` can also write. Views get only a `Reader` for GET requests,
+so opening a page can't change a cluster."""
 
 from console.cluster_api.client_pool import check_endpoint, clients
 from console.cluster_api.errors import (

@@ -1,8 +1,6 @@
-"""Calls about users, roles and authentication.
+"""Reads and changes a cluster's users, roles and authentication setting.
 
-Functions that change something take a `Writer`, which a GET request doesn't have. No record here
-ever holds a password or a hash.
-"""
+The returned records never contain a password or a password hash."""
 
 from __future__ import annotations
 
@@ -196,8 +194,8 @@ def _change(writer: Writer, method: Any, request: Any) -> None:
 
 
 def try_sign_in(cluster: Cluster) -> None:
-    """Log in as `cluster.user_name` and read a member's status; raises the cluster's error. If
-    authentication is off, it succeeds."""
+    """Test the connection's etcd credentials by logging in and reading a member's status. Raises
+    `ClusterError` on failure. Any credentials pass while authentication is off."""
     client = Client(client_config(cluster))
     try:
         client.read(lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), READ_SECONDS)

@@ -1,4 +1,4 @@
-"""Reads the authors of revisions. Keydeck's members record them; etcd's don't."""
+"""Asks the members which client wrote each revision. Keydeck records this; etcd doesn't."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from kvserver.proto import changes_pb2
 
 CALL_SECONDS = 1.0
 OTHERS_SECONDS = 0.1
-"""How long to wait for more members after the first has returned authors of revisions."""
+"""When asking all members who wrote a revision: how long to wait after the first response."""
 REVISIONS_MAX = 1000
 RETRY_SECONDS = 300.0
-"""How long no authors of revisions are requested after all members have refused."""
+"""How long the console stops asking who wrote a revision after all members have refused."""
 REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 
 
@@ -33,13 +33,13 @@ class RecordedAuthor:
 
 
 _refused_until: dict[tuple[int, datetime], float] = {}
-"""When authors may be requested again, by the connection's ID and modification time."""
+"""For each connection, the time at which the console may ask again who wrote a revision."""
 _lock = threading.Lock()
 
 
 def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
-    """Return the author of each revision. The result is empty if the members don't record authors
-    or don't respond quickly, because pages work without it."""
+    """Ask the members when and by which client each revision was written. The result is empty if
+    the members don't record this or don't respond quickly."""
     connection = cluster.pk, cluster.changed_at
     with _lock:
         if _refused_until.get(connection, 0.0) > time.monotonic():

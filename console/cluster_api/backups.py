@@ -1,4 +1,4 @@
-"""Reads keys from snapshot files, as the records that pages use."""
+"""Reads keys from snapshot files and converts them to the console's `Key` records."""
 
 from __future__ import annotations
 

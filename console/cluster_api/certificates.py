@@ -1,8 +1,7 @@
-"""Finds out when the certificates of members expire.
+"""Finds out when the TLS certificates of members expire.
 
-The handshake takes place in a background thread, at most once in REFRESH_SECONDS for each address.
-The certificate is not verified here; the health check reports members that can't be reached.
-"""
+A background thread reads each certificate with a TLS handshake, without verifying it. The result is
+cached for REFRESH_SECONDS."""
 
 from __future__ import annotations
 
@@ -34,8 +33,8 @@ class Certificates:
         self._checked_at: dict[str, float] = {}
 
     def ends(self, members: Iterable[Member]) -> dict[str, float]:
-        """Return the known expiry times as Unix times by address, and refresh old ones in the
-        background."""
+        """Return the cached expiry time (Unix time) of each member's certificate, by address.
+        Outdated cache entries are refreshed in the background."""
         urls = {
             url
             for member in members

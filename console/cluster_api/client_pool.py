@@ -1,4 +1,4 @@
-"""One client per connection and person, shared by all pages."""
+"""Keeps the etcd clients that all pages share: one per cluster connection and etcd user."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ class _Entry:
 
 
 class ClientPool:
-    """One shared `Client` per connection, created again when the connection changes. If users sign
-    in with their own credentials, each has a client, which is dropped at sign-out."""
+    """A cache with one etcd `Client` per cluster connection. A client is replaced when the
+    connection's settings change. People who sign in with their own etcd credentials each get a
+    separate client until they sign out."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -22,8 +22,9 @@ CALL_SECONDS = 5.0
 
 
 def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClient] | None:
-    """List the clients, those with the most traffic first. With `address`, return only that client
-    and its watches. Returns None if the members are not Keydeck's; raises `ClusterError`."""
+    """List the clients connected to the cluster, the busiest first. If `address` is given, return
+    only that client and its watches. Returns None for an etcd cluster, which can't list its
+    clients. Raises `ClusterError`."""
     try:
         return clients_service.list_clients(clients.of(cluster), CALL_SECONDS, address)
     except CallFailed as error:
@@ -33,8 +34,8 @@ def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClie
 
 
 def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
-    """Count requests per key for `seconds`, and return the busiest keys first. Returns None if the
-    members are not Keydeck's; raises `ClusterError`."""
+    """Count requests per key for `seconds`, and return the busiest keys first. Returns None for an
+    etcd cluster, which can't count them. Raises `ClusterError`."""
     try:
         return clients_service.busy_keys(clients.of(cluster), seconds, CALL_SECONDS)
     except CallFailed as error:

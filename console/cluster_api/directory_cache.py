@@ -19,13 +19,13 @@ from console.domain.users.directory import Directory, EtcdRole, EtcdUser
 Kind = TypeVar("Kind")
 
 CALLS_MAX = 200
-"""The maximum number of users and roles that one page reads."""
+"""The maximum number of etcd users and roles that are fetched for one page request."""
 
 KEPT_SECONDS = 60.0
-"""How long results are cached if the cluster has no auth revision (before 3.5)."""
+"""How long users and roles are cached if the cluster has no auth revision (before etcd 3.5)."""
 
 DIRECTORIES_MAX = 32
-"""The number of connections whose users and roles are cached, most recently used first."""
+"""The maximum number of cluster connections whose users and roles are cached."""
 
 
 @dataclass(slots=True)
@@ -41,17 +41,15 @@ class _CachedDirectory:
 
 
 class DirectoryCache:
-    """A thread-safe cache of users and roles. One that was deleted after it was listed is cached as
-    None."""
+    """A thread-safe cache of each cluster's users and roles."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._known: dict[tuple[object, ...], _CachedDirectory] = {}
 
     def read(self, reader: Reader, *, calls_max: int | None = None) -> Directory:
-        """Return the cached users and roles, after reading missing ones with at most `calls_max`
-        calls (default CALLS_MAX). Roles are read first, because users' permissions depend on
-        them."""
+        """Return the cluster's users and roles. Those that aren't cached yet are fetched with at
+        most `calls_max` calls (default CALLS_MAX), so the result may be incomplete."""
         calls_max = CALLS_MAX if calls_max is None else calls_max
         revision = auth.revision(reader)
         user_names, role_names = auth.user_names(reader), auth.role_names(reader)
@@ -99,7 +97,8 @@ def _is_stale(known: _CachedDirectory, now: float) -> bool:
 def _fill(
     known: dict[str, Kind], names: Iterable[str], calls_max: int, read: Callable[[str], Kind]
 ) -> int:
-    """Read the `names` missing from `known`, at most `calls_max`; return the unused calls."""
+    """Fetch the users or roles in `names` that the cache `known` lacks, with at most `calls_max`
+    calls of `read`. Return how many of the allowed calls remain."""
     for name in names:
         if calls_max <= 0:
             break

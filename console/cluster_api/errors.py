@@ -1,4 +1,4 @@
-"""Errors of calls to a cluster, with the console's texts."""
+"""The exceptions that the console raises when a call to a cluster fails."""
 
 from __future__ import annotations
 

@@ -59,7 +59,8 @@ class Scan:
         )
 
     def newest(self) -> History:
-        """Return the newest events that fit the limits. Older ones are only counted."""
+        """Read the key range's past events and return the newest ones, up to the count and size
+        limits. The result also says how many older events were left out."""
         kept: deque[Event] = deque()
         kept_bytes = left_out = 0
         for event in self:

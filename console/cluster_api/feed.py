@@ -1,8 +1,7 @@
-"""A live watch of several ranges that collects events until they are taken.
+"""Watches several key ranges and buffers their events until the watch page fetches them.
 
-Memory is bounded: only the newest events are kept; all others are counted, with the revisions they
-span. One thread per range adds events; a lock protects the collection.
-"""
+To limit memory, only the newest events are kept, and dropped events are counted. Each range has its
+own thread, and a lock protects the buffer."""
 
 from __future__ import annotations
 
@@ -22,13 +21,13 @@ from kvserver.proto import kv_pb2, rpc_pb2
 KEPT_BYTES_MAX = 8 * 1024 * 1024
 GAPS_MAX = 20
 EVENT_BYTES = 500
-"""Memory of an event in addition to its values, for the limit on kept events."""
+"""The estimated memory overhead of one buffered watch event, not counting its values."""
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """The state of a watch: connecting, live, resuming or stopped. `revision` is where it
-    continues."""
+    """The state of a watch: connecting, live, resuming or stopped. `revision` is the revision from
+    which the watch continues."""
 
     state: str
     revision: int
@@ -37,7 +36,8 @@ class Connection:
 
 @dataclass(slots=True)
 class EventCounts:
-    """The numbers of events by type. `first` and `last` are their lowest and highest revision."""
+    """Counts of watch events by type, and the lowest (`first`) and highest (`last`) revision
+    seen."""
 
     creates: int = 0
     puts: int = 0
@@ -74,8 +74,8 @@ class CompactedGap:
 
 @dataclass(frozen=True, slots=True)
 class EventBatch:
-    """The newest events since the last `Feed.take`, oldest first, and the count of all events.
-    `reached` has the next revision to read for each watched range."""
+    """The watch events that were buffered since the last `Feed.take`, oldest first. The counts
+    include dropped events. `reached` has the next revision to read for each watched range."""
 
     events: tuple[Event, ...]
     left_out: EventCounts
@@ -109,7 +109,8 @@ class Feed:
         self._gaps: deque[CompactedGap] = deque(maxlen=GAPS_MAX)
         self.kept_max = kept_max
         self.arrived = self.filtered_out = 0
-        """The total numbers of accepted events, and of those that `wants` rejected."""
+        """Two running totals: watch events that were accepted, and events that the key filter
+        rejected."""
         self.parts: list[Part] = []
 
     def start(self) -> None:
@@ -126,8 +127,8 @@ class Feed:
             return len(self._kept) + self._left_out.events
 
     def take(self) -> EventBatch:
-        """Take the collected events, sorted by revision. The ranges are independent: a later call
-        may return older revisions of another range."""
+        """Remove and return the buffered watch events, sorted by revision. Each key range is
+        watched independently, so a later call may return older events of another range."""
         with self._lock:
             kept, self._kept, self._kept_bytes = self._kept, deque(), 0
             left_out, self._left_out = self._left_out, EventCounts()
@@ -169,7 +170,8 @@ class Feed:
 
 
 class Part:
-    """One key range of a `Feed`, watched by its own thread. Only that thread sets attributes."""
+    """The watch of one key range of a `Feed`. It has its own thread, and no other thread modifies
+    it."""
 
     def __init__(self, feed: Feed, keys: KeyRange, follow: ResumableWatch) -> None:
         self._feed = feed

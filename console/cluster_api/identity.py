@@ -1,4 +1,4 @@
-"""The identity with which a connection accesses its cluster."""
+"""Determines the etcd user name with which the console accesses a cluster."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from console.models import Cluster
 
 
 def connection_user(cluster: Cluster) -> str:
-    """The etcd user of a connection, or the name in its client certificate; "" without one."""
+    """Return the etcd user name of a cluster connection: the configured user, else the common name
+    in its client certificate, else ""."""
     if cluster.asks_sign_in:
         return cluster.user_name
     return cluster.etcd_user or certificate_name(cluster)

@@ -1,8 +1,6 @@
-"""Maintenance calls: defragment, compact, disarm, compare hashes.
+"""Sends maintenance requests to a cluster: defragment, compact, disarm an alarm, get hashes.
 
-Functions that change something take a `Writer`, which a GET request doesn't have. A call about one
-member is only sent to that member, after its ID has been checked.
-"""
+Before a request goes to one particular member, the member ID at its endpoint is verified."""
 
 from __future__ import annotations
 
@@ -99,7 +97,8 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
 
 
 def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
-    """Return each member's HashKV at the newest revision common to all, and that revision."""
+    """Request HashKV from every member at the newest revision that all members have reached. Return
+    the hashes and that revision."""
     members = [row.member for row in health.rows]
     revision = min((m.status.revision for m in members if m.status), default=0)
     return hashes(reader, members, revision), revision

@@ -1,8 +1,7 @@
-"""Membership changes (spec/cluster.md §3). Each takes a `Writer`.
+"""Sends membership changes to a cluster (spec/cluster.md §3).
 
-They are sent to one member and never repeated automatically, because a second MemberAdd could add a
-second member.
-"""
+A change is sent to one member and never retried, because a second MemberAdd could add a second
+member."""
 
 from __future__ import annotations
 
@@ -35,8 +34,8 @@ def add(writer: Writer, peer_urls: Sequence[str], *, is_learner: bool) -> Member
 
 
 def remove(writer: Writer, member: Member, via: Member | None) -> None:
-    """Remove a member by a request to the member `via`, or to any if that is None. A member that
-    removes itself may stop before it responds."""
+    """Remove `member` from the cluster. The request is sent to the member `via`, or to any member
+    if `via` is None. A member that removes itself may stop before it responds."""
     request = rpc_pb2.MemberRemoveRequest(ID=member.id)
     if via is None:
         writer._write(lambda stubs: stubs.cluster.MemberRemove, request)

@@ -1,4 +1,4 @@
-"""The permissions of the connection's own user: its roles, and the ranges it may read."""
+"""Finds the roles and permissions of the etcd user with which the console accesses a cluster."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from kvserver.client.key_ranges import KeyRange
 
 @dataclass(frozen=True, slots=True)
 class OwnAccess:
-    """The connection's etcd user and its roles. `user` is None if the connection has none or the
-    cluster doesn't know it. `refusal` is the error that prevented reading them."""
+    """The etcd user with which the console accesses a cluster, and that user's roles. `user` is
+    None if there is no such user. `refusal` is the error if the roles couldn't be read."""
 
     name: str
     is_enabled: bool
@@ -32,8 +32,8 @@ class OwnAccess:
 
 
 def own_access(reader: Reader) -> OwnAccess:
-    """Read the connection's etcd user and its roles, which every user may do (spec/auth.md §3,
-    UserGet, RoleGet)."""
+    """Read the connection's etcd user and its roles. This needs no special permission (spec/auth.md
+    §3, UserGet, RoleGet)."""
     name = connection_user(reader.cluster)
     is_enabled = auth.is_enabled(reader)
     if not name:
@@ -55,8 +55,8 @@ _remembered: dict[tuple[int, str, object], tuple[float, OwnAccess]] = {}
 
 
 def recent_access(reader: Reader) -> OwnAccess:
-    """Return `own_access`, cached for a few seconds. Use it only for hints on pages; the server
-    checks every request."""
+    """Return the connection's etcd user and its roles, cached for a few seconds. The result may be
+    stale, so use it only for hints on pages."""
     cluster = reader.cluster
     cache_key, now = (cluster.pk, connection_user(cluster), cluster.changed_at), time.monotonic()
     taken_at, access = _remembered.get(cache_key, (float("-inf"), None))
@@ -107,7 +107,8 @@ def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]
 
 
 def count_keys(reader: Reader, span: Span) -> int | None:
-    """The number of keys in a span; None if they may not be read or that takes too long."""
+    """Count the keys in the range `span`. Returns None if permission is denied or the call times
+    out."""
     if span.is_empty:
         return 0
     try:

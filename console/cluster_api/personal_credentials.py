@@ -1,8 +1,6 @@
-"""Stores a person's etcd credentials for connections that require a personal sign-in.
+"""Stores the etcd user and password that a person enters to sign in to a cluster.
 
-They are kept encrypted in the session and end with it. `Cluster.credentials` passes them from the
-session to the client.
-"""
+They are kept encrypted in the person's web session and are deleted with that session."""
 
 from __future__ import annotations
 

@@ -73,8 +73,8 @@ class Probe:
 
 
 def probe(cluster: Cluster) -> Probe:
-    """Try a connection that need not be stored. Raises `ValueError` for invalid certificates or
-    keys."""
+    """Test a cluster connection, which may still be unsaved. Raises `ValueError` if its TLS
+    certificates or private key are invalid."""
     client = Client(client_config(cluster))
     try:
         answers = client.fan_out(

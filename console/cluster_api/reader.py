@@ -37,7 +37,7 @@ class Reader:
         (spec/kv.md R12)."""
 
     def reading(self, *, is_serializable: bool) -> Reader:
-        """Return a reader of the same cluster with the given consistency."""
+        """Return a reader of the same cluster that uses serializable or else linearizable reads."""
         return Reader(self.cluster, is_serializable=is_serializable)
 
     @property
@@ -114,8 +114,8 @@ class Reader:
         return int(self._range(request).count)
 
     def key(self, key: bytes, revision: int = 0) -> tuple[Key | None, int]:
-        """Return the key as of `revision` (0: newest) or None, and the cluster's newest
-        revision."""
+        """Read one key at `revision` (0: newest). Return the key, or None if it doesn't exist,
+        together with the cluster's newest revision."""
         answer = self._range(rpc_pb2.RangeRequest(key=key, revision=revision))
         found = conversion.key(answer.kvs[0], has_value=True) if answer.kvs else None
         return found, answer.header.revision
@@ -142,20 +142,21 @@ class Reader:
         return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
 
     def newest_revision(self, keys: KeyRange) -> int:
-        """Return the cluster's newest revision, by reading the range `keys`, which must be
-        permitted."""
+        """Return the cluster's newest revision. The user needs read permission on the range
+        `keys`."""
         request = rpc_pb2.RangeRequest(key=keys.start, count_only=True)
         return int(self._range(request).header.revision)
 
     def history(self, keys: KeyRange, *, start: int, until: int, known_last: int = 0) -> History:
-        """Return the newest events from revision `start` to `until`. `known_last`, if given, is the
-        revision of the range's last event."""
+        """Return the past events of the range `keys` from revision `start` to `until`. If there are
+        too many, the oldest are left out. `known_last` is the revision of the range's last event,
+        if the caller knows it."""
         scan = Scan(self._client, keys, start=start, until=until, known_last=known_last)
         return scan.newest()
 
     def scan(self, keys: KeyRange, *, start: int, until: int, seconds: float | None = None) -> Scan:
-        """Return an iterator over the events of a range, for callers that don't keep all of
-        them."""
+        """Return an iterable that streams the past events of `keys` from revision `start` to
+        `until`."""
         return Scan(self._client, keys, start=start, until=until, seconds=seconds)
 
     def retained(self, keys: KeyRange) -> tuple[int, int]:
@@ -182,8 +183,8 @@ class Reader:
         return LeaseTime(lease, answer.TTL, answer.grantedTTL, tuple(sorted(answer.keys)))
 
     def leases(self, skip: int, limit: int) -> LeaseList:
-        """Read a page of leases with their keys, sorted by ID. Leases that have just expired are
-        left out; those whose keys may not be read are only counted."""
+        """Read a page of leases with their attached keys, sorted by lease ID. A lease is left out
+        if it has just expired or if the user lacks permission to read its keys."""
         answer = self._read(lambda stubs: stubs.lease.LeaseLeases, rpc_pb2.LeaseLeasesRequest())
         ids = sorted(lease.ID for lease in answer.leases)
         found: list[LeaseTime] = []
@@ -199,8 +200,7 @@ class Reader:
         return LeaseList(tuple(found), len(ids), unseen, why)
 
     def health(self) -> Health:
-        """Poll all members and diagnose the cluster. An unresponsive member delays only the first
-        call."""
+        """Poll all members and return a diagnosis of the cluster's health."""
         observation = clients.observer_of(self.cluster).observe(STATUS_SECONDS)
         ends = certificates.ends(observation.members)
         return diagnose(replace(observation, certificate_ends=ends))

@@ -1,8 +1,7 @@
-"""Finds the newest changes of a range quickly, even in a busy cluster.
+"""Finds the most recent changes of a key range quickly, even in a busy cluster.
 
-The history is read backwards in growing windows until the page is full. If that takes too long, the
-page is filled with the keys that have the highest mod_revision.
-"""
+The history is read backwards, in growing spans of revisions, until enough changes are found. If
+that takes too long, the keys with the highest mod_revision are listed instead."""
 
 from __future__ import annotations
 
@@ -17,13 +16,13 @@ CHANGES_WANTED = 100
 FIRST_WINDOW_REVISIONS = 100
 WINDOW_GROWTH = 4
 SEARCH_SECONDS = 0.7
-"""The time limit for starting to read another window of the history."""
+"""How long the search for a key range's recent changes keeps going further back in the history."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecentChanges:
-    """The recent changes of a key range, newest first. `events` has all changes from revision
-    `start` on. If they don't fill the page, `older` adds keys last changed before `start`."""
+    """The recent changes of a key range, newest first. `events` has every change since revision
+    `start`. If those are too few for a page, `older` lists keys last changed before `start`."""
 
     events: tuple[Event, ...]
     start: int
@@ -55,8 +54,8 @@ def recent_changes(reader: Reader, keys: KeyRange, *, compacted: int, until: int
 
 @dataclass(slots=True)
 class KeyChanges:
-    """The changes of one key, newest first. `last` is the current key if none of its events were
-    read."""
+    """The recent events of one key, newest first. If no events were read, `last` holds the key's
+    current version instead."""
 
     key: bytes
     events: list[Event] = field(default_factory=list)

@@ -1,4 +1,5 @@
-"""Finds the rules that Keydeck's members enforce for a key (README.md)."""
+"""Finds the prefix rules that apply to a key. A prefix rule is a Keydeck feature that restricts the
+values that may be written under a key prefix (README.md)."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ from kvserver.rules.checker import CheckAborted, RuleChecker
 from kvserver.rules.rule import Rule, check_rule, parse_rule
 
 CHECK_SECONDS_MAX = 5.0
-"""The time limit for validating a key's prefix rules. Unchecked rules aren't shown."""
+"""The time limit for validating the rules that restrict a key's value, before they are
+displayed."""
 
 _checker = RuleChecker()
 atexit.register(_checker.stop)
@@ -34,7 +36,8 @@ class PrefixRule:
 
 
 def rules_for(reader: Reader, key: bytes) -> list[PrefixRule]:
-    """Return the valid prefix rules that restrict a key's value; empty if they can't be read."""
+    """Return the rules that restrict which values may be written to `key`. Invalid rules are left
+    out. The list is empty if the rules can't be read."""
     if key.startswith(RULES_PREFIX):  # rules don't apply to rules
         return []
     try:
@@ -57,7 +60,7 @@ def rules_for(reader: Reader, key: bytes) -> list[PrefixRule]:
 
 @lru_cache(RULES_MAX)
 def _compiles(value: bytes) -> bool:
-    """Whether the schema in a prefix rule is valid. It is compiled in a child process."""
+    """Whether the schema in a stored value-validation rule compiles. A child process tries it."""
     try:
         _checker.run_blocking(check_rule, "", value)
     except (RequestError, CheckAborted):

@@ -18,7 +18,7 @@ __all__ = ["BackupError", "BackupStatus", "SnapshotStream", "backup_status"]
 
 
 class SnapshotStream(SnapshotDownload):
-    """The snapshot of one member. Raises `ClusterError`."""
+    """A streaming download of one member's snapshot. Failures raise `ClusterError`."""
 
     def __init__(self, reader: Reader, member: Member) -> None:
         endpoint = Endpoint.parse(member.reached_at)

@@ -1,1 +1,2 @@
-"""Shows what a page does as commands and code."""
+"""Builds the etcdctl, Python and curl commands that the console shows as equivalents of its
+actions."""

@@ -1,7 +1,6 @@
-"""A command that does the same as a page, as text for etcdctl, Python and curl.
+"""Formats a console action as an equivalent etcdctl command, Python code and curl command.
 
-The Python and curl texts are calls of the JSON gateway. Secrets are replaced by names.
-"""
+The Python code and the curl command call the JSON gateway. Secrets are replaced by placeholders."""
 
 from __future__ import annotations
 
@@ -30,7 +29,8 @@ class Call:
 
 
 class Command(str):
-    """The text for etcdctl, and the equivalent calls of the JSON gateway, if there are any."""
+    """A displayed etcdctl command, with the equivalent calls of the JSON gateway if there are
+    any."""
 
     calls: tuple[Call, ...]
     endpoint: str

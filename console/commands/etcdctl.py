@@ -1,9 +1,8 @@
-"""The etcdctl command that does what a page does.
+"""Builds the etcdctl commands that are equivalent to the console's actions.
 
-A guarded write is an `etcdctl txn` with its requests on standard input, quoted the way etcdctl
-reads them (Go string literals); anything else is a plain command quoted for a shell. A key with
-a NUL byte cannot be a shell word at all and is read by a txn too.
-"""
+A conditional write becomes an `etcdctl txn`, whose requests are Go string literals on standard
+input. So does a read of a key with a NUL byte, which can't be a shell argument. Everything else
+becomes a plain shell command."""
 
 from __future__ import annotations
 
@@ -61,7 +60,8 @@ ROUTES = {
     "user passwd": ("auth/user/changepw", "name"),
     "user revoke-role": ("auth/user/revoke", "name", "role"),
 }
-"""For each subcommand, its path in the JSON gateway and the fields for its first operands."""
+"""Maps each etcdctl subcommand to its JSON gateway path and to the request fields that its
+positional arguments fill."""
 FLAG_FIELDS = {
     "keys": "keys",
     "physical": "physical",
@@ -85,8 +85,8 @@ class Etcdctl:
     def line(
         self, name: str, *operands: str | bytes | int, body: Body | None = None, **flags: Flag
     ) -> Command:
-        """Build the subcommand `name` and its JSON gateway call. An integer operand is a lease or
-        member ID. `body` has the request fields that ROUTES and FLAG_FIELDS don't provide."""
+        """Build the etcdctl subcommand `name` and the equivalent JSON gateway call. Integer
+        arguments are lease or member IDs. `body` has additional fields for the gateway request."""
         texts = [f"{operand:x}" if isinstance(operand, int) else operand for operand in operands]
         data = [text.encode() if isinstance(text, str) else text for text in texts]
         if any(b"\0" in word for word in data):

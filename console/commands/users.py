@@ -1,4 +1,5 @@
-"""The commands for users and permissions. They never contain a password: etcdctl asks for it."""
+"""Builds the displayed etcdctl commands for users and permissions. They never contain a
+password."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Values and logic of the console. Imports neither Django nor any other part of the console."""
+"""The console's data types and logic that depend on neither Django nor other console packages."""

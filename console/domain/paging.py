@@ -1,8 +1,7 @@
-"""The position of a page in a listing of keys.
+"""Paginates a list of keys.
 
-A listing is a range `[start, end)`. Page one reads the newest revision; every later page starts at
-the last key + NUL and reads at the revision of page one, so the listing is consistent.
-"""
+The first page reads the newest revision. Each later page starts after the previous page's last key
+and reads the same revision, so the pages are consistent."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class Key:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """One page of keys. `total` counts the whole range at `revision`, this page included."""
+    """One page of keys. `total` is the number of keys on all pages together, at `revision`."""
 
     page: Page
     keys: tuple[Key, ...]
@@ -86,7 +86,8 @@ class LeaseTime:
 
 @dataclass(frozen=True, slots=True)
 class LeaseList:
-    """A page of leases. `total` counts all leases; `unseen` counts those hidden by permissions."""
+    """A page of leases. `total` is the number of leases in the cluster. `unseen` is the number left
+    out of this page because permission was denied."""
 
     leases: tuple[LeaseTime, ...]
     total: int
@@ -106,8 +107,8 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One change of one key. `prev` is the key before it, None for a new key or where the state
-    before has been compacted."""
+    """One change of one key. `prev` is the key's previous version, or None if the key is new or
+    that version was compacted."""
 
     revision: int
     key: bytes
@@ -129,10 +130,11 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The events of the revisions `first` to `read_to`, oldest first.
+    """The past events of a key range from revision `first` to `read_to`, oldest first.
 
-    `until` is the last requested revision. `compacted` is the compact revision if reading hit it,
-    else 0. `left_out` counts the oldest events that exceeded the size limit."""
+    `until` is the last revision that was requested. `compacted` is the compact revision if a
+    compaction removed requested events, else 0. `left_out` is the number of oldest events that were
+    dropped to limit the size."""
 
     events: tuple[Event, ...]
     first: int

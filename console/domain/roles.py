@@ -1,4 +1,5 @@
-"""The console's four roles on a cluster, each including the ones before it."""
+"""Defines the four roles that a console account can have on a cluster. Each role has all rights of
+the lower ones."""
 
 from enum import IntEnum
 

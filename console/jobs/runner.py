@@ -1,4 +1,4 @@
-"""Starts jobs: the class for each kind of job, and the thread that runs it."""
+"""Starts background jobs: picks the class for the job's kind and runs it in a thread."""
 
 from __future__ import annotations
 

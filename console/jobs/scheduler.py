@@ -1,9 +1,7 @@
-"""Periodic tasks of the console: scheduled snapshots and the deletion of expired uploads.
+"""Periodically starts scheduled snapshots and deletes expired uploads, in one thread.
 
-They run in one thread of the serving process. The schedule is a row in the database. `next_at` is
-updated with one UPDATE that only one of several consoles can win. A missed snapshot is taken at
-once.
-"""
+If several consoles share a database, only the one that updates the schedule's `next_at` first takes
+the snapshot. An overdue snapshot is taken at once."""
 
 from __future__ import annotations
 

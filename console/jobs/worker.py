@@ -1,10 +1,8 @@
-"""Jobs: rows in the database, each processed by a thread.
+"""The base of all background jobs. A job is a database row, and a thread does its work.
 
-The row is the state. The thread writes it before and after each step; between steps it checks
-whether the job was aborted and whether the account still has permission. If the console stops, the
-row stays `running` without a heartbeat; the next start marks it as `interrupted`, and the outcome
-of its current step as unknown.
-"""
+The thread saves the row before and after each step. Between steps it checks that the job wasn't
+aborted and that its account still has permission. If the console stops during a job, the next start
+marks the job as `interrupted`."""
 
 from __future__ import annotations
 
@@ -40,7 +38,8 @@ LANES = {
     Job.Kind.IMPORT: Job.Lane.KEYS,
     Job.Kind.REWIND: Job.Lane.KEYS,
 }
-"""The lane of each job kind (default `MEMBERS`). A cluster runs one job per lane at a time."""
+"""Maps each job kind to its lane (default `MEMBERS`). A lane is a group of job kinds that must not
+run at the same time on one cluster."""
 
 READS_ONLY = frozenset({Job.Kind.SIZES, Job.Kind.SNAPSHOT, Job.Kind.OPEN, Job.Kind.COMPARE})
 """The job kinds that don't change the cluster, and so are allowed on read-only connections."""
@@ -84,7 +83,7 @@ def create(request: Any, kind: str, steps: list[Step], **fields: Any) -> Job:
 def create_for(
     cluster: Cluster, account: Account | None, kind: str, steps: list[Step], **fields: Any
 ) -> Job:
-    """Create the row of a new job. `fields` are passed to `Job`. Raises `Busy`."""
+    """Create the database row of a new job. Raises `Busy` if a conflicting job is running."""
     mark_interrupted(older_than_seconds=SILENT_SECONDS_MAX)
     try:
         with transaction.atomic():

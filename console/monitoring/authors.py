@@ -1,9 +1,8 @@
 """Determines when a revision was written, and by whom.
 
-The audit log has the time and account of changes made through this console. Keydeck's members
-record the time, user and address of all others. For etcd, the samples give the time to about ten
-seconds, and the author is unknown.
-"""
+Changes made through this console are found in its audit log. For other changes, Keydeck's members
+report the time, user and address. etcd's members don't, so the time is estimated from the console's
+health samples and the author stays unknown."""
 
 from __future__ import annotations
 
@@ -31,7 +30,8 @@ class Change:
     at: datetime
     author: str = ""
     is_older: bool = False
-    """Whether the change predates all health samples. `at` is then the first sample's time."""
+    """Whether the revision was written before the console's first health sample. If so, `at` is
+    only an upper bound."""
 
     @property
     def is_today(self) -> bool:

@@ -1,5 +1,5 @@
-"""How long the leader has been leading, as far as this console has sampled it
-(monitoring/recorder.py)."""
+"""Tells how long the current leader has been leading, from the console's recorded leader
+changes."""
 
 from __future__ import annotations
 

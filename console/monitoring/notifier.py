@@ -1,8 +1,7 @@
 """Sends a notification when a cluster's problem persists, and another when it ends.
 
-The clusters are checked as often as they are sampled. Which problem was reported last is in the
-database, so that a restart or a second console on it reports nothing twice.
-"""
+The last reported problem is stored in the database, so that a restarted or second console doesn't
+report it again."""
 
 from __future__ import annotations
 

@@ -14,8 +14,8 @@ FORECAST_DAYS = 7
 
 
 def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
-    """Return (label, revision) pairs for compactions that keep at least the last KEPT_HOURS hours
-    of history."""
+    """Suggest revisions to compact at, as (label, revision) pairs. Each one keeps the history of
+    one of the periods in KEPT_HOURS."""
     found = []
     for hours in KEPT_HOURS:
         before = int((now() - timedelta(hours=hours)).timestamp())

@@ -1,9 +1,8 @@
-"""Records the health of all clusters, so that the charts need no Prometheus.
+"""Records the health of all clusters in the console's database, for its charts.
 
-There is one row per member every ten seconds. After a day they are reduced to one in five minutes,
-which is kept for ninety days. Connections for which users have to sign in to etcd are left out,
-because the console has no credentials for them. Runs in a thread of the process that serves.
-"""
+A background thread stores one sample per member every ten seconds. Samples older than a day are
+merged into one per five minutes and kept for ninety days. Connections without stored credentials,
+where each user signs in to etcd, aren't recorded."""
 
 from __future__ import annotations
 

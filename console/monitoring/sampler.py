@@ -1,4 +1,4 @@
-"""Requests the members' state once for all pages and WebSockets that show a cluster."""
+"""Polls the status of a cluster's members, and shares the result among all open pages."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from kvserver.client.diagnosis import Health
 from kvserver.client.observation import Member
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
-"""Threads for polls, so that a page can wait for them with a timeout."""
+"""The threads that poll members, so that a page can stop waiting after a timeout."""
 
 SHARED_SECONDS = 1.0
-"""How long a result is reused, so that many open pages cause only one poll."""
+"""How long the polled status of a cluster is reused, so that many open pages cause only one
+poll."""
 
 
 LEADER_SECONDS = 0.8
@@ -77,8 +78,8 @@ class Sampler:
             return None
 
     def all_within(self, clusters: Sequence[Cluster], seconds: float) -> list[Snapshot | None]:
-        """Poll several clusters in parallel. For one that fails or takes longer than `seconds`,
-        return its last known state, or None."""
+        """Poll several clusters in parallel. If a poll fails or takes longer than `seconds`, that
+        cluster's result is its last known status, or None if there is none."""
         polls = [_pool.submit(self.snapshot, cluster) for cluster in clusters]
         wait(polls, seconds)
         return [
@@ -92,8 +93,8 @@ class Sampler:
         return slot.snapshot if slot and slot.stamp == cluster.changed_at else None
 
     def check_leader(self, cluster: Cluster) -> None:
-        """Raise NoLeader if the members respond but have no leader, so that a call doesn't block.
-        If no member responds quickly, the call itself reports the error."""
+        """Raise NoLeader if the members respond but have no leader. Call this before a request that
+        would block without a leader. Does nothing if no member responds quickly."""
         snapshot = self.within(cluster, LEADER_SECONDS)
         health = snapshot.health if snapshot else None
         if health and health.is_leaderless:

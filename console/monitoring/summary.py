@@ -1,5 +1,4 @@
-"""The information about each cluster on the page of all clusters, from the console's samples and
-the members."""
+"""Builds the summary of each cluster that the cluster list page shows."""
 
 from __future__ import annotations
 
@@ -29,7 +28,8 @@ UNKNOWN = Verdict(Severity.WARN, "Unknown", "The members haven't been asked yet.
 
 @dataclass(frozen=True, slots=True)
 class Writes:
-    """A cluster's write rate in revisions per second: the newest value and a one-hour SVG line."""
+    """A cluster's write rate in revisions per second: the current rate and a chart of the last
+    hour."""
 
     rate: float | None
     line: str

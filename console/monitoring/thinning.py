@@ -1,5 +1,5 @@
-"""Reduces old samples to one row per member every five minutes, with the worst values of that
-time."""
+"""Downsamples old health samples to one row per member and five minutes, keeping the worst
+values."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ MAXIMA = (
 
 
 def thin(now: int) -> int:
-    """Downsample old health samples and delete expired ones; return the ten-second rows removed."""
+    """Downsample old health samples and delete expired ones. Return how many full-resolution
+    samples were removed."""
     Sample.objects.filter(second__lt=now - COARSE_KEPT_SECONDS).delete()
     deleted = 0
     before = (now - FINE_KEPT_SECONDS) // COARSE_SECONDS * COARSE_SECONDS

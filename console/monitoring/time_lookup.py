@@ -1,9 +1,7 @@
-"""Converts times to revisions and back, using the console's samples.
+"""Converts times to revisions and back, using the console's periodic health samples.
 
-etcd doesn't store times. Each sample of the console contains the revision that every member had
-reached at that time (monitoring/recorder.py). Between two samples nothing is known, so every result
-is an interval.
-"""
+etcd doesn't store when a revision was written, but each sample records the revision at its time.
+Nothing is known between two samples, so every result is an interval."""
 
 from __future__ import annotations
 
@@ -25,8 +23,8 @@ class NoRevisionAtTime(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RevisionAtTime:
-    """The bounds, `revision` to `latest`, of a cluster's revision at the time `requested`.
-    `seen_at` is the time of the last health sample before `requested`."""
+    """An estimate of a cluster's revision at the time `requested`: at least `revision` and at most
+    `latest`. `seen_at` is the time of the last health sample before `requested`."""
 
     requested: datetime
     revision: int
@@ -97,8 +95,8 @@ def _kept_since(cluster: Cluster, compacted: int) -> str:
 
 
 def when(cluster: Cluster, revision: int) -> tuple[datetime | None, datetime] | None:
-    """The times between which the store reached a revision; None if no sample contains it. The
-    first time is None if there is no earlier sample."""
+    """Estimate when the cluster reached `revision`, as (earliest, latest) time. The earliest time
+    is None if it is unknown. Returns None if no health sample has reached the revision."""
     samples = _samples(cluster)
     reached = samples.filter(revision__gte=revision).order_by("second").first()
     if reached is None:

@@ -1,4 +1,4 @@
-"""Roles that follow from the groups of a single sign-on.
+"""Maps a user's single sign-on groups to console roles.
 
     KEYDECK_OIDC_ROLES="platform=admin, shop=editor@prod, *=viewer"
 
@@ -31,7 +31,8 @@ class GroupRole:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The roles of one person. `is_admin` applies to the console and to every cluster."""
+    """The console roles of one person. `is_admin` makes them admin of the console and of all
+    clusters."""
 
     is_admin: bool
     everywhere: Role | None
@@ -60,7 +61,8 @@ def parse_roles(text: str) -> list[GroupRole]:
 
 
 def access_of(rules: Sequence[GroupRole], groups: Iterable[str]) -> Access:
-    """Return the highest roles that the rules give to a member of these groups."""
+    """Return the highest console roles that `rules` give to a user in the single sign-on
+    `groups`."""
     groups = set(groups)
     clusters: dict[str, Role] = {}
     everywhere: Role | None = None

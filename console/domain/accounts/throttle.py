@@ -1,9 +1,8 @@
-"""Computes the delay before the next sign-in attempt after failures.
+"""Computes how long a user must wait after failed sign-in attempts.
 
-Failures are counted per account and source, so a client elsewhere doesn't lock
-the owner out. Higher limits for a source alone and for an account alone protect against guesses
-that are spread over many accounts or sources.
-"""
+Failures are counted per pair of account and client address, so an attacker elsewhere can't lock the
+account's owner out. Each address and each account also has a higher limit of its own, against
+guessing that is spread over many accounts or addresses."""
 
 from __future__ import annotations
 

@@ -19,11 +19,11 @@ PART = ".part"
 DIGEST_BYTES = hashlib.sha256().digest_size
 READ_BYTES = 1024 * 1024
 SPARE_BYTES = 64 * 1024 * 1024
-"""Space that stays free on the disk, because the console's own database may be on it."""
+"""The disk space that saving a snapshot must leave free for the console's own database."""
 
 
 class ArchiveError(Exception):
-    """A file couldn't be written or is invalid; the text says why."""
+    """A snapshot file couldn't be written or is invalid. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,8 @@ class Archive:
     directory: Path
 
     def path(self, file: str) -> Path:
-        """The path of the file. Raises ArchiveError for a name that leads out of the directory."""
+        """Return the path of a snapshot file. Raises ArchiveError if it is outside the snapshot
+        directory."""
         found = (self.directory / file).resolve()
         if not found.is_relative_to(self.directory.resolve()):
             raise ArchiveError(f"{file!r} is not in the snapshot directory")

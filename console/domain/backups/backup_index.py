@@ -1,9 +1,7 @@
-"""An index of the keys in a snapshot, in a small SQLite file.
+"""Builds and queries an SQLite index of the keys in a snapshot file.
 
-A snapshot is ordered by revision, so finding a key requires reading all of it. That is done once;
-the index contains the position of the record of each live key, and values stay in the snapshot. It
-can be deleted at any time.
-"""
+A snapshot is ordered by revision, so finding a key without an index means reading the whole file.
+The index stores where each live key is in the snapshot, but no values. It is safe to delete."""
 
 from __future__ import annotations
 
@@ -60,11 +58,11 @@ def build(
     pages: Iterable[Iterable[tuple[int, Entry | None, bytes]]],
     on_progress: Callable[[int], None],
 ) -> None:
-    """Write an index to `path`.
+    """Write the key index of a snapshot to `path`.
 
-    `pages` contain (revision, entry or None for a deletion, key), oldest first. `on_progress` is
-    called with the number of records so far and may raise an exception to cancel.
-    """
+    `pages` yields the snapshot's records, oldest first, as lists of (revision, entry, key). The
+    entry is None for a deletion. `on_progress` is called with the number of records so far, and may
+    raise an exception to cancel."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     part = path.with_suffix(".part")
     part.unlink(missing_ok=True)
@@ -117,7 +115,8 @@ def facts(path: Path) -> Facts:
 
 
 def page_of(path: Path, keys: KeyRange, after: bytes | None, limit: int) -> tuple[list[Entry], int]:
-    """Return a page of a range's keys in order, and the number of keys in the whole range."""
+    """Read up to `limit` keys of the range `keys` from the snapshot index at `path`, starting after
+    the key `after`. Also return the number of keys in the whole range."""
     end = " AND key < :end" if keys.has_end else ""
     values = {"start": keys.start, "end": keys.end, "after": after or b"", "limit": limit}
     # The lowest key is one NUL byte, so an empty `after` sorts before all keys.

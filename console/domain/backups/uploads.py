@@ -1,5 +1,5 @@
-"""Uploaded backups: files next to the saved snapshots, recognised by their names and deleted after
-some days."""
+"""Names and expires uploaded backup files. They are stored next to the saved snapshots and deleted
+after some days."""
 
 from __future__ import annotations
 

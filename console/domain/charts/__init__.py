@@ -1,1 +1,1 @@
-"""Series and geometry of the health charts."""
+"""Computes the data series and the SVG geometry of the charts of a cluster's health."""

@@ -55,7 +55,7 @@ class Chart:
     """Marks on the value axis."""
     thresholds: tuple[Threshold, ...]
     rows: tuple[tuple[int, tuple[str, ...]], ...]
-    """A sample of the data as table rows: (second, one value per line)."""
+    """Some of the chart's data points, for display as a table: (Unix time, one value per line)."""
     is_empty: bool
 
 
@@ -71,8 +71,8 @@ def draw(
     *,
     is_binary: bool = False,
 ) -> Chart:
-    """Compute the chart of these lines. Thresholds far above the values are left out, because they
-    would flatten the lines."""
+    """Compute the geometry of a chart that shows `lines`. A threshold far above all values is not
+    drawn, because it would flatten the lines."""
     shown = list(lines)[:LINES_MAX]
     largest = max((line.largest for line in shown), default=0.0)
     near = [(value, text) for value, text in thresholds if value <= 4 * largest]

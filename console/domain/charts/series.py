@@ -1,8 +1,7 @@
-"""Turns samples into series for charts, and finds problems that show only over time.
+"""Turns periodic health samples into time series for charts, and detects worrying trends.
 
-A point is (second, value); None is a gap without an answer or a sample (spec/observability.md
-§2.8).
-"""
+A point is (Unix time, value). The value is None if there is no measurement (spec/observability.md
+§2.8)."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ LEADER_CHANGES_MAX = 4
 LEADER_CHANGES_SECONDS = 15 * 60
 """The period over which leader changes are counted to detect an unstable leader."""
 GROWTH_WINDOW_SECONDS = 4 * 3600
-"""The period of past samples that the database size forecast uses, and how far it looks ahead."""
+"""The database size forecast looks this far into the past, and equally far into the future."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +116,8 @@ def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
 
 
 def rate(line: Line, slot_seconds: int) -> Line:
-    """Return a line's growth per second. Growth over a gap is spread evenly; a decrease, as after a
-    restore, becomes a gap."""
+    """Convert a time series to its growth per second. Growth during missing samples is spread
+    evenly over them. Where the series decreases, as after a restore, the result has no value."""
     points: list[Point] = []
     before: tuple[int, float] | None = None
     for second, value in line.points:

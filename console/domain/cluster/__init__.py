@@ -1,1 +1,1 @@
-"""A cluster's health, and the effects of membership changes."""
+"""Summarizes a cluster's health and predicts the effects of membership changes."""

@@ -1,8 +1,6 @@
-"""Effects of a membership change on the quorum, and reasons against it.
+"""Previews a membership change: how it affects the quorum, and whether it is safe.
 
-The server checks the request itself (spec/cluster.md §3.6). These checks explain the change in
-advance, including the effect of the next failure.
-"""
+The preview only informs the user. The server makes its own checks (spec/cluster.md §3.6)."""
 
 from __future__ import annotations
 
@@ -53,7 +51,8 @@ def _more(count: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A precondition of a membership change. Unless `is_required`, it is only advice."""
+    """A precondition of a membership change. If `is_required` is false, failing it is only a
+    warning."""
 
     name: str
     is_met: bool
@@ -85,7 +84,8 @@ def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
 def start_flags(
     name: str, peer_urls: Sequence[str], members: Sequence[Member], added: Member
 ) -> dict[str, str]:
-    """Return the flags with which a new member must be started, by name."""
+    """Return the command-line flags for starting a newly added member, as a map from flag to
+    value."""
     others = [
         f"{member.name or member.hex_id}={url}"
         for member in members

@@ -1,13 +1,10 @@
-"""The assistant that replaces a member in four steps, each derived from the cluster's current
-state.
+"""Determines the next step of the assistant that guides a user through replacing a member.
 
-Nothing is stored: the URL contains the old and the new member, and the member list shows the
-progress. So the page survives a closed tab, a restart of the console, and a step done by someone
-else.
+The progress isn't stored. It is derived from the member list and from the old and new member in the
+page's URL.
 
-The failed member is removed first: as long as it is listed, it counts as a voter that is down, and
-another voter would increase the quorum (spec/cluster.md §3.6).
-"""
+The failed member is removed before the new one is added, because adding a voter first would
+increase the quorum (spec/cluster.md §3.6)."""
 
 from __future__ import annotations
 
@@ -28,8 +25,8 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Replacement:
-    """The progress of replacing a member. `old` is None after its removal; `new` is None until it
-    is added."""
+    """The progress of replacing the member `old` with the member `new`. `old` is None once it has
+    been removed, and `new` is None until it has been added."""
 
     old: MemberHealth | None
     new: MemberHealth | None

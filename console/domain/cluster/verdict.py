@@ -1,4 +1,5 @@
-"""Presents the most serious finding about a cluster, with a link to the page that helps."""
+"""Summarizes a cluster's health as its most serious problem, with a link to a page for fixing
+it."""
 
 from __future__ import annotations
 
@@ -18,14 +19,15 @@ LINKS = {
     "fragmented": FREE_SPACE,
     "database-growing": FREE_SPACE,
 }
-"""The link text and URL name for each finding ID. The default is the members page."""
+"""Maps the ID of a health problem to the link text and URL name of the page for fixing it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The most serious health finding about a cluster. `title` is its short form for menus. `page`
-    and `repair` are the URL name and link text of the page that helps. `member` is the affected
-    member's hexadecimal ID."""
+    """A summary of a cluster's health: its most serious problem, if it has any.
+
+    `title` is a short form for menus. `page` is the URL name of the page for fixing the problem,
+    and `repair` is the link text. `member` is the affected member's hexadecimal ID."""
 
     severity: Severity
     title: str
@@ -43,8 +45,8 @@ class Verdict:
 
 
 def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Verdict:
-    """Return the verdict for a cluster's health. `seen_seconds` is the time since each member last
-    responded, by ID."""
+    """Summarize a cluster's health as its most serious problem. `seen_seconds` maps each member ID
+    to the time since that member last responded."""
     finding = health.findings[0]
     texts = [finding.summary, finding.advice]
     if minutes := int((seen_seconds.get(finding.member_id) or 0) // 60):

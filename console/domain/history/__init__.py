@@ -1,1 +1,1 @@
-"""Versions and changes of keys, and the position of a watch."""
+"""Models the past versions of keys, the diffs between them, and how far a watch has progressed."""

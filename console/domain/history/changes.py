@@ -1,4 +1,4 @@
-"""The change of a key by one event."""
+"""Computes how a watch event changed a key's value, as a diff."""
 
 from __future__ import annotations
 

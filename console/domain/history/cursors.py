@@ -1,8 +1,6 @@
-"""The positions of a watch of several ranges: each range has its own next revision.
+"""Tracks up to which revision the watch page has shown the events of each watched key range.
 
-Ranges can be added, removed or merged while a watch is open. The cursors remember what was shown,
-so that no event is missing or shown twice.
-"""
+This lets the user add or remove ranges, or reconnect, without missing or repeating events."""
 
 from __future__ import annotations
 
@@ -68,8 +66,10 @@ def overlap(first: KeyRange, second: KeyRange) -> bool:
 def starts(
     ranges: Sequence[KeyRange], seen: Iterable[Cursor], fresh: Iterable[Cursor]
 ) -> list[Cursor]:
-    """Return the start revision for watching each key range. It is the lowest revision of the
-    cursors in `seen` that overlap the range; if none overlaps, `fresh` is used instead."""
+    """Return the revision at which to start watching each of the `ranges`.
+
+    `seen` holds the browser's progress in earlier ranges. A range starts at the lowest revision of
+    those that overlap it. If none overlaps, the positions in `fresh` are used instead."""
     seen, fresh = tuple(seen), tuple(fresh)
     found = []
     for keys in ranges:
@@ -86,7 +86,8 @@ def was_seen(key: bytes, revision: int, seen: Iterable[Cursor]) -> bool:
 
 
 def pack(position: Position) -> str:
-    """Encode a position as JSON, which the browser sends back when it reconnects."""
+    """Encode a browser's progress in a watch as JSON. The browser sends it back when it
+    reconnects."""
     return json.dumps(
         {
             "at": [
@@ -100,7 +101,8 @@ def pack(position: Position) -> str:
 
 
 def unpack(text: object) -> Position:
-    """Decode the output of `pack`. Raises InvalidPosition for anything else."""
+    """Decode a browser's progress in a watch from JSON. Raises InvalidPosition if it is
+    malformed."""
     try:
         data = json.loads(text)  # type: ignore[arg-type]
         cursors = tuple(

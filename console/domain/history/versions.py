@@ -15,8 +15,9 @@ TICKS_MAX = 400
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One version of a key. `kv` is None if the key was deleted. `state` is current, old or
-    deleted. `kind` is create, put, delete, or kept for the version at the compact revision."""
+    """One row in a key's history. `kv` is None for a deletion. `state` is "current", "old" or
+    "deleted". `kind` is "create", "put", "delete", or "kept" for the version that survived the last
+    compaction."""
 
     revision: int
     kind: str

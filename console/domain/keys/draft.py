@@ -1,4 +1,4 @@
-"""A put that is being edited: the data that the form carries from page to page."""
+"""Holds and validates the user's input while a key is being created or edited."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ class Draft:
     detaches: bool = False
     attaches: bool = False
     lease_text: str = ""
-    """The hexadecimal ID of the lease to attach. An existing key gets it only if `attaches` is
-    set."""
+    """The hexadecimal lease ID that the user entered. For an existing key it is used only if
+    `attaches` is set."""
     duration_text: str = ""
     """The duration of a lease that is granted for a new key."""
 

@@ -1,7 +1,6 @@
-"""Searches by reading keys, because etcd has no index except the order of the keys.
+"""Searches keys and values for a text by scanning them, because etcd has no search.
 
-One step reads a limited number of keys at one revision, and the next step continues after them.
-"""
+The scan runs in steps. Each step reads a limited number of keys, all at the same revision."""
 
 from __future__ import annotations
 
@@ -71,8 +70,8 @@ class Match:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The result of searching one batch of keys: `scanned` of the `left` remaining keys were read.
-    The next step starts after `last_key`, which is None when the search is complete."""
+    """The result of one step of a text search through keys. `left` keys remained before the step,
+    and it read `scanned` of them. The next step starts after `last_key`; None means done."""
 
     matches: tuple[Match, ...]
     scanned: int

@@ -1,10 +1,8 @@
-"""Keys as a tree of folders, read one level at a time.
+"""Lists etcd's flat keys as a tree of folders, one folder at a time.
 
-Folders are only a view: nothing is stored for them. A level is read by skipping: read a few keys,
-and if they are in a folder, continue at the first key after it. A limited range returns the number
-of all keys from there on (spec/kv.md R4), so the number of keys in a folder is the difference of
-two counts and needs no extra call. All calls of a level read the same revision.
-"""
+A folder is just a common key prefix. When a read finds a subfolder, the next read skips to the
+first key after it. Each Range response counts all remaining keys (spec/kv.md R4), so a subfolder's
+key count is the difference of two counts. All reads use the same revision."""
 
 from __future__ import annotations
 
@@ -81,7 +79,8 @@ def read_branch(
 
 
 class _Level:
-    """The rows that one call of `read_branch` has found so far."""
+    """Collects the keys and subfolders that are found while one folder of the key tree is
+    listed."""
 
     def __init__(self, prefix: bytes, separator: bytes) -> None:
         self._prefix = prefix
@@ -90,8 +89,8 @@ class _Level:
         self.nodes: list[Node] = []
         self._nodes_max = NODES_MAX
         self._open_count: int | None = None
-        """The number of keys from the start of the last folder to the end of the level. None unless
-        the last row is a folder whose end hasn't been found."""
+        """The number of keys from the last listed subfolder to the end of its parent folder. It is
+        set only while that subfolder's own key count is still unknown."""
 
     @property
     def wants_more(self) -> bool:

@@ -1,4 +1,4 @@
-"""Results of transactions, and how dangerous a transaction is."""
+"""Defines the results of etcd transactions, and rates how destructive a transaction is."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def is_range(operation: Delete | Get | Guard) -> bool:
 
 
 def danger(txn: Txn) -> int:
-    """The danger level of a transaction: that of the most dangerous operation in either branch."""
+    """Rate how destructive a transaction is, by its most destructive operation in either branch."""
     level = 0
     for operation in txn.operations:
         if isinstance(operation, Delete):

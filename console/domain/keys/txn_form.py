@@ -1,4 +1,4 @@
-"""A transaction in a form: rows of text and their errors."""
+"""Parses and validates the web form in which a user builds an etcd transaction."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ OPS = ("put", "get", "delete")
 
 @dataclass(slots=True)
 class Row:
-    """One line of the form, with `fields` as entered. `error` is the reason why it is invalid."""
+    """One compare or operation in the transaction form: the entered `fields` and a validation
+    `error`."""
 
     fields: dict[str, str]
     error: str = ""

@@ -1,8 +1,7 @@
-"""How keys are displayed. The options are part of every URL, so a link shows the same view.
+"""The display options of the key browser. They are URL parameters, so links preserve them.
 
-`sep` separates folders, `rev` is the revision to show, `read` says whether one member answers from
-its own state.
-"""
+`sep` is the folder separator, `rev` is the revision to show, and `read` selects serializable
+reads."""
 
 from __future__ import annotations
 

@@ -1,1 +1,2 @@
-"""Database sizes, and the checks before compaction, defragmentation and disarming."""
+"""Analyzes database sizes, and checks whether it is safe to compact, defragment or disarm an
+alarm."""

@@ -37,8 +37,8 @@ class MemberAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """One member's responses for a key. `pinned` is a serializable read at the revision at which
-    all members are compared."""
+    """The results of reading one key from one member. `pinned` is the result at a fixed revision,
+    which is the same for all compared members."""
 
     label: str
     linearizable: MemberAnswer
@@ -82,7 +82,8 @@ def _mark(
 
 
 def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str]:
-    """Summarize the comparison as a level (ok, warn or danger) and a message."""
+    """Summarize whether all members returned the same data for a key at the revision `pinned_at`.
+    Return a severity (ok, warn or danger) and a message."""
     answered = [row for row in rows if row.reading.pinned.is_answer]
     unreachable = [row.reading.label for row in rows if not row.reading.serializable.is_answer]
     unconfirmed = [

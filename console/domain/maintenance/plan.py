@@ -1,9 +1,8 @@
-"""Decisions about maintenance of members.
+"""Decides which members to defragment and when, and where to compact.
 
-Defragmenting all members starts with learners and followers and ends with the leader, one at a
-time, because a member neither reads nor writes meanwhile (spec/maintenance.md D1). In between, the
-cluster must be healthy again: `blockers` returns what is missing.
-"""
+Members are defragmented one at a time, because a member serves no requests meanwhile
+(spec/maintenance.md D1). The leader comes last. The cluster must be healthy before each member's
+turn."""
 
 from __future__ import annotations
 
@@ -14,10 +13,11 @@ from kvserver.client.diagnosis import Health, MemberHealth, State
 from kvserver.client.observation import Member, MemberStatus
 
 FRAGMENTED_PERCENT = 20
-"""The default share of free pages below which a rolling defragmentation skips a member."""
+"""By default, defragmenting all members skips those whose database has less free space than
+this."""
 
 KEEP_REVISIONS = 10_000
-"""Number of revisions that remain after a proposed compaction."""
+"""The number of revisions that the console suggests keeping when it proposes a compaction."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +55,13 @@ def is_due(row: MemberHealth, threshold_percent: int) -> bool:
 
 
 def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
-    """The next member to defragment. The order uses the current roles, because the leader may
-    change."""
+    """Choose the next member to defragment from those `waiting`. The current leader comes last."""
     return next((row for row in in_order(health.rows) if row.member.id in waiting), None)
 
 
 def successor(health: Health, leader: Member) -> Member | None:
-    """Choose who leads while `leader` is defragmented: the healthy voter with the least lag."""
+    """Choose the member that takes over from `leader` before `leader` is defragmented: the healthy
+    voter with the least lag."""
     candidates = [
         row
         for row in health.rows
@@ -115,8 +115,9 @@ class MemberHash:
 
 
 def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
-    """Compare the members' hashes, and return a level and a message. Hashes with different compact
-    revisions can't be compared (spec/maintenance.md §5), which is only a warning."""
+    """Compare the members' HashKV results; return a severity and a message. Different compact
+    revisions give a warning, because the hashes are then not comparable (spec/maintenance.md
+    §5)."""
     answered = [result for result in hashes if result.hash is not None]
     if not answered:
         return "danger", "No member gave a hash."

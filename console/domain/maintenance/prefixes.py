@@ -49,7 +49,8 @@ class Groups(Generic[Sum]):
         self.sums: dict[bytes, Sum] = {}
 
     def of(self, key: bytes) -> Sum:
-        """Return the sum for the key's prefix. Don't keep it: prefixes may be merged later."""
+        """Return the statistics object for the key's prefix. Callers must not keep it, because a
+        later call may merge it with others."""
         group = group_of(key, self.depth)
         found = self.sums.get(group)
         if found is None:
@@ -64,7 +65,8 @@ class Groups(Generic[Sum]):
 def rolled_up(
     sums: dict[bytes, Sum], depth: int, new: Callable[[], Sum], merge: Callable[[Sum, Sum], None]
 ) -> dict[bytes, Sum]:
-    """Merge sums by key prefix into sums for shorter prefixes, of `depth` path segments."""
+    """Regroup statistics by shorter key prefixes, of `depth` path segments. `new` creates an empty
+    statistics object, and `merge` adds one to another."""
     coarse: dict[bytes, Sum] = {}
     for group, group_sum in sums.items():
         merge(coarse.setdefault(group_of(group, depth), new()), group_sum)

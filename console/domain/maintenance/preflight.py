@@ -17,7 +17,7 @@ MEANINGS = {
     "CORRUPT": "Members were found to hold different data. Every member refuses writes, "
     "compaction and leases; reads go on, and may tell different things.",
 }
-"""The explanation of each alarm. One alarm on any member affects all (spec/kv.md L6, L8)."""
+"""The text that explains each alarm type to the user (spec/kv.md L6, L8)."""
 
 REMEDIES = {
     "NOSPACE": "Compact, defragment every member that is full, then disarm.",
@@ -27,7 +27,8 @@ REMEDIES = {
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """The result of a check. `level` is ok, warn (unknown) or danger (failed)."""
+    """The result of a safety check before an alarm is disarmed. `level` is "ok", "warn" (couldn't
+    be checked) or "danger" (failed)."""
 
     name: str
     level: str

@@ -1,10 +1,8 @@
-"""Estimates what a compaction frees.
+"""Estimates how much space a compaction frees, by summing over the events up to its revision.
 
-Of each key, a compaction at C keeps the records after C and the newest one up to C, unless that is
-a tombstone (spec/kv.md Z3). So every change up to C frees the record it replaced, and a deletion
-also frees its own tombstone: the result is a sum over events, without any state per key. (Some
-releases keep a tombstone at exactly C until the next compaction: one record more.)
-"""
+Each such event frees the version that it replaced, and a deletion also frees its own tombstone
+(spec/kv.md Z3). Some etcd releases keep a tombstone at exactly the compact revision; the estimate
+ignores that."""
 
 from __future__ import annotations
 
@@ -15,11 +13,11 @@ from console.domain.maintenance.prefixes import Groups
 from console.domain.records import Event
 
 RECORD_OVERHEAD_BYTES = 60
-"""Size of a record in addition to key and value: revision (17 bytes), four numbers of the KeyValue
-(up to 25) and the header of a page element (16)."""
+"""The bytes that the database stores for each version besides its key and value: the revision (17),
+the KeyValue's numbers (up to 25) and a bbolt element header (16)."""
 
 LOST_KEYS_MAX = 50_000
-"""The maximum number of deleted keys that are listed; older ones are only counted."""
+"""The maximum number of deleted keys that the preview of a compaction lists."""
 
 
 def record_bytes(key: bytes, value_bytes: int | None) -> int:
@@ -47,8 +45,8 @@ class Freed:
 
 @dataclass(frozen=True, slots=True)
 class DeletedKey:
-    """A key that is deleted at the compact revision. `size_bytes` is the size of its last value, or
-    None if that was already compacted."""
+    """A deleted key whose last value a planned compaction would discard. `size_bytes` is the size
+    of that value, or None if an earlier compaction has already discarded it."""
 
     key: bytes
     deleted_at: int
@@ -57,7 +55,7 @@ class DeletedKey:
 
 @dataclass(slots=True)
 class Reclaim:
-    """Adds up what a compaction frees, from the events up to its revision, oldest first."""
+    """Adds up the space that a compaction would free. It is fed the past events, oldest first."""
 
     depth: int = 2
     total: Freed = field(default_factory=Freed)
@@ -101,7 +99,8 @@ class Reclaim:
         return len(self._lost) + self.unlisted
 
     def lost(self, count: int) -> list[DeletedKey]:
-        """The most recently deleted keys, which someone may still want to restore."""
+        """Return the `count` most recently deleted keys, which the compaction would make
+        unrecoverable."""
         return list(self._lost.values())[: -count - 1 : -1]
 
 

@@ -1,4 +1,4 @@
-"""Explains the size of a database: sums by key prefix, and findings.
+"""Explains why a database is large, from the space used by each key prefix.
 
 Live keys are measured by reading all keys, and old versions by replaying the uncompacted history.
 Sizes are those of the records in the file (reclaim.py), so they compare with the file's size."""
@@ -17,7 +17,7 @@ from kvserver.client.diagnosis import check_database
 HISTORY_SHARE = 0.3
 """Compaction is recommended if old versions take more than this share of all stored data."""
 CHURN_MIN = 10
-"""The number of old versions per live key from which a prefix is reported as rewritten often."""
+"""A key prefix is reported as frequently rewritten from this many old versions per live key."""
 UNTOUCHED_SHARE = 0.3
 FORECAST_SPAN_MIN = timedelta(hours=1)
 RECORDS_MIN = 100
@@ -26,8 +26,8 @@ RECORDS_MIN = 100
 
 @dataclass(slots=True)
 class PrefixUsage:
-    """The keys and bytes under one prefix. `untouched_keys` were written once and have no lease, so
-    they never expire. `writes` counts the changes in the retained history."""
+    """The number and size of the keys under one prefix. `untouched_keys` counts keys that were
+    written only once and have no lease. `writes` counts the changes since the last compaction."""
 
     live_keys: int = 0
     live_bytes: int = 0
@@ -81,7 +81,7 @@ def total(usages: Iterable[PrefixUsage]) -> PrefixUsage:
 
 
 LARGEST_PERCENT_MIN = 30
-"""The percentage of all data from which the largest key prefix is pointed out."""
+"""The largest key prefix is reported if it holds at least this percentage of all data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,10 +99,8 @@ class FileSizes:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A reason for the size of the database, and the page that helps.
-
-    `action`: compact, defragment_all, keys (below `prefix`), leases, or none.
-    """
+    """One reason why a database is large. `action` names the suggested remedy: compact,
+    defragment_all, keys (browse `prefix`), leases, or none."""
 
     level: str
     description: str
@@ -198,8 +196,8 @@ class Forecast:
 
 
 def forecast(points: Sequence[tuple[datetime, int]], quota_bytes: int) -> Forecast | None:
-    """Growth per day from past sizes, oldest first. None if there are too few samples or they are
-    too close together."""
+    """Estimate a database's growth per day from past sizes (`points`, oldest first). Returns None
+    if there are too few points or they are too close in time."""
     if len(points) < 2 or points[-1][0] - points[0][0] < FORECAST_SPAN_MIN:
         return None
     (began, first), (ended, last) = points[0], points[-1]

@@ -1,8 +1,7 @@
-"""The results of writing an import or a rewind in batches, one transaction each.
+"""Describes the result of each transaction (batch) that an import or a rollback of keys writes.
 
-A batch with a conflict is skipped and reported; the others continue. A failed call ends the job,
-because the next call would probably fail too.
-"""
+If a batch's keys were changed concurrently, only that batch is skipped. A failed call ends the
+whole job."""
 
 from __future__ import annotations
 

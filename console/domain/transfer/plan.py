@@ -1,5 +1,4 @@
-"""The changes of an import or a rewind: their number and a sample. It is made during the request if
-that is quick, else by a job that stores it."""
+"""The preview of an import or a rollback of keys: counts of the changes, and some example keys."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ from kvserver.client.batches import Change
 
 SAMPLE = 20
 VALUE_BYTES_MAX = 64 * 1024
-"""The maximum size of a sample value that is stored with a job."""
+"""The size limit for an example value in the stored preview of an import or a rollback."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +26,8 @@ class SampledKey:
 
 @dataclass(slots=True)
 class Plan:
-    """The changes that an import or a rewind would make, as of revision `base`. The keys of
-    `counts` are create, change, delete, same and skipped."""
+    """The preview of an import or a rollback of keys, computed at revision `base`. `counts` has the
+    number of keys for each outcome: create, change, delete, same and skipped."""
 
     base: int
     counts: Counter[str] = field(default_factory=Counter)
@@ -47,7 +46,8 @@ class Plan:
 
     @property
     def first_batch(self) -> list[Change]:
-        """Return the changes of the example keys, up to the first key whose values weren't read."""
+        """Return the planned writes for the preview's example keys. Stops at the first key whose
+        values haven't been read."""
         known: list[Change] = []
         for sampled in self.sample:
             if sampled.change is None:

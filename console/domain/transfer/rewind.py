@@ -1,8 +1,7 @@
-"""Computes the changes that restore a prefix to an earlier revision.
+"""Computes the writes that restore a key range to an earlier revision (a "rewind").
 
-It reads the range at the old revision and at the revision of the plan in parallel, in key order.
-Equal mod_revisions mean equal keys (spec/kv.md M4), so values are only read where they differ.
-"""
+The range is listed at the earlier and the current revision. Values are read only for keys whose
+mod_revisions differ (spec/kv.md M4)."""
 
 from __future__ import annotations
 
@@ -23,8 +22,8 @@ VALUES_AT_ONCE = 32
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A key that differs between two revisions. `old` and `now` have no values, and are None if the
-    key doesn't exist at that revision."""
+    """A key that differs between an earlier revision (`old`) and the current one (`now`). Each
+    field holds the key's metadata without its value, or None if the key didn't exist then."""
 
     old: Key | None
     now: Key | None
@@ -65,7 +64,7 @@ def differences(old: Iterator[Key], now: Iterator[Key]) -> Iterator[Difference |
 
 
 class Values(Protocol):
-    """The read methods that a rewind needs. `Reader` in cluster_api/reader.py provides them."""
+    """The protocol of the read methods that are needed to restore keys to an earlier revision."""
 
     def part(self, keys: KeyRange, limit: int, revision: int) -> Part: ...
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]: ...

@@ -1,9 +1,8 @@
-"""Users, roles, permissions, and what they allow.
+"""Models etcd's users, roles and permissions, and decides whether they allow an access.
 
-`decide` makes the same decision as the server and explains it (spec/auth.md §4 "Evaluation of a
-user's rights"): the union of all roles' intervals has to cover the range, write never implies read,
-and the role named root may do everything.
-"""
+`decide` follows the server's rules (spec/auth.md §4 "Evaluation of a user's rights"). The user's
+roles together must cover the whole key range. Write permission doesn't imply read permission. The
+role root may do everything."""
 
 from __future__ import annotations
 
@@ -69,7 +68,8 @@ class EtcdUser:
 
 @dataclass(frozen=True, slots=True)
 class Directory:
-    """A cluster's users and roles. `users_left_out` and `roles_left_out` count the unread ones."""
+    """A cluster's users and roles. `users_left_out` and `roles_left_out` count those not yet
+    fetched."""
 
     users: tuple[EtcdUser, ...]
     roles: tuple[EtcdRole, ...]
@@ -108,8 +108,8 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A part of a requested key range, and the grant that allows access to it, or None. `near`
-    lists overlapping grants of the wrong type, such as read instead of write."""
+    """A part of a requested key range, with the permission that allows access to it, if any. `near`
+    lists permissions on these keys that have the wrong type, such as read instead of write."""
 
     span: Span
     grant: Grant | None
@@ -118,7 +118,8 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Whether a user may read (or write) a whole key range, with the grant for each part of it."""
+    """Whether a user may read (or write) a whole key range, and which permission covers each
+    part."""
 
     right: str
     span: Span
@@ -132,7 +133,7 @@ class Decision:
 
     @property
     def nearest_missing(self) -> Span | None:
-        """The first part of the range that no grant allows."""
+        """Return the first part of the requested key range that no permission covers, or None."""
         return next(iter(self.missing), None)
 
     @property
@@ -245,7 +246,8 @@ def range_access(name: str, roles: Sequence[EtcdRole], span: Span) -> RangeAcces
 def principals_with_access(
     directory: Directory, span: Span
 ) -> tuple[tuple[RangeAccess, ...], tuple[RangeAccess, ...]]:
-    """Users, then roles, that may read or write at least a part of `span`."""
+    """Return the users and the roles that may read or write at least one key in the range
+    `span`."""
     users = [range_access(user.name, directory.roles_of(user), span) for user in directory.users]
     roles = [range_access(role.name, [role], span) for role in directory.roles]
     return tuple(access for access in users if access.is_any), tuple(
@@ -254,7 +256,7 @@ def principals_with_access(
 
 
 def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
-    """The ranges that these roles may read and those that they may write, each as few ranges as
-    possible."""
+    """Return the key ranges that `roles` may read and those they may write, with adjacent ones
+    merged."""
     permissions = [permission for role in roles for permission in role.permissions]
     return [(right, union(p.span for p in permissions if right in p.rights)) for right in RIGHTS]

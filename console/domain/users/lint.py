@@ -1,7 +1,4 @@
-"""Findings about a cluster's users and roles, each with a recommendation.
-
-A finding isn't necessarily a mistake. Its text says how the server behaves.
-"""
+"""Finds likely mistakes in a cluster's users and roles, and recommends a fix for each."""
 
 from __future__ import annotations
 
@@ -44,7 +41,8 @@ class Finding:
 
 
 def lint(directory: Directory, *, is_enabled: bool) -> list[Finding]:
-    """The findings, the most serious one first."""
+    """Return the likely mistakes in a cluster's users and roles, the most serious first.
+    `is_enabled` says whether authentication is on."""
     found = [*_of_ranges(directory), *_of_roles(directory), *_of_users(directory)]
     if not is_enabled and directory.users:
         what = "Authentication is off: every client that reaches the cluster may do everything."

@@ -1,4 +1,4 @@
-"""Checks before authentication is enabled or disabled, and who would lose access.
+"""Checks whether authentication can safely be enabled or disabled, and who would lose access.
 
 If authentication is enabled with credentials that don't work, the console
 is locked out; if it is disabled, any client has access (spec/auth.md §3).
@@ -14,7 +14,8 @@ from console.domain.users.directory import Directory, EtcdUser
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A precondition. `remedy` identifies the action that fixes it if it isn't met."""
+    """A precondition for enabling or disabling authentication. `remedy` names the fix if it isn't
+    met."""
 
     is_met: bool
     text: str
@@ -32,8 +33,8 @@ class Identity:
 
 
 def before_enabling(root: EtcdUser | None, identity: Identity) -> list[Check]:
-    """Return the checks before authentication is enabled: the server's two conditions, and those
-    that keep the console from being locked out."""
+    """Check whether authentication can be enabled: the root user must exist and have the root role,
+    and the console must not lock itself out."""
     method = (
         "its client certificate" if identity.method == "certificate" else "the password it holds"
     )

@@ -43,8 +43,8 @@ VERBS = {
 
 
 WATCH_CHECKED_WHOLE = {(3, 5): 33, (3, 6): 14, (3, 7): 1}
-"""For each etcd minor version, the first patch that checks permissions on all of an open-ended
-watch."""
+"""For each etcd minor version, the first patch release that checks permissions on the whole range
+of an open-ended watch instead of only its first key."""
 
 
 def checks_whole_watch(version: str) -> bool:
@@ -65,12 +65,11 @@ def requirements_of(
     lease_keys: Iterable[bytes] = (),
     watches_whole: bool = True,
 ) -> list[Requirement]:
-    """Return the permissions that one operation requires.
+    """Return the permissions that the operation `verb` requires on the key range `span`.
 
-    `sees_previous`: the previous value is requested (prev_kv). `lease_keys`: the keys already
-    attached to the lease, which must be writable too (spec/auth.md §3, KV.Put). `watches_whole`:
-    see `checks_whole_watch`.
-    """
+    `sees_previous` means that the request sets prev_kv. `lease_keys` are the keys already attached
+    to the request's lease, which must be writable too (spec/auth.md §3, KV.Put). `watches_whole`
+    means that the server checks the whole range of an open-ended watch."""
     if verb == "watch" and span.end is None and not watches_whole:
         why = "a watch without an end, of which this release checks the first key only"
         return [Requirement(READ, span_of(span.start, b""), why)]
@@ -84,7 +83,7 @@ def requirements_of(
 
 
 class NotATransaction(ValueError):
-    """A line isn't a valid operation of a transaction; the text says which one and why."""
+    """A transaction entered as text has an invalid line. The message says which line and why."""
 
 
 TXN_VERBS = {
@@ -132,7 +131,8 @@ def _line(number: int, words: list[str]) -> list[Requirement]:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The evaluation of a request: each required permission with its decision."""
+    """Whether a user may send a request: each permission that it requires, and whether the user has
+    it."""
 
     parts: tuple[tuple[Requirement, Decision], ...]
 

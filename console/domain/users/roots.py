@@ -1,8 +1,7 @@
-"""Starting points of the key browser for a user who may only read some keys.
+"""Computes where the key browser starts for a user who may read only some key ranges.
 
-The browser opens prefixes and keys, but a permitted range may be neither. It is divided into
-several prefixes and keys, or only named if there would be too many.
-"""
+The browser can only open a prefix or a single key, so each readable range is split into prefixes
+and keys. A range that would need too many is displayed without links."""
 
 from __future__ import annotations
 
@@ -21,8 +20,8 @@ ROOTS_MAX = 100
 
 @dataclass(frozen=True, slots=True)
 class Root:
-    """A starting point of the key browser: a prefix, a single key, or just a range if both are
-    None."""
+    """A top-level entry of the key browser for a user with limited read permission. It is a prefix,
+    a single key, or a range that is neither."""
 
     span: Span
     prefix: bytes | None = None
@@ -46,7 +45,7 @@ def _cut(span: Span) -> tuple[Root, ...]:
 
 
 def pieces_of(span: Span) -> Iterator[Root]:
-    """Prefixes and keys that make up the span, in order and without overlap."""
+    """Split the key range `span` into prefixes and single keys, in order and without overlap."""
     at: bytes | None = span.start
     if span.start <= FROM_NUL and span.end is None:
         yield Root(span, prefix=b"")

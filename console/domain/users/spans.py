@@ -1,8 +1,7 @@
-"""Intervals of keys, as permissions and requests name them.
+"""Defines `Span`, the half-open key range that is used to evaluate permissions.
 
-A `Span` is `[start, end)` of byte strings, `end` None for no end. What the wire writes as
-`key` and `range_end` becomes a span in `span_of` and nowhere else (spec/auth.md §1).
-"""
+An `end` of None means that the range is unbounded. `span_of` converts etcd's `key` and `range_end`
+to a `Span` (spec/auth.md §1)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decoders that make values readable, the most informative one first.
+"""Formats stored values for display, for example as JSON, YAML, text or a hex dump.
 
 Their output is only for display; editing starts from the original bytes. A page shows the first
 decoder that fits the value and links to the others.
@@ -30,7 +30,7 @@ HIGHLIGHT_BYTES_MAX = 256 * 1024
 SHOWN_BYTES_MAX = 512 * 1024
 HEX_BYTES_MAX = 64 * 1024
 SECRET_VALUES = "secret"
-"""The decoder that reveals the values of a Kubernetes Secret. Each use is audited."""
+"""The name of the decoder that reveals a Kubernetes Secret's values. Each use of it is audited."""
 HIDDEN_VALUE = "••••••••"
 YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
@@ -42,8 +42,8 @@ YamlReader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
-    """A decoded value. `text` is plain text; `html` is highlighted, escaped markup, or None. They
-    contain `shown` of the value's `size` bytes."""
+    """A value formatted for display. `text` is plain text, and `html` is a highlighted version or
+    None. `size` is the value's length in bytes, and `shown` is how many of them are displayed."""
 
     text: str
     shown: int
@@ -83,7 +83,7 @@ def submitted_bytes(text: str) -> bytes:
 
 
 def why_not_editable(value: bytes) -> str:
-    """The reason why `editable_text` rejects a value, as part of a sentence."""
+    """Return a phrase that explains why a value can't be edited in a browser's text area."""
     try:
         value.decode()
     except UnicodeDecodeError as error:
@@ -160,8 +160,7 @@ class _Pairs(list[tuple[str, object]]):
 
 
 def _first(pieces: Iterator[str]) -> str:
-    """Join pieces of text until SHOWN_BYTES_MAX is exceeded. Indentation can make a deeply nested
-    value a thousand times as long."""
+    """Join pieces of text, but stop once SHOWN_BYTES_MAX is exceeded."""
     kept: list[str] = []
     size = 0
     for piece in pieces:
@@ -321,5 +320,6 @@ DECODERS = (
 
 
 def fitting(value: bytes) -> list[Decoder]:
-    """The decoders that can show the value, the best one first. Hex always can."""
+    """Return the decoders that can display `value`, the best first. The hex dump is always
+    included."""
     return [decoder for decoder in DECODERS if decoder.fits(value)]

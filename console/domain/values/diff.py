@@ -20,7 +20,8 @@ LINES_MAX = 5_000
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line: kind is `same`, `add`, `del` or `gap` (lines left out, counted in `text`)."""
+    """One line of a diff. `kind` is `same`, `add`, `del`, or `gap` for a note about omitted
+    lines."""
 
     kind: str
     text: str

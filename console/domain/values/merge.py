@@ -27,7 +27,8 @@ def merge(base: str, theirs: str, yours: str) -> str | None:
 
 
 def _changes(lines: list[str], edited: str) -> list[tuple[int, int, str]]:
-    """Return each edit as (first line, line after the last one, new text)."""
+    """Compare the original `lines` with the `edited` text. Return each changed region as (index of
+    its first line, index after its last line, replacement text)."""
     new = edited.splitlines(keepends=True)
     return [
         (change.old_from, change.old_to, "".join(new[change.new_from : change.new_to]))

@@ -24,8 +24,8 @@ class Problem:
 
 
 def problem_of(key: bytes, before: bytes | None, after: str) -> Problem | None:
-    """Return the syntax error in a new value, or None. The format follows from the key's extension,
-    or is JSON if the old value was JSON; other values aren't checked."""
+    """Return the syntax error in a key's new value `after`, or None. The expected format comes from
+    the key's file extension, or is JSON if the old value `before` was JSON."""
     return check(format_of(key, before), after)
 
 

@@ -1,4 +1,4 @@
-"""Opening a snapshot as a job: it is read once and indexed by key."""
+"""The background job that indexes the keys of a snapshot file, so that users can browse it."""
 
 from __future__ import annotations
 

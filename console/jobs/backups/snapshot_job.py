@@ -58,8 +58,9 @@ def archive() -> Archive:
 
 
 def source(health: Health, wanted: str = "") -> Member | None:
-    """Choose the member to take a snapshot from: `wanted`, else a healthy follower, else any.
-    Learners come last, because before etcd 3.4.28 they refuse (spec/maintenance.md N6)."""
+    """Choose the member to take a snapshot from: `wanted` if given, otherwise preferably a healthy
+    follower. Learners are the last choice, because they refuse snapshots before etcd 3.4.28
+    (spec/maintenance.md N6)."""
     rows = [row for row in health.rows if row.member.status and row.member.reached_at]
     if wanted:
         return next((row.member for row in rows if row.member.hex_id == wanted), None)
@@ -88,7 +89,8 @@ class SnapshotJob(Worker):
             retry_sooner(self.job.cluster)
 
     def check_allowed(self) -> None:
-        """Raise `Stopped` if the job must end. Scheduled jobs don't depend on an account's role."""
+        """Raise `Stopped` if the job was aborted or its account has lost the required role. The
+        role isn't checked for scheduled snapshots."""
         if not self.is_scheduled:
             super().check_allowed()
         elif Job.objects.filter(pk=self.job.pk, abort_asked=True).exists():

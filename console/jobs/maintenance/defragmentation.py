@@ -1,5 +1,5 @@
-"""Defragmentation as a job: of one member, or of all members one after the other, if the cluster is
-healthy in between."""
+"""The background job that defragments one member, or all members one after another. It continues
+with the next member only when the cluster is healthy."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Dependencies:
     read_health: Callable[[], Health]
     defragment: Callable[[Member], Sizes]
     move: Callable[[Member, Member], None]
-    """Transfers the leadership from the first member to the second."""
+    """A function that transfers the leadership, given the current leader and the new one."""
     pause: Callable[[float], None] = time.sleep
 
 
@@ -114,7 +114,8 @@ class Defragmentation(Worker):
         self.save()
 
     def _successor(self, health: Health, row: MemberHealth) -> Member | None:
-        """Choose a new leader if the member `row`, which is defragmented next, leads; else None."""
+        """If the member `row` is the leader, choose a member to take over before `row` is
+        defragmented. Otherwise return None."""
         if not self._is_rolling or not row.is_leader or self._has_moved:
             return None
         if not is_due(row, self.job.threshold_percent):

@@ -1,5 +1,5 @@
-"""Frees the space of a full cluster: compacts, defragments every member, disarms NOSPACE and proves
-that writes are accepted again."""
+"""The background job that recovers a cluster whose database is full. It compacts, defragments every
+member, disarms the NOSPACE alarm, and finally tests a write."""
 
 from __future__ import annotations
 
@@ -160,7 +160,8 @@ class FreeSpace(Defragmentation):
 
 
 def _still_full(health: Health) -> int:
-    """Return the highest quota usage in percent if it would raise NOSPACE again, else 0."""
+    """Return how much of its quota the fullest member uses, in percent. Return 0 if every member
+    has enough room to avoid another NOSPACE alarm."""
     known = [row.member.status for row in health.rows if row.member.status]
     shares = [
         status.db_size_bytes / status.db_quota_bytes

@@ -1,5 +1,4 @@
-"""The job that measures database files, live keys, history and leases, and stores sums by
-prefix."""
+"""The background job that measures how much database space each key prefix uses."""
 
 from __future__ import annotations
 

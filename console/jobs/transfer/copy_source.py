@@ -1,5 +1,5 @@
-"""Writes the keys of another prefix, cluster, revision or backup to a file, which is then imported
-like an upload (import_file.py)."""
+"""Prepares a copy of keys by writing them to a file, which is then imported like an upload. The
+keys can come from another prefix, cluster, revision or backup."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ def keys_under(reader: Reader, prefix: bytes, revision: int) -> Iterator[Key]:
 
 
 def keys_in_backup(path: str, prefix: bytes) -> Iterator[Key]:
-    """Keys that existed when the backup was made. Raises `BackupError` and OSError."""
+    """Yield the live keys under `prefix` in the backup file `path`. Raises `BackupError` or
+    OSError."""
     found: dict[bytes, Key] = {}
     for page in backups.read(path):
         for record in page:

@@ -1,8 +1,7 @@
-"""An uploaded file of keys, and the changes it would make.
+"""Stores an uploaded file of keys, and computes the changes that importing it would make.
 
-It is stored in the console's own directory with access for the console only, and deleted after an
-hour at the latest; a job that has begun to read it keeps it until it ends.
-"""
+Only the console can read the stored file. It is deleted within an hour, but a job that has already
+opened it can finish reading."""
 
 from __future__ import annotations
 
@@ -38,8 +37,8 @@ class Source:
     only_new: bool = False
     takes_leases: bool = False
     deletes_under: str | None = None
-    """The key prefix, as escaped text, under which the import deletes keys missing from the
-    file."""
+    """The import deletes the keys under this prefix that aren't in the file. Stored as escaped
+    text."""
 
     @property
     def path(self) -> Path:
@@ -50,7 +49,7 @@ class Source:
 
 
 def keep(chunks: Iterable[bytes], kind: str, name: str) -> Source:
-    """Store an upload in its own file, and delete expired ones."""
+    """Store an uploaded import file on disk, and delete expired uploads."""
     spool()
     source = Source(secrets.token_urlsafe(24), kind, name)
     source.path.touch(mode=0o600)
@@ -83,7 +82,8 @@ def first_entry(source: Source) -> Entry:
 
 
 def lines(source: Source) -> int:
-    """Return the number of entries in an import file, or 0 if that needs parsing the file."""
+    """Return the number of entries in an import file, or 0 if they can't be counted without
+    parsing."""
     if source.kind != "ndjson":
         return 0
     with source.path.open("rb") as file:

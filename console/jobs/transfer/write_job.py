@@ -1,9 +1,8 @@
-"""Imports and rewinds as jobs: they compare if that takes long, then write one batch after the
-other.
+"""The background jobs that import keys, or restore ("rewind") keys to an earlier revision.
 
-`result` contains the job's parameters, as text where JSON would round numbers. Each batch has a row
-(`JobBatch`) and an audit row. A batch with a conflict is skipped; a failed call ends the job.
-"""
+One job computes the preview if that takes long. Another writes the changes in batches, each with a
+`JobBatch` row and an audit row. A batch with a conflict is skipped, but a failed call ends the job.
+The parameters are stored in `Job.result`."""
 
 from __future__ import annotations
 
@@ -69,7 +68,8 @@ class _KeysJob(Worker):
 
 
 class CompareJob(_KeysJob):
-    """The job that computes and stores the plan of an import or a rewind. It changes no keys."""
+    """The job that computes and stores the preview of an import or a rollback. It changes no
+    keys."""
 
     def process(self, step: Step) -> None:
         plan = self.job_plan(step)
@@ -113,7 +113,8 @@ def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int
 
 
 def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int, Plan]]:
-    """Compare a key range with its earlier revision; yield (keys compared, plan so far)."""
+    """Build the preview of a rollback by comparing the keys at revision `base` with those at the
+    earlier revision in `rewind`. Yields (number of keys compared, preview so far)."""
     plan = Plan(base)
     yield 0, plan
     for number, difference in enumerate(rewind.differences(reader.part, base), 1):
