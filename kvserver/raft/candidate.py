@@ -31,8 +31,8 @@ def _count_vote(raft: Raft, message: Message) -> None:
 
 
 def _count_pre_vote(raft: Raft, message: Message) -> None:
-    """Count a pre-vote response. A grant for any term but the next one belongs to an older campaign
-    and is ignored."""
+    """Count a pre-vote response. A granted pre-vote is ignored unless it is for this member's next
+    term, because it answers an older campaign."""
     if message.reject or message.term == raft.term + 1:
         election.count_vote(raft, message.from_, not message.reject)
 

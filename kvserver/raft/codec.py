@@ -133,9 +133,8 @@ def snapshot_value(message: raft_pb2.Snapshot) -> Snapshot:
 
 
 def _snapshot(pb: raft_pb2.Snapshot) -> Snapshot | None:
-    """Decode a snapshot. Return None for the empty one that older releases put into every message.
-    An invalid configuration is rejected before it is stored, because no member can start with
-    it."""
+    """Convert a raftpb.Snapshot to a `Snapshot`. Return None if it is empty, as in the ordinary
+    messages of older etcd releases. Raise an error if its configuration is invalid."""
     if pb.metadata.index == 0:
         return None
     snapshot = snapshot_value(pb)
@@ -150,8 +149,8 @@ def decode_entry(body: bytes) -> Entry:
 
 
 def decode_message(body: bytes) -> Message:
-    """Decode a raftpb.Message of any release. An unknown type is returned as HUP, which
-    `RawNode.step` ignores."""
+    """Decode a raftpb.Message from any etcd release. A message of unknown type gets the type HUP,
+    so that raft ignores it."""
     pb = _parse(raft_pb2.Message, body)
     return Message(
         _MESSAGE_TYPES[pb.type],

@@ -1,9 +1,8 @@
-"""How followers learn the commit index (spec/raft.md §6, thesis §3.5).
+"""Tells followers the leader's commit index (spec/raft.md §6, thesis §3.5).
 
-The leader sends it with entries and heartbeats, or in an append without entries: immediately, or
-when the member loop asks for it (`Config.broadcasts_commits=False`). An early commit hint lets a
-follower derive the commit index from its own disk, one round trip earlier (spec/raft.md §6.6).
-"""
+The commit index is sent with entries, with heartbeats, or in an append without entries. The leader
+can also send an "early commit hint": the last index that it has synced to disk. From that, a
+follower can derive the commit index one round trip earlier (spec/raft.md §6.6)."""
 
 from __future__ import annotations
 
@@ -15,7 +14,8 @@ from kvserver.raft.types import EARLY_COMMIT, Message, MessageType, Role
 
 
 def min_sent(raft: Raft) -> int:
-    """Return the lowest commit index that this leader has sent to any unpaused follower."""
+    """Return the lowest commit index that this leader has sent to a follower. Followers to which
+    replication is paused are ignored."""
     committed = raft.log.committed
     lacking = [
         progress.sent_commit
@@ -26,8 +26,8 @@ def min_sent(raft: Raft) -> int:
 
 
 def broadcast(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
-    """Send the commit index, in an append, to the followers that may not know it. With `lacking`,
-    skip the followers that were already sent a commit index of at least `lacking`."""
+    """Send the commit index to the followers that might not know it. If the index `lacking` is
+    given, send only to followers whose last known commit index is below it."""
     index = min(lacking, raft.log.committed)
     for member, progress in raft.tracker.progress.items():
         if member != raft.id and progress.may_lack_commit(index):
@@ -49,9 +49,9 @@ def send(raft: Raft, member: int) -> None:
 
 
 def early_commit_hint(raft: Raft, to: int) -> Message | None:
-    """Return a message that tells follower `to` the leader's last synced index, so that the
-    follower can commit up to it after its own sync. Return None if spec/raft.md §6.6 forbids
-    that."""
+    """Return a message that tells follower `to` the last index that the leader has synced to disk.
+    The follower can then commit those entries once it has synced them too. Return None if that
+    would be unsafe (spec/raft.md §6.6)."""
     log = raft.log
     index = log.persisted
     configuration = raft.configuration
@@ -86,6 +86,7 @@ def accept_early_commit_hint(raft: Raft) -> None:
 
 
 def observable_commit_index(raft: Raft) -> int:
-    """Return the highest index that any member may have committed. This exceeds the leader's commit
-    index if a follower may have committed first (`early_commit_hint`)."""
+    """Return the highest log index that any member might have committed. It can exceed the leader's
+    commit index, because a follower can commit entries before the leader does
+    (`early_commit_hint`)."""
     return max(raft.log.committed, raft.early_commit_index if raft.role is Role.LEADER else 0)

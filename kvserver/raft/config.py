@@ -1,4 +1,4 @@
-"""The settings of one raft member. Values of etcd: spec/raft.md §1."""
+"""The settings of one raft member. spec/raft.md §1 lists the values that etcd uses."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ class Config:
     """Whether a leader sends each new commit index to its followers at once. If False, the index
     goes out with the next entries or heartbeat, or when `RawNode.send_commit` is called."""
     supports_early_commit: bool = False
-    """Whether this member offers to commit entries once it and the leader have synced them."""
+    """Whether this member, as a follower, can commit entries without waiting for the leader's
+    commit index, once both have synced the entries (spec/raft.md §6.6)."""
     append_bytes_max: int = limits.APPEND_BYTES_MAX
-    """Size limit of the entries in one append message. It contains at least one entry."""
+    """The maximum total size of the entries in one append message. A larger entry is sent alone."""
     inflight_appends_max: int = limits.INFLIGHT_APPENDS_MAX
     """Maximum number of unacknowledged append messages to one follower."""
     apply_bytes_max: int = limits.APPLY_BYTES_MAX

@@ -115,11 +115,11 @@ def _start_term(raft: Raft) -> None:
 
 
 def handle_vote_request(raft: Raft, message: Message) -> None:
-    """Vote for the first candidate of a term whose log contains everything that may be committed.
+    """Answer a request for a vote or pre-vote. The vote goes to the first candidate in a term whose
+    log is at least as up to date as this member's log.
 
-    A granted pre-vote is not recorded and doesn't restrict later votes. Learners vote too: they may
-    have been promoted without knowing it (spec/raft.md §5).
-    """
+    Granting a pre-vote doesn't restrict later votes. Learners vote too, because they might have
+    been promoted without knowing it (spec/raft.md §5)."""
     is_pre_vote = message.type is MessageType.PRE_VOTE
     may_vote = (
         raft.vote == message.from_

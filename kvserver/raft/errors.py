@@ -17,7 +17,8 @@ def check(holds: bool, message: str, *values: object) -> None:
 
 
 def violation(message: str, *values: object) -> InvariantViolation:
-    """Create an `InvariantViolation`. For hot paths, which avoid the cost of calling `check`."""
+    """Return an `InvariantViolation` to raise. Hot paths test their condition inline and use this
+    function, because calling `check` is slower."""
     return InvariantViolation("raft: " + (message % values if values else message))
 
 

@@ -1,8 +1,7 @@
-"""The window of unacknowledged append messages to one follower.
+"""Limits the number of unacknowledged append messages to one follower.
 
 Each message is identified by the index of its last entry. Acknowledging an index frees that message
-and all earlier ones. Owner: the leader's `Progress` for that follower.
-"""
+and all earlier ones. Used only by the leader's `Progress` for that follower."""
 
 from __future__ import annotations
 
@@ -23,7 +22,8 @@ class Inflights:
         return len(self._last_indexes)
 
     def add(self, last_index: int) -> None:
-        """Count one more message that hasn't been acknowledged. The window must not be full."""
+        """Record a sent append message whose last entry has `last_index`. The caller must have
+        checked that another unacknowledged message is allowed."""
         indexes = self._last_indexes
         if self.is_full:
             raise violation("append window of %d overrun", self.messages_max)
@@ -31,7 +31,7 @@ class Inflights:
         self.is_full = len(indexes) >= self.messages_max
 
     def free_up_to(self, index: int) -> None:
-        """Free the messages whose last entry is at or below `index`."""
+        """Mark as acknowledged the append messages whose last entry is at or below `index`."""
         indexes = self._last_indexes
         while indexes and indexes[0] <= index:
             indexes.popleft()

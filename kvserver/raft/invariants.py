@@ -1,4 +1,4 @@
-"""Assertions that are active in production.
+"""Checks of raft's invariants, which also run in production.
 
 A violation means that the state of this member, or of a peer, is wrong. The member can't answer
 correctly any more, so the error is fatal.
@@ -31,8 +31,8 @@ def check_hard_state(before: HardState, after: HardState) -> None:
 
 
 def check_cursors(log: RaftLog) -> None:
-    """Check that applied <= applying <= committed <= last, and that only persisted entries are
-    applied."""
+    """Check the order of the raft log's indexes: applied <= applying <= committed <= last. Also
+    check that no entry is applied before it is on disk."""
     # Hot path: test the normal case without calling `check`.
     last, persisting, persisted, applying = (
         log.last_index,

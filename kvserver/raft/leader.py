@@ -113,8 +113,8 @@ def _handle_rejection(raft: Raft, message: Message, progress: Progress) -> None:
 
 
 def _handle_heartbeat_response(raft: Raft, message: Message, progress: Progress) -> None:
-    """Confirm reads and resume replication. This recovers from a lost append within one heartbeat
-    interval (spec/raft.md §6.3)."""
+    """Handle a follower's heartbeat response: confirm pending reads, and resume sending entries to
+    the follower. So a lost append is repeated within one heartbeat interval (spec/raft.md §6.3)."""
     progress.recent_active = True
     progress.resume()
     if message.context:

@@ -1,4 +1,4 @@
-"""The log with its cursors: what is committed, being written, on disk, and applied.
+"""The raft log, with the indexes up to which it is committed, written to disk and applied.
 
 `MemoryStorage` has all entries in one list, and the cursors are positions in it:
 
@@ -10,8 +10,7 @@ finish in order. A truncation also shortens the writes in progress, so that a wr
 late doesn't count for the entries that have replaced those it wrote. Committed entries are handed
 out for apply only up to `persisted` (spec/raft.md §2).
 
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -37,7 +36,8 @@ class PendingWrite:
 
 
 class RaftLog:
-    """Appends, truncates and compares entries, independently of the member's role and term."""
+    """The raft log of one member. It appends, truncates and compares entries in the same way for
+    every role."""
 
     __slots__ = (
         "applied",
@@ -109,7 +109,8 @@ class RaftLog:
         return entries[: max(fitting, 1)]
 
     def last_index_with_term_up_to(self, index: int, term: int) -> int:
-        """Return the highest index up to `index` whose term is at most `term`, or is unknown.
+        """Search the log backwards from `index`, and return the first index whose term is at most
+        `term` or is unknown.
 
         Leader and follower use it to skip whole terms when a follower's log differs
         (spec/raft.md §6).
@@ -128,12 +129,11 @@ class RaftLog:
         self.last_index += len(entries)
 
     def merge(self, prev_index: int, entries: Sequence[Entry]) -> int:
-        """Merge a leader's entries into the log, which matches at `prev_index`. Return the index of
-        the last of these entries.
+        """Add the leader's `entries` to this log after `prev_index`, where the two logs are known
+        to match. Return the index of the last of `entries`.
 
-        Matching entries are kept. The first conflicting entry and all later ones are replaced. An
-        append that is only shorter than the log never truncates it (spec/raft.md §6.1).
-        """
+        Entries that the log already has are kept. The log is only truncated at an entry that
+        conflicts with the leader's (spec/raft.md §6.1)."""
         last_new = prev_index + len(entries)
         if prev_index == self.last_index:  # Hot path: the usual case, without overlap.
             self.storage.append(entries)
@@ -164,7 +164,8 @@ class RaftLog:
             write.last_index = min(write.last_index, kept)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replace the whole log by a snapshot; nothing is applied until it is installed."""
+        """Replace the whole log with a snapshot. No entries are applied until the state machine has
+        installed the snapshot."""
         check(snapshot.index > self.committed, "snapshot %d is old", snapshot.index)
         self.storage.restore(snapshot)
         self.pending_snapshot = snapshot
@@ -254,11 +255,13 @@ class RaftLog:
         return self.storage.slice(first, self.last_index) if first <= self.last_index else []
 
     def record_pending_write(self, number: int, term: int, vote: int) -> None:
-        """Record that the `Ready` with this `number` writes all entries, `term` and `vote`."""
+        """Record that a disk write has started for the `Ready` with the sequence number `number`.
+        The write covers the log up to its current end, and stores `term` and `vote`."""
         self.pending_writes.append(PendingWrite(number, self.last_index, term, vote))
 
     def persisted_up_to(self, number: int) -> PendingWrite | None:
-        """Mark the writes up to Ready `number` as finished, and return the last of them."""
+        """Record that the disk writes of every `Ready` up to the sequence number `number` have
+        finished. Return the newest of those writes, if any."""
         finished = None
         while self.pending_writes and self.pending_writes[0].number <= number:
             finished = self.pending_writes.popleft()

@@ -3,8 +3,7 @@
 Only Progress changes `state`, `match` and `next`. Invariants: match < next; in REPLICATE everything
 below next has been sent; in SNAPSHOT nothing is sent.
 
-Owner: the event loop. Rebuilt at every role change.
-"""
+Used only on the event loop. Rebuilt at every role change."""
 
 from __future__ import annotations
 
@@ -47,14 +46,14 @@ class Progress:
         self.sent_commit = 0
         """The highest commit index that was sent to this member, as far as the leader knows."""
         self.early_commit_index = 0
-        """The leader's last synced index, as last sent to this member (`early_commit_hint`)."""
+        """The index up to which this follower has been told that the leader's log is on disk."""
         self.inflights = inflights
 
     # -- transitions
 
     def become_probe(self) -> None:
-        """Enter PROBE to find where the logs match. After a snapshot, start with the entry that
-        follows it."""
+        """Switch to the PROBE state, in which the leader searches for the last entry that the
+        follower shares with it. After a snapshot, the search starts just after the snapshot."""
         snapshot_index = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._reset(ProgressState.PROBE)
         self.next = max(self.match, snapshot_index) + 1
@@ -112,14 +111,15 @@ class Progress:
             self.sent_commit = commit
 
     def may_lack_commit(self, commit: int) -> bool:
-        """Whether an empty append would give the member a newer commit index that it can use."""
+        """Whether sending the commit index `commit` to this follower could let it commit more
+        entries."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
     # -- responses
 
     def acknowledged(self, index: int) -> bool:
-        """Record that the member's log matches ours up to `index`. Return whether `match` has
-        increased."""
+        """Record that the follower's log matches the leader's up to `index`. Return whether `index`
+        is higher than any that the follower acknowledged before."""
         if index <= self.match:
             return False
         self.match = index
@@ -128,9 +128,11 @@ class Progress:
         return True
 
     def maybe_step_back(self, rejected: int, hint: int) -> bool:
-        """Lower the next index to send, after the follower rejected the append that follows index
-        `rejected`. `hint` is the last index at which the logs may match. Return False if the
-        rejection is out of date (spec/raft.md §13.5)."""
+        """Handle a rejected append by lowering the next index to send to this follower. Return
+        False if the rejection is out of date (spec/raft.md §13.5).
+
+        `rejected` is the index just before the rejected entries. `hint` is the last index at which
+        the two logs might match."""
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False

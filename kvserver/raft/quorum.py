@@ -1,8 +1,8 @@
-"""Majorities of one set of voters, or of both sets of a joint configuration.
+"""Computes vote results and commit indexes from the majority of a set of voters.
 
-Pure functions. An empty set of voters agrees to everything, so that a configuration that is not
-joint is a joint one with an empty outgoing half (thesis §4.3).
-"""
+A joint configuration has two sets of voters and needs a majority of each (thesis §4.3). An empty
+set agrees to everything, so an ordinary configuration is treated as a joint one whose second set is
+empty."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The interface of the core: one member, driven by its owner.
+"""`RawNode`, the public interface of the raft package. Its caller is referred to as the owner.
 
 The owner calls step, tick, propose and so on. Whenever has_ready() is true, it calls ready(), runs
 the steps of plan_ready in order, and reports progress with persisted(number) and applied(index).
@@ -6,8 +6,7 @@ ready() may be called again before earlier writes are done.
 
 The invariants of invariants.py are checked on every Ready, also in production.
 
-Owner: the event loop. Nothing here blocks, waits, or reads a clock.
-"""
+Used only on the event loop. Nothing here blocks, waits, or reads a clock."""
 
 from __future__ import annotations
 
@@ -162,7 +161,8 @@ class RawNode:
         election.hup(self._raft)
 
     def propose(self, datas: Sequence[bytes]) -> None:
-        """Propose normal entries, in order. Raises ProposalDropped if all of them are dropped."""
+        """Propose one normal log entry for each item of `datas`, in order. Raises ProposalDropped
+        if raft doesn't accept the entries."""
         raft = self._raft
         if raft.role is Role.LEADER:
             leader.propose_datas(raft, datas)
@@ -173,8 +173,8 @@ class RawNode:
             step(raft, Message(kind, from_=id_, entries=entries, context=context))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
-        """Propose a configuration change. While another change is pending, the leader replaces it
-        with an empty entry."""
+        """Propose a configuration change. If an earlier change is still pending, the leader appends
+        an empty entry instead of the new change."""
         kind = codec.conf_change_entry_type(change)
         entry = Entry(0, 0, kind, codec.encode_conf_change(change))
         raft = self._raft
@@ -227,7 +227,7 @@ class RawNode:
 
     @property
     def persisted_index(self) -> int:
-        """The last entry that is on the local disk."""
+        """Return the index of the last log entry that is on the local disk."""
         return self._raft.log.persisted
 
     # -- sending the commit index
@@ -238,13 +238,13 @@ class RawNode:
         return len(self._raft.tracker.progress) == 1
 
     def min_known_commit(self) -> int:
-        """Return the lowest commit index that this leader has sent to any unpaused follower."""
+        """Return the lowest commit index that this leader has sent to a follower. Followers to
+        which replication is paused are ignored."""
         return commits.min_sent(self._raft)
 
     def broadcast_commit(self, lacking: int = INFINITE_INDEX) -> None:
-        """Send the commit index, in an append, to the followers that may not know it. With
-        `lacking`, skip the followers that were already sent a commit index of at least
-        `lacking`."""
+        """Send the commit index to the followers that might not know it. If the index `lacking` is
+        given, send only to followers whose last known commit index is below it."""
         if self._raft.role is Role.LEADER:
             commits.broadcast(self._raft, lacking)
 
@@ -255,16 +255,18 @@ class RawNode:
             commits.send(self._raft, member)
 
     def early_commit_hint(self, member: int) -> Message | None:
-        """Return a message that lets `member` commit the leader's synced entries after its own
-        sync, or None if that is unsafe. Only for members with `Config.supports_early_commit`."""
+        """Return a message that tells follower `member` the last index that this leader has synced
+        to disk. The follower can then commit those entries once it has synced them too. Return None
+        if that would be unsafe. The follower must have `Config.supports_early_commit` set."""
         if self._raft.role is not Role.LEADER:
             return None
         return commits.early_commit_hint(self._raft, member)
 
     @property
     def observable_commit_index(self) -> int:
-        """Return the highest index that any member may have committed. This exceeds the leader's
-        commit index if a follower may have committed first (`early_commit_hint`)."""
+        """Return the highest log index that any member might have committed. It can exceed the
+        leader's commit index, because a follower can commit entries before the leader does
+        (`early_commit_hint`)."""
         return commits.observable_commit_index(self._raft)
 
     # -- outputs
@@ -288,7 +290,8 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Return the new entries to write or apply and the messages to send, each only once."""
+        """Return the work that raft needs done: entries to write, entries to apply and messages to
+        send. Later calls don't return the same work again."""
         raft = self._raft
         log = raft.log
         invariants.check_state(raft)

@@ -1,13 +1,11 @@
-"""Reads that wait for the confirmation that this member still leads (thesis §6.4, spec/raft.md §7).
+"""Queues linearizable reads until a majority confirms that this member is still the leader (thesis
+§6.4, spec/raft.md §7).
 
-Every read gets the next number of this term; heartbeats carry the latest number as their context,
-little-endian in 8 bytes, and responses with the number n from a majority prove that this member was
-the leader when read n arrived, so they confirm all reads up to n. Responses of other terms are
-ignored, and no number is used twice in a term, so a response can't belong to another read. The
-queue is dropped at the end of the term.
+Each read gets a sequence number that is unique in the term. Heartbeats carry the newest number as
+their context (8 bytes, little-endian), and followers echo it. Once a majority has echoed n, all
+reads up to n are confirmed. The queue is dropped when the term ends.
 
-Owner: the event loop, through `Raft`.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -55,7 +53,8 @@ class ReadOnly:
         return self.requested.to_bytes(_CONTEXT_BYTES, "little")
 
     def echoed(self, from_: int, context: bytes) -> None:
-        """Record that member `from_` has confirmed the reads up to the number in `context`."""
+        """Record a heartbeat response from member `from_`. Its `context` holds the sequence number
+        of the newest read for which that member confirms the leader."""
         if len(context) == _CONTEXT_BYTES:
             number = int.from_bytes(context, "little")
             if self._echoed.get(from_, 0) < number <= self.requested:

@@ -1,7 +1,5 @@
-"""Everything that a member has to do now, returned by RawNode.ready().
-
-`plan.plan_ready` defines the order.
-"""
+"""Defines `Ready`, the work that raft asks its caller to do. `plan.plan_ready` puts that work in
+order."""
 
 from __future__ import annotations
 
@@ -11,14 +9,11 @@ from kvserver.raft.types import Entry, HardState, Message, ReadState, Role, Snap
 
 
 class Ready(NamedTuple):
-    """The work that is due after raft has processed its inputs. Nothing in it is returned a second
-    time, and the lists belong to the caller.
+    """The work that raft asks its caller to do: state to write, messages to send, entries to apply.
+    The caller may keep and change the lists.
 
-    It is a tuple, which takes 1.5 us less to create than a dataclass.
-
-    Readys are numbered from 1. Several may be outstanding; their writes go to the disk in order,
-    and `RawNode.persisted(number)` reports the newest that is there.
-    """
+    Each Ready has a sequence number, starting at 1. Several can be in progress at once. Their
+    writes must reach the disk in order, and are reported with `RawNode.persisted(number)`."""
 
     number: int
     role: Role
@@ -29,7 +24,8 @@ class Ready(NamedTuple):
     snapshot: Snapshot | None
     """A snapshot from the leader, to be saved and then installed in the state machine."""
     entries: list[Entry]
-    """Entries to write to the WAL. They replace existing entries from the first one's index on."""
+    """Entries to write to the WAL. They replace any stored entries with the same or higher
+    indexes."""
     must_sync: bool
     """Whether this Ready must be synced to disk and then reported with `RawNode.persisted`. If
     False, at most a new commit index has to be written, and losing that is harmless."""
@@ -39,6 +35,7 @@ class Ready(NamedTuple):
     messages_now: list[Message]
     """Messages that may be sent before anything of this Ready is written."""
     messages_after_persist: list[Message]
-    """Messages to send only after the Ready numbered `after_persist` is on disk."""
+    """Messages that must wait for a disk write. The field `after_persist` gives the sequence number
+    of the `Ready` whose write they wait for."""
     after_persist: int
     """The number of the newest Ready that isn't on disk yet, possibly this one."""

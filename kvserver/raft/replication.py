@@ -1,4 +1,5 @@
-"""Messages of a leader, and when its entries are committed (spec/raft.md §6, thesis §3.5-§3.6)."""
+"""Sends a leader's entries and heartbeats to the followers, and decides when entries are committed
+(spec/raft.md §6, thesis §3.5-§3.6)."""
 
 from __future__ import annotations
 
@@ -37,8 +38,8 @@ def entries_persisted(raft: Raft) -> None:
 
 
 def has_committed_in_term(raft: Raft) -> bool:
-    """Whether an entry of the current term is committed, so that everything committed earlier is
-    known."""
+    """Whether this leader has committed an entry in its current term. Only then is its commit index
+    known to be up to date."""
     return raft.log.term(raft.log.committed) == raft.term
 
 
@@ -60,7 +61,8 @@ def maybe_commit(raft: Raft) -> bool:
 
 
 def maybe_commit_and_broadcast(raft: Raft) -> None:
-    """Commit what a majority has. With `Config.broadcasts_commits`, tell the followers."""
+    """Commit the entries that a majority has stored. If `Config.broadcasts_commits` is set, send
+    the new commit index to the followers."""
     if maybe_commit(raft) and raft.config.broadcasts_commits:
         broadcast_append(raft)
 
@@ -69,8 +71,8 @@ def maybe_commit_and_broadcast(raft: Raft) -> None:
 
 
 def broadcast_append(raft: Raft) -> None:
-    """Send an append to all members that aren't paused, even if it only contains the commit
-    index."""
+    """Send an append message to every follower whose replication isn't paused. A follower that has
+    all entries gets only the commit index."""
     if raft.tracker.sole_voter == raft.id and len(raft.tracker.progress) == 1:
         return
     for member, progress in raft.tracker.progress.items():
@@ -79,11 +81,10 @@ def broadcast_append(raft: Raft) -> None:
 
 
 def maybe_send_append(raft: Raft, to: int, progress: Progress, *, sends_empty: bool = True) -> bool:
-    """Send the entries that the member lacks, unless it is paused. Returns whether anything was
-    sent.
+    """Send member `to` the entries that it lacks, unless replication to it is paused. Return
+    whether a message was sent.
 
-    With sends_empty, an append without entries is sent too, for the commit index.
-    """
+    With `sends_empty`, a message with the commit index is sent even if there are no entries."""
     # Hot: for every member, whenever something is proposed.
     if progress.is_paused_flow or progress.state is ProgressState.SNAPSHOT:
         return False

@@ -4,8 +4,7 @@
 module per role. Messages are collected in lists until `RawNode.ready` takes them. Invariants: see
 invariants.py.
 
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -28,8 +27,9 @@ _AFTER_PERSIST: Final = frozenset(
         MessageType.PRE_VOTE_RESPONSE,
     }
 )
-"""Message types that may only be sent after the current state is on disk (spec/raft.md §2). Vote
-requests are included, or a member could win the same term twice after a crash (§5)."""
+"""The message types that must not be sent until this member's raft state is on disk (spec/raft.md
+§2). They include vote requests, so that a member can't win the same term again after a crash
+(§5)."""
 
 
 class Raft:
@@ -74,8 +74,8 @@ class Raft:
         self.pending_conf_index = 0
         """Index of the last conf change that may be unapplied (leader only)."""
         self.early_commit_index = 0
-        """The leader's last synced index, as sent or received in an `early_commit_hint`. A follower
-        may commit up to this index once it has synced the same entries."""
+        """The last index that the leader has announced as synced to its disk. A follower can commit
+        up to this index once it has synced the same entries."""
         self.read_only = ReadOnly()
         self.read_states: list[ReadState] = []
         self.messages_now: list[Message] = []
@@ -133,7 +133,7 @@ class Raft:
         self.leader = leader
 
     def become_pre_candidate(self) -> None:
-        """Become a pre-candidate; term and vote stay (thesis §9.6)."""
+        """Become a pre-candidate, without changing the term or the vote (thesis §9.6)."""
         assert self.role is not Role.LEADER
         self.tracker.reset_votes()
         self.role = Role.PRE_CANDIDATE

@@ -1,4 +1,5 @@
-"""Entry point of messages: the rule for terms, then the handlers of the role (spec/raft.md §3).
+"""Dispatches incoming raft messages: checks each message's term, then calls the handler for this
+member's role (spec/raft.md §3).
 
 Handlers are functions of (raft, message). Requests for votes are handled equally in all roles, so
 they have their own table.
@@ -63,8 +64,8 @@ def _check_term(raft: Raft, message: Message) -> bool:
 
 
 def _respond_to_stale(raft: Raft, message: Message) -> None:
-    """Send the current term to a sender with an older term, if the sender could otherwise be
-    stuck."""
+    """Answer a message from an older term with the current term, in the cases where the sender
+    wouldn't otherwise learn of the new term."""
     if not (raft.config.check_quorum or raft.config.pre_vote):
         return
     if message.type in (MessageType.HEARTBEAT, MessageType.APPEND):

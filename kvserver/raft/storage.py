@@ -1,12 +1,11 @@
-"""The log in memory: one snapshot's position and the entries after it.
+"""Stores the raft log in memory: the latest snapshot's position, and the entries after it.
 
 A running member reads its log from here; the write-ahead log has the same entries on the disk. It
 is filled from disk at start, by `RaftLog` afterwards, and shortened by the runtime after a snapshot
 (`create_snapshot`, then `compact`). Invariants: entries are contiguous; the position before the
 first entry is known by index and term; the stored snapshot is not behind it.
 
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -81,11 +80,11 @@ class MemoryStorage:
         del self.entries[index - self.offset - 1 :]
 
     def create_snapshot(self, index: int, conf_state: ConfState, data: bytes = b"") -> Snapshot:
-        """Store a snapshot at `index`, for followers that need compacted entries.
+        """Store a raft snapshot at `index`, for followers that need compacted entries (spec/raft.md
+        §6.4).
 
-        `index` must be applied, and no received snapshot may be waiting for installation. The
-        transport sends the current state instead, because a new member ignores a snapshot that
-        doesn't list it as a member (spec/raft.md §6.4)."""
+        The entry at `index` must have been applied. Must not be called while a snapshot from the
+        leader waits to be installed."""
         check(index >= self.snapshot.index, "snapshot %d behind %d", index, self.snapshot.index)
         term = self.term(index)
         check(term is not None, "snapshot at %d, last entry %d", index, self.last_index)

@@ -1,7 +1,6 @@
 """Tracks the configuration, the progress of each member and the votes of a campaign.
 
-Owner: the event loop, through `Raft`.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -64,7 +63,8 @@ class ProgressTracker:
         self.votes = {}
 
     def record_vote(self, voter: int, granted: bool) -> VoteResult:
-        """Record a vote, the first of each voter only. Returns the result so far."""
+        """Record a vote, unless this voter has already voted. Return the election's result so
+        far."""
         self.votes.setdefault(voter, granted)
         configuration = self.configuration
         return joint_vote(configuration.voters, configuration.voters_outgoing, self.votes)

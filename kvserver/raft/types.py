@@ -22,10 +22,12 @@ CAMPAIGN_TRANSFER: Final = b"CampaignTransfer"
 """Marks a vote request of a leader transfer, which is granted despite an active leader."""
 
 EARLY_COMMIT: Final = b"EarlyCommit"
-"""The `context` of an empty append whose index the leader has synced. The follower may commit up to
-that index after its own sync (spec/raft.md §6.6). Other implementations ignore it."""
+"""Marks an empty append message, as its `context`, to say that the leader has synced its log up to
+the message's index. The follower can commit those entries once it has synced them too (spec/raft.md
+§6.6). etcd ignores the mark."""
 SUPPORTS_EARLY_COMMIT: Final = b"SupportsEarlyCommit"
-"""The `context` of a forwarded proposal whose sender understands `EARLY_COMMIT` appends."""
+"""Marks a forwarded proposal, as its `context`, to say that the sending follower can commit entries
+before the leader does (see `EARLY_COMMIT`)."""
 
 
 class EntryType(IntEnum):
@@ -102,7 +104,7 @@ class HardState(NamedTuple):
 
 
 class SoftState(NamedTuple):
-    """Leader and role, for observers; not persistent."""
+    """The current leader and this member's role. This state isn't written to disk."""
 
     leader: int
     role: Role
@@ -173,7 +175,8 @@ class ConfChangeSingle(NamedTuple):
 
 
 class ConfChange(NamedTuple):
-    """A change of one member, the only form that etcd proposes. `id` identifies the request."""
+    """A configuration change that affects one member. etcd only proposes this kind of change. `id`
+    identifies the client's request."""
 
     id: int
     type: ConfChangeType
@@ -185,8 +188,8 @@ class ConfChange(NamedTuple):
 
 
 class ConfChangeV2(NamedTuple):
-    """Several changes at once, with a joint configuration in between. Without changes, it ends a
-    joint configuration."""
+    """A configuration change that can affect several members, by way of a joint configuration. An
+    empty list of changes means: leave the joint configuration."""
 
     changes: tuple[ConfChangeSingle, ...] = ()
     transition: ConfChangeTransition = ConfChangeTransition.AUTO

@@ -17,5 +17,5 @@ kinds of streams in each direction make four long-lived connections for each pai
     joining.py          the requests of a member that starts without data
     health_checker.py, version_monitor.py      periodic requests for the time and the version
 
-Raft never waits for the network: a full queue drops messages and reports it. Owner: the event loop.
-"""
+Raft never waits for the network: a full queue drops messages and reports it. Used only on the event
+loop."""

@@ -33,8 +33,8 @@ _ENTRIES: Final = bytes((ENTRIES,))
 
 
 class EntryCache:
-    """Caches the encoding of the entries that were sent last. All followers get the same entries,
-    and followers at the same index also get the same frame."""
+    """Caches the encoding of the most recently sent raft entries, because the leader sends the same
+    entries to every follower."""
 
     def __init__(self) -> None:
         self._entries: Sequence[Entry] = ()
@@ -56,8 +56,8 @@ class EntryCache:
         return self._encoded
 
     def frame(self, entries: Sequence[bytes], commit: int) -> bytes:
-        """Return a `msgapp` stream frame with `entries`, which must be the last result of
-        `encode`."""
+        """Return a `msgapp` stream frame that contains `entries` and the commit index. `entries`
+        must be the value that `encode` returned last."""
         if entries is not self._framed or commit != self._commit:
             self._framed, self._commit = entries, commit
             pack = LENGTH.pack
@@ -73,7 +73,8 @@ class MessageWriter:
     """Encodes messages as frames of a `message` stream."""
 
     heartbeat: ClassVar[bytes] = LENGTH.pack(2) + encode_message(Message(MessageType.HEARTBEAT))
-    """A heartbeat without sender and receiver keeps the connection alive."""
+    """The frame that keeps an idle stream alive: a raft heartbeat with no sender and no
+    receiver."""
 
     def __init__(self, cache: EntryCache) -> None:
         self._cache = cache
@@ -132,7 +133,7 @@ class MessageReader:
 
 
 class AppendReader:
-    """Reads APPENDs from the bytes of a `msgapp` stream: from `sender`, to `receiver`."""
+    """Decodes the raft APPEND messages in the bytes of a `msgapp` stream between two members."""
 
     def __init__(self, sender: int, receiver: int) -> None:
         self._sender = sender

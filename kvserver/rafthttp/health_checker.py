@@ -1,5 +1,5 @@
 """Measures the round-trip time to other members and the difference of the clocks (spec/cluster.md
-§5). Owner: the event loop."""
+§5). Used only on the event loop."""
 
 from __future__ import annotations
 

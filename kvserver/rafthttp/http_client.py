@@ -1,5 +1,5 @@
 """The HTTP/1.1 client for requests to other members. Short requests reuse connections; streams and
-uploads have separate ones. Owner: the event loop."""
+uploads have separate ones. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ from kvserver.tls import ClientTls, client_context
 
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
 HeadHandler = Callable[[int, Mapping[str, str]], Callable[[bytes], None] | None]
-"""Takes the status and the headers of a response. Returns a function that receives the body in
-chunks, or None to have the body collected."""
+"""A callback that gets the status and headers of an HTTP response. It returns a function that
+receives the body in chunks, or None if the client should buffer the whole body."""
 
 
 class PeerUnreachable(KeydeckError):
-    """There is no connection, or it ended before the whole response had arrived."""
+    """Connecting to another member failed, or the connection ended before the response was
+    complete."""
 
 
 class PeerResponse(NamedTuple):
@@ -279,7 +280,8 @@ class HttpClient:
         return None
 
     def _keep_idle(self, url: str, connection: HttpConnection) -> None:
-        """Keep a connection for reuse, for less than etcd's idle timeout (spec/peer.md §3.4)."""
+        """Keep an idle connection for reuse. It is closed before etcd's idle timeout would close it
+        (spec/peer.md §3.4)."""
         is_full = len(self._idle_to(url)) >= PEER_IDLE_PER_URL_MAX
         if self._is_stopped or is_full or not connection.is_reusable:
             connection.close()

@@ -1,4 +1,5 @@
-"""Identity of members in HTTP headers, and its checks (spec/peer.md §2)."""
+"""Builds and checks the HTTP headers with which members identify themselves to each other
+(spec/peer.md §2)."""
 
 from __future__ import annotations
 
@@ -9,7 +10,8 @@ from kvserver.membership.ids import format_id
 from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 
 CLUSTER_VERSION_MIN = "3.0.0"
-"""The oldest cluster version that this release is compatible with; the same in every release."""
+"""The oldest cluster version that this member tells its peers it is compatible with. All etcd
+releases send the same value."""
 NO_VERSION = "2.0.0"
 """The version that is assumed for a peer whose request has no version header."""
 

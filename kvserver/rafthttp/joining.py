@@ -143,8 +143,9 @@ def match_members(
     members: tuple[Member, ...],
     resolve: Resolve = resolve_host,
 ) -> JoinedCluster:
-    """Find the member `name` among the `members` of an existing cluster. Raises `FatalError` unless
-    the configured `cluster` lists the same peer URLs, compared as text or as addresses."""
+    """Find this member, called `name`, among the `members` that an existing cluster has reported.
+    Raises `FatalError` if their peer URLs differ from those configured in `cluster`. URLs that
+    resolve to the same address count as equal."""
     listed = ",".join(f"{format_id(m.id)}={'+'.join(m.peer_urls)}" for m in members)
     prefix = f"error validating peerURLs {{{listed}}}"
     if len(cluster) != len(members):

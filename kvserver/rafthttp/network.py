@@ -7,8 +7,7 @@ reported to raft. Nothing here blocks raft or calls it from within `send`.
 A *remote* (spec/peer.md §3.4) is a sender that the membership doesn't contain yet, because this
 member lags behind: it is answered by POST at the URLs it sent, until the membership contains it.
 
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -51,12 +50,13 @@ class PeerNetwork:
         read_seconds_max: float = PEER_IO_SECONDS_MIN,
         write_seconds_max: float = PEER_IO_SECONDS_MIN,
     ) -> None:
-        """A stream that exceeds `read_seconds_max` or `write_seconds_max` without progress is
-        closed and dialled again."""
+        """A peer stream is closed and reopened if reading stalls for `read_seconds_max`, or if
+        writing stalls for `write_seconds_max`."""
         self.identity = identity
         self.client = client
         self.stats: dict[int, PeerStats] = {}
-        """Traffic statistics by member ID, without senders that aren't in the membership yet."""
+        """Traffic statistics by member ID. Senders that aren't known as members yet have no
+        statistics."""
         self._health_checker = HealthChecker(loop, clock, self.client, self.peers, log)
         self._loop = loop
         self._clock = clock
@@ -91,7 +91,7 @@ class PeerNetwork:
             remote.stop()
 
     def reconcile(self) -> None:
-        """Connect to the members that the membership contains now, and to no others."""
+        """Connect to all current members of the cluster, and disconnect from all others."""
         local_id = self.identity.member_id
         members = {m.id: m for m in self._membership.known_members(local_id) if m.id != local_id}
         for peer_id in [peer_id for peer_id in self._peers if peer_id not in members]:
@@ -162,7 +162,8 @@ class PeerNetwork:
         return peer
 
     def check_sender(self, peer_id: int) -> None:
-        """Reject a removed member with status 403, which makes that member stop permanently."""
+        """Reject the request with status 403 if its sender `peer_id` was removed from the cluster.
+        That status makes the sender stop permanently."""
         if self._membership.is_removed(peer_id):
             raise PeerRequestRejected(403, "cannot process message from removed member")
 
@@ -199,7 +200,8 @@ class PeerNetwork:
         return None if peer is None else peer.active_since
 
     def is_stable(self, peer_id: int) -> bool:
-        """Whether the peer has been connected long enough to count in reconfiguration checks."""
+        """Whether the peer has been connected long enough to count as healthy when a membership
+        change is checked."""
         since = self.active_since(peer_id)
         return since is not None and self._clock.monotonic() - since >= PEER_STABLE_SECONDS
 
@@ -214,8 +216,8 @@ class PeerNetwork:
 
 
 def io_deadlines(read_seconds: float, write_seconds: float) -> tuple[float, int]:
-    """Convert a peer stream's timeouts to (read timeout in seconds, number of consecutive
-    heartbeats that may fail to be written before the stream is closed)."""
+    """Return the two limits after which a stalled peer stream is closed: the read timeout in
+    seconds, and the write timeout as a number of heartbeat intervals."""
     reading, writing = (
         max(seconds, PEER_IO_SECONDS_MIN) for seconds in (read_seconds, write_seconds)
     )
@@ -223,7 +225,8 @@ def io_deadlines(read_seconds: float, write_seconds: float) -> tuple[float, int]
 
 
 def without_stale_acknowledgements(messages: Sequence[Message]) -> Sequence[Message]:
-    """Keep only the last of consecutive successful append responses to the same leader."""
+    """Return `messages` without redundant acknowledgements. Of several successful append responses
+    in a row to the same leader, only the last is kept."""
     kept: list[Message] = []
     for message in messages:
         if (

@@ -1,5 +1,5 @@
-"""The connections to one other member, and whether it is active (spec/peer.md §3.5, §6).
-Owner: the event loop."""
+"""The connections to one other member, and whether it is active (spec/peer.md §3.5, §6). Used only
+on the event loop."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ REPEATED_WARNING_SECONDS = 30.0
 
 
 class RaftHandler(Protocol):
-    """The interface to the member's event loop, which `RaftInbox` implements."""
+    """The interface through which the network passes received messages and delivery reports to
+    raft. `RaftInbox` implements it."""
 
     def receive(self, messages: Sequence[Message]) -> None: ...
 
@@ -58,7 +59,7 @@ class PeerContext(NamedTuple):
 
 
 class Peer:
-    """Sends messages to one member, and passes the messages of its streams to raft."""
+    """Sends raft messages to one other member, and passes the messages from that member to raft."""
 
     def __init__(
         self, context: PeerContext, peer_id: int, urls: PeerUrls, stats: PeerStats
@@ -149,15 +150,15 @@ class Peer:
                 self._lose_messages("write timeout")
 
     def up(self) -> None:
-        """Record that a connection or a request has succeeded."""
+        """Mark this peer as reachable, because a connection or a request to it has succeeded."""
         if self.active_since is None and not self._is_stopped:
             self.active_since = self._context.clock.monotonic()
             self._log.info("peer became active", peer_id=format_id(self.id))
             self._context.activated.set()
 
     def down(self, reason: str) -> None:
-        """Record that a connection or a request has failed. Ten attempts per second may fail, so
-        the warnings are rate-limited."""
+        """Mark this peer as unreachable, because a connection or a request to it has failed.
+        Repeated warnings about that are rate-limited."""
         if self._is_stopped:
             return
         if self.active_since is not None:

@@ -15,8 +15,8 @@ PEER_URL = re.compile(
 
 
 class PeerUrls:
-    """The peer URLs of a member. After a failure, the next one is used, and after the last the
-    first."""
+    """Chooses which of a member's peer URLs to use. Each failure switches to the next URL,
+    round-robin."""
 
     def __init__(self, urls: tuple[str, ...]) -> None:
         self.all = urls

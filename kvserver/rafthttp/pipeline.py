@@ -1,5 +1,5 @@
-"""Sends single messages by POST while the other member has no stream open (spec/peer.md §4.1).
-Owner: the event loop."""
+"""Sends single messages by POST while the other member has no stream open (spec/peer.md §4.1). Used
+only on the event loop."""
 
 from __future__ import annotations
 

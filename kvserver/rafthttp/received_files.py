@@ -57,8 +57,8 @@ class ReceivedBackend:
         return self._backend
 
     def rename(self) -> None:
-        """Give the complete, closed file its final name. Call this before raft gets the
-        snapshot."""
+        """Rename the LMDB file built from the leader's database to its final name. The file must be
+        complete and closed. Call this before passing the snapshot to raft."""
         self._close()
         self._remove(self._temporary + LOCK)
         # Replace atomically: a file for the same index may be waiting to be installed.

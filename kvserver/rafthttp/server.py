@@ -19,13 +19,13 @@ STREAM_ROOT = "/raft/stream/"
 
 
 def wants_body_stream(method: str, path: str) -> bool:
-    """Whether the handler of a request reads the body as a stream. A snapshot may have
-    gigabytes."""
+    """Whether the body of this peer request must be streamed instead of buffered. That is the case
+    for snapshots, which can be gigabytes long."""
     return method == "POST" and path == "/raft/snapshot"
 
 
 class RaftHttp:
-    """Handlers of everything below /raft. Owner: the event loop."""
+    """Handlers of everything below /raft. Used only on the event loop."""
 
     def __init__(self, network: PeerNetwork, snapshots: SnapshotReceiver, clock: Clock) -> None:
         self._network = network

@@ -8,9 +8,8 @@ and its key index, which is built here in advance to keep that step short. A cra
 leaves a `tmp*` file, which the next start removes, or a complete `.snap.db`, which the next start
 uses if the WAL has a record of that snapshot.
 
-Owner: the event loop. Files are written in a thread; LMDB's many small calls are made by the flush
-thread, in slices for which the loop pauses (member/disk/flush_thread.py).
-"""
+Used only on the event loop. Files are written in a thread; LMDB's many small calls are made by the
+flush thread, in slices for which the loop pauses (member/disk/flush_thread.py)."""
 
 from __future__ import annotations
 
@@ -92,9 +91,9 @@ class SnapshotReceiver:
         self._thread.shutdown(wait=False)
 
     async def receive(self, request: HttpRequest) -> HttpResponse:
-        """Receive and store a snapshot, then pass its message to raft. Raises
-        `PeerRequestRejected`, or another error that becomes status 500. The leader then sends
-        another snapshot."""
+        """Receive and store a database snapshot from the leader, then pass its message to raft.
+        Raises `PeerRequestRejected` for an invalid request; other errors become status 500. After a
+        failure, the leader sends a new snapshot."""
         assert request.chunks is not None
         body = TimeoutReader(request.chunks, self._limits.stall_seconds)
         message, first = await read_envelope(body)

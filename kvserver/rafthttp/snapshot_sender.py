@@ -5,8 +5,7 @@ joining member ignores a snapshot whose configuration doesn't contain it. The im
 temporary file in slices, then streamed. Each result is reported to raft exactly once, and the log
 is not compacted during a transfer and for a while after.
 
-Owner: the event loop; files are read and written in a separate thread.
-"""
+Used only on the event loop; files are read and written in a separate thread."""
 
 from __future__ import annotations
 
@@ -57,7 +56,8 @@ class SnapshotSender:
         thread: Executor | None = None,
         open_spool: Callable[[str], SpoolFile] = SpoolFile,
     ) -> None:
-        """The simulator replaces `thread` (an executor with one thread) and `open_spool`."""
+        """`thread` is a single-threaded executor for file I/O. `open_spool` creates the temporary
+        file for a snapshot. The test simulator replaces both."""
         self._loop = scheduler.loop
         self._queue = scheduler.maintenance
         self._client = client

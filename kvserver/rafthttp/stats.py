@@ -1,5 +1,5 @@
-"""Statistics about each other member, for the metrics (spec/observability.md §2.5). Owner: the
-event loop."""
+"""Statistics about each other member, for the metrics (spec/observability.md §2.5). Used only on
+the event loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ SNAPSHOT_BUCKETS = exponential(0.1, 2, 10)
 
 @dataclass(eq=False, slots=True)
 class SnapshotStats:
-    """Statistics of databases that were sent, or of those that were received."""
+    """Statistics of the database snapshots transferred in one direction, either sent or
+    received."""
 
     successes: int = 0
     failures: int = 0
@@ -40,8 +41,8 @@ class PeerStats:
     sent_bytes: int = 0
     received_bytes: int = 0
     sent_failures: int = 0
-    """How often messages were dropped by a full queue or lost with their stream or POST. Messages
-    that are lost together count once."""
+    """The number of times that raft messages to this peer were lost, because of a full queue or a
+    failed connection. Messages that are lost together count once."""
     received_failures: int = 0
     """Streams that ended because the received bytes were invalid."""
     disconnects: int = 0

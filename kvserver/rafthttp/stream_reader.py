@@ -1,8 +1,7 @@
 """Keeps one stream open to another member, and reads its messages (spec/peer.md §3).
 
 The reader only gives up if that member responds that this one was removed. After any other error it
-retries with the next URL. Owner: the event loop.
-"""
+retries with the next URL. Used only on the event loop."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """The sending side of a stream: a bounded queue of frames that forms the body of an HTTP response.
 
-Messages are encoded when they are queued, because the state of a msgapp stream follows their
-order. Owner: the loop.
-"""
+Messages are encoded when they are queued, because the state of a msgapp stream follows their order.
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -15,8 +14,8 @@ from kvserver.rafthttp.frames import AppendWriter, MessageWriter
 from kvserver.rafthttp.stats import PeerStats
 
 CHUNK_BYTES_MAX = 1024 * 1024
-"""Limit for the data that is passed to the socket at once, so that its back-pressure takes
-effect."""
+"""The maximum number of bytes passed to the socket at once. The limit lets a slow receiver slow
+down the sender."""
 
 
 class PeerStreamWriter:
@@ -28,7 +27,8 @@ class PeerStreamWriter:
         on_closed: Callable[[PeerStreamWriter, int], None],
         stats: PeerStats,
     ) -> None:
-        """`on_closed(stream, messages lost)` is called once, however the stream ends."""
+        """`on_closed` is called exactly once when the stream ends. Its arguments are the stream and
+        the number of lost messages."""
         self._stats = stats
         self._writer = writer
         self._on_closed = on_closed
@@ -64,8 +64,8 @@ class PeerStreamWriter:
         return True
 
     def write_with(self, write_piece: Callable[[bytes], bool]) -> None:
-        """Set the function that writes directly to the connection. While the queue is empty,
-        messages are written with it instead of being queued, which is a fifth cheaper."""
+        """Set a function that writes directly to the connection. While the stream's queue is empty,
+        messages bypass the queue through this function, which saves CPU time."""
         self._write_piece = write_piece
 
     def send_heartbeat(self) -> None:
@@ -94,7 +94,8 @@ class PeerStreamWriter:
         self._on_closed(self, lost)
 
     async def body(self) -> AsyncIterator[bytes]:
-        """Yields the frames until `close`. Ends the stream when the reader disconnects."""
+        """Yield the stream's encoded messages as an HTTP response body, until the stream is closed
+        or the peer disconnects."""
         try:
             while not self._is_closed:
                 if not self._frames:

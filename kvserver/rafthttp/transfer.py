@@ -36,8 +36,8 @@ def submit_cleanup(thread: Executor, work: Callable[[], object]) -> None:
 
 
 class TimeoutReader:
-    """Iterates over the chunks of a body, with a timeout for each. Without it, a sender that has
-    lost power would only be detected after hours."""
+    """Iterates over the chunks of an HTTP body, with a timeout for each chunk. The timeout detects
+    a sender that has vanished without closing its connection."""
 
     def __init__(self, chunks: AsyncIterator[bytes], stall_seconds: float) -> None:
         self._chunks = chunks

@@ -1,5 +1,6 @@
-"""The leader monitors the versions of the members. The cluster version is their minimum and never
-falls (spec/cluster.md §6.1), unless a downgrade takes it down by one minor version."""
+"""Lets the leader poll the members' versions and update the cluster version (spec/cluster.md §6.1).
+The cluster version is the lowest version of any member. It only decreases in a downgrade, by one
+minor version."""
 
 from __future__ import annotations
 
@@ -36,7 +37,8 @@ def next_version(current: str | None, versions: Iterable[str | None]) -> str | N
 
 
 def previous_minor(version: str) -> str:
-    """Return the only valid downgrade target, e.g. 3.6.0 for 3.7.0, or "" if there is none."""
+    """Return the minor version before `version`, e.g. 3.6.0 for 3.7.0, or "" if there is none. It
+    is the only valid target of a downgrade."""
     major, minor = minor_version(version) or (0, 0)
     return f"{major}.{minor - 1}.0" if (major, minor) > DOWNGRADE_TARGET_MIN else ""
 
@@ -50,7 +52,8 @@ def is_downgraded(target: str, versions: Iterable[str | None]) -> bool:
 
 
 class VersionMonitor:
-    """Polls /version of every member while this member is the leader. Owner: the event loop."""
+    """Polls /version of every member while this member is the leader. Used only on the event
+    loop."""
 
     def __init__(
         self,

@@ -15,8 +15,7 @@ A record has the time at which this member applied the revision. That is the tim
 the leader and for the member that the client wrote through. Others may be catching up, so their
 records are marked as late.
 
-Owner: the event loop; `find` and `revision_at` may run in another thread.
-"""
+Used only on the event loop; `find` and `revision_at` may run in another thread."""
 
 from __future__ import annotations
 
@@ -34,10 +33,12 @@ FILES: Final = 8
 """The maximum number of log files. The oldest file is deleted as a whole."""
 AUTHOR_BITS: Final = 32
 LATE: Final = 1 << (AUTHOR_BITS - 1)
-"""The flag of a record that this member may have applied long after the client wrote it."""
+"""A flag in an author record: this member may have applied the write long after the client sent it,
+so the record's time is unreliable."""
 AUTHOR_MASK: Final = LATE - 1
 LATE_SKIPPED_MAX: Final = 1000
-"""The maximum number of records with the `LATE` flag that `revision_at` skips."""
+"""The maximum number of author records with an unreliable time (`LATE`) that a lookup by time
+skips."""
 
 
 class Author(NamedTuple):
@@ -52,7 +53,8 @@ class Author(NamedTuple):
 
 
 class KnownAuthor:
-    """A connection's cached author, reused while its user and request type stay the same."""
+    """The cached author of a client connection's writes. It is reused while the user and the
+    request type stay the same."""
 
     __slots__ = ("batch", "entry", "kind", "user")
 
@@ -83,7 +85,8 @@ class AuthorLog:
         self._call_later = call_later
         self._requests = requests or {}
         self._entries: list[int] = []
-        """The time and author number of each revision that isn't written yet."""
+        """The buffered author records: a time and an index into the list of authors, for each
+        revision."""
         self._seconds = 0
         """The Unix time of the revisions in `_entries`."""
         self._batch = object()
@@ -92,7 +95,7 @@ class AuthorLog:
         self._numbers: dict[tuple[str, str, str], int] = {}
         self._new_authors: list[tuple[str, str, str]] = []
         self._starts: list[int] = []
-        """First revisions of the files, in order."""
+        """The first revision of each log file, in ascending order."""
         self._last = 0
         self._size = 0
         if self.is_enabled:
@@ -178,8 +181,8 @@ class AuthorLog:
         self._size += len(entries) * entries.itemsize
 
     def _begin_file(self, entries: array[int]) -> None:
-        """Start a new log file, and delete the oldest files if necessary. Each file has its own
-        list of authors, so the author numbers in `entries` are reassigned."""
+        """Start a new log file, and delete the oldest files if necessary. The records in `entries`
+        are changed to refer to the new file's own list of authors."""
         known = list(self._numbers)
         used = sorted({number & AUTHOR_MASK for number in entries[1::2]})
         renumbered = {number: position for position, number in enumerate(used)}
@@ -199,7 +202,7 @@ class AuthorLog:
                     continue
 
     def _is_expired(self) -> bool:
-        """Whether everything in the oldest file is too old."""
+        """Whether all records in the oldest log file are older than the retention time."""
         if not self._seconds_max or len(self._starts) < 2 or self._wall is None:
             return False
         try:

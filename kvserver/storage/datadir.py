@@ -58,7 +58,7 @@ OTHERS = 0o007
 
 
 class DataDirError(FatalError):
-    """The directory can't be used; the message says what to do."""
+    """The data directory can't be used. The message tells the operator what to do."""
 
 
 class DataDirLocked(DataDirError):
@@ -101,8 +101,10 @@ class DataDirLock:
         self._handle = handle
 
     def release(self) -> None:
-        """Release the lock. First, give files created by root to the directory's owner. If the
-        directory still has etcd's database, also remove Keydeck's own files."""
+        """Clean up the data directory, then unlock it.
+
+        If the directory still has etcd's database, `keydeck.lock` and `keydeck.format` are deleted.
+        Files that were created as root are given to the directory's owner."""
         fs, layout = self._fs, self._layout
         with suppress(OSError):
             if holds_etcd_database(fs, layout):
@@ -140,8 +142,8 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
 
 @contextmanager
 def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
-    """Lock etcd out of the data directory during the `with` block. Raises `DataDirLocked` if etcd
-    is running.
+    """Keep etcd from starting on the data directory during the `with` block. Raises `DataDirLocked`
+    if etcd is already running on it.
 
     Both the database lock and the WAL lock are checked. etcd doesn't lock its database during a
     defragmentation, and its WAL may be in a directory that the caller doesn't know."""
@@ -234,7 +236,8 @@ def _check_format(fs: FileSystem, layout: DataDir) -> None:
 
 
 def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
-    """Raise `DataDirError` if a directory without a format file has a database or a WAL."""
+    """Raise `DataDirError` if the directory has a database or a WAL but no `keydeck.format` file,
+    which means that another program wrote the data."""
     if not fs.exists(layout.database):
         if fs.is_dir(layout.wal) and any(n.endswith(".wal") for n in fs.listdir(layout.wal)):
             raise DataDirError(
@@ -249,7 +252,7 @@ def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
 
 
 def holds_etcd_database(fs: FileSystem, layout: DataDir) -> bool:
-    """Whether the database is etcd's and has to be converted."""
+    """Whether the data directory contains a database in etcd's bbolt format."""
     if not fs.exists(layout.database):
         return False
     head = fs.read_file(layout.database, BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))

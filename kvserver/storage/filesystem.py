@@ -27,7 +27,7 @@ from typing import Protocol
 from kvserver.observability.logs import NULL_LOGGER, Logger
 
 NOT_SUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM)
-"""Errors of kernels, filesystems and sandboxes that don't know a call or a flag."""
+"""The error numbers which mean that a system call or one of its flags isn't supported."""
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 LOST_AND_FOUND = "lost+found"
@@ -67,11 +67,11 @@ class FileSystem(Protocol):
         """Reserve zero-filled space up to `size`; never shrinks the file."""
 
     def lock(self, handle: int) -> bool:
-        """Take the exclusive lock without waiting; False if another handle has it."""
+        """Lock the file exclusively, without waiting. Return False if the file is already
+        locked."""
 
     def lock_shared(self, handle: int) -> bool:
-        """Take a shared lock, as readers of a bbolt file do. Return False if a writer has the
-        file."""
+        """Take a shared lock on the file. Return False if the file is locked exclusively."""
 
     def rename(self, source: str, target: str) -> None: ...
 
@@ -98,14 +98,15 @@ class FileSystem(Protocol):
     def set_mode(self, path: str, mode: int) -> None: ...
 
     def copy_owner(self, model: str, path: str) -> None:
-        """If this process is root and `path` is root's, give it the user and group of `model`."""
+        """Give the file `path` the same user and group as the file `model`. Does nothing unless
+        this process runs as root and root owns `path`."""
 
 
 class RealFileSystem:
     """The `FileSystem` of the operating system. Safe to use from any thread."""
 
     def __init__(self, *, syncs: bool = True, log: Logger = NULL_LOGGER) -> None:
-        """`syncs=False` is --unsafe-no-fsync: every sync becomes a no-op."""
+        """With `syncs=False` (`--unsafe-no-fsync`), files are never synced to disk."""
         self._syncs = syncs
         self._log = log
         self._has_synced_writes = hasattr(os, "RWF_DSYNC")
@@ -246,8 +247,8 @@ def write_file(fs: FileSystem, path: str, content: bytes) -> None:
 
 
 def _write_synced(handle: int, data: bytes, offset: int) -> None:
-    """Write and sync with one system call (121 us for a small batch). The thread releases the GIL
-    once, instead of twice with pwrite and fdatasync."""
+    """Write `data` and sync it to disk with a single system call, so that the thread has to release
+    the GIL only once."""
     written = os.pwritev(handle, (data,), offset, os.RWF_DSYNC)
     while written < len(data):
         rest = memoryview(data)[written:]

@@ -1,11 +1,9 @@
-"""The interface of the backend for the rest of the server. There is no I/O in this module.
-`LmdbBackend` implements it; tests and the simulator have a second implementation in memory.
+"""The interface of the backend, which is a member's database. `LmdbBackend` implements the
+interface, and tests have a second implementation in memory.
 
-Threads: the loop owns a `Backend` and calls every method of it. Only `Job.run` runs in the flush
-thread, and it touches only what the job carries. The sequence for a job is `begin_…` (loop) ->
-`run` (flush thread) -> `finish_…` (loop). Only one job runs at a time: while one is in progress,
-`begin_…` returns None.
-"""
+Only the event loop calls a `Backend`. Slow work is a `Job`: a `begin_…` method creates the job, the
+flush thread runs it, and a `finish_…` method completes it on the event loop. Only one job runs at a
+time: while one is in progress, `begin_…` returns None."""
 
 from __future__ import annotations
 
@@ -43,14 +41,14 @@ class Defragmented(NamedTuple):
 
 
 class Job(Protocol):
-    """Work for the flush thread."""
+    """A slow database operation, such as a flush, that runs in the flush thread."""
 
     def run(self, pause: Pause) -> None:
-        """Do the work. Raises FatalError if the member can't continue."""
+        """Run the database operation. Raises FatalError if the member can't continue."""
 
 
 class Span(NamedTuple):
-    """The arguments of a `Backend.scan`."""
+    """A range of records to read, given as the arguments of `Backend.scan`."""
 
     first: bytes
     last: bytes
@@ -91,8 +89,9 @@ class Backend(Protocol):
         """Add an MVCC record. `revision_key` must be higher than all stored revision keys."""
 
     def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
-        """Add many deletion records in constant time. Their revision keys must ascend, and the
-        caller must not modify `tombstones` later. `scan` finds these records; `get` may not."""
+        """Add the tombstones of a large deletion, without copying the sequence. Their revision keys
+        must ascend, and the caller must not modify the sequence later. Until they are flushed,
+        `scan` finds the tombstones but `get` doesn't."""
 
     def get(self, revision_key: bytes) -> bytes | None: ...
 
@@ -121,8 +120,8 @@ class Backend(Protocol):
     def finish_read_ahead(self, job: ReadAheadJob) -> None: ...
 
     def remove_revisions(self, revision_keys: Sequence[bytes]) -> None:
-        """Remove compacted records. `scan` no longer returns them; `get` may find them until the
-        next flush has finished."""
+        """Remove compacted records. `scan` stops returning them at once. `get` might still return
+        them until the next flush has finished."""
 
     # Small tables (all but `key`)
 
@@ -180,8 +179,8 @@ class Backend(Protocol):
 
     @property
     def size_bytes(self) -> int:
-        """The allocated size, which counts against the quota (spec/storage.md §4.4). It is
-        cached."""
+        """Return the cached size of the database, including free pages. This size counts against
+        the quota (spec/storage.md §4.4)."""
 
     @property
     def size_in_use_bytes(self) -> int:
@@ -200,5 +199,5 @@ class FileBackend(Backend, Protocol):
         """The leftover temporary files that were deleted when this database was opened."""
 
     def adopt(self, path: str) -> Job:
-        """Replace this database with the complete file at `path`, and drop all buffers. No job may
-        be under way. Returns a job that closes the old file."""
+        """Replace this database with the database file at `path`, and drop all unflushed changes.
+        Return a job that closes the old file. Must not be called while another job runs."""

@@ -1,4 +1,4 @@
-"""Rewrites the file without its free pages while reads and writes continue.
+"""Defragments the database: rewrites its file without free pages while requests continue.
 
 The flush thread makes a compact copy (one C call without the GIL), syncs and opens it, and renames
 it over the old file. Meanwhile reads use the old file, and writes collect in the active buffer;
@@ -29,7 +29,7 @@ from kvserver.storage.backend.environment import (
 
 
 class DefragmentJob:
-    """Makes a compact copy of an environment and renames it over the old file.
+    """Makes a compact copy of an LMDB file, and renames the copy over the old file.
 
     Afterwards, `replacement` is the new environment, or `failure` says why the old one is kept. A
     failure to copy, e.g. on a full disk, doesn't stop the member. Any later error is fatal.

@@ -107,8 +107,8 @@ class Environment:
                     raise lmdb.CorruptedError(f"table {table} is cut off")
 
     def begin_read(self) -> lmdb.Transaction[bytes]:
-        """Begin a read transaction whose default table is the key table. Ended transactions are
-        pooled, because a new one costs about 10 us."""
+        """Begin a read transaction whose default table is the key table. Transaction objects are
+        reused, because creating one costs about 10 us."""
         return self.lmdb.begin(db=self.tables[KEY])
 
     def in_use_bytes(self, txn: lmdb.Transaction[bytes]) -> int:
@@ -126,7 +126,8 @@ class Environment:
         return (last_page + 1) * self.page_bytes
 
     def release(self) -> None:
-        """Count one snapshot as closed. After the last one, close the file if it was replaced."""
+        """Record that a snapshot of this file was closed. If the file has been replaced and no
+        snapshot is left, close the file."""
         self.snapshots -= 1
         if self.is_retired and not self.snapshots:
             self.close()
@@ -168,8 +169,8 @@ def temporary_path(path: str, number: int) -> str:
 
 
 def create_file(path: str) -> int:
-    """Create an empty file that syncs every write, and return its descriptor. One long sync at the
-    end of a large copy would delay the WAL's syncs."""
+    """Create an empty file that is synced on every write, and return its descriptor. Syncing a
+    large file only at the end would delay the WAL's syncs."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_DSYNC
     return os.open(path, flags, FILE_MODE)
 

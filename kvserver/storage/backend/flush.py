@@ -1,10 +1,9 @@
-"""Writes one buffer and its applied position in one LMDB transaction (spec/storage.md §4.2).
+"""Writes buffered changes and the applied raft index to LMDB, in one transaction (spec/storage.md
+§4.2).
 
-Runs in the flush thread. py-lmdb releases the GIL around every call, and next to a busy event loop
-it takes about a millisecond to get it back. So the many small calls are made in slices during which
-the loop pauses: a record takes 0.3 us then. The commit is one long call without the GIL and needs
-no pause.
-"""
+This code runs in the flush thread. Each LMDB call releases the GIL, and getting it back from a busy
+event loop takes about a millisecond. So the event loop pauses briefly while the thread makes a
+batch of small calls. The commit is one long call and needs no pause."""
 
 from __future__ import annotations
 

@@ -1,13 +1,11 @@
-"""`LmdbBackend`: the tables of one member in one LMDB file, behind two write buffers.
+"""`LmdbBackend` stores a member's tables in one LMDB file, and buffers changes in memory.
 
-Owned by the loop. It reads LMDB through one long-lived read transaction, which `finish_flush` and
-`finish_defragment` replace: between two flushes it shows the same state, and it is never more than
-one flush behind, so it pins no more pages than one flush frees.
+The backend is used only on the event loop. It reads LMDB through one long-lived read transaction,
+which is replaced after each flush and defragmentation.
 
-The order of a flush: `begin_flush` freezes the active buffer (it stays readable) -> the job commits
-it in the flush thread -> `finish_flush` moves the read transaction past the commit and drops the
-buffer. Each record is always in at least one layer that reads search.
-"""
+A flush has three steps. `begin_flush` freezes the write buffer, which stays readable. The flush
+thread commits the buffer. `finish_flush` renews the read transaction and drops the buffer. So reads
+can find every record at all times."""
 
 from __future__ import annotations
 
@@ -282,8 +280,8 @@ class LmdbBackend:
         return CloseJob(None if old.snapshots else old)
 
     def _new_getter(self) -> Callable[[bytes], bytes | None]:
-        """Return the `get` method of a long-lived cursor. It reads adjacent records, as a Range
-        does, a third faster than `Transaction.get`."""
+        """Return a function that looks up a record by revision key. It uses an LMDB cursor, which
+        reads adjacent records a third faster than `Transaction.get`."""
         get: Callable[[bytes], bytes | None] = self._reader.cursor().get
         return get
 

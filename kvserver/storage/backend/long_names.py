@@ -1,11 +1,8 @@
-"""User and role names that are longer than LMDB's keys. bbolt allows keys that are sixty times as
-long (spec/bbolt.md §3.2.7), and a member must be able to store everything that the cluster has
-accepted.
+"""Stores user and role names that are too long to be LMDB keys. etcd accepts such names
+(spec/bbolt.md §3.2.7), so Keydeck must be able to store them.
 
-Such a name is stored under its beginning and a digest, exactly as long as a key can be. The full
-name is the first field of the record. Only this module sees the stored keys; their order differs
-from that of the names only if the first 479 bytes are equal.
-"""
+The LMDB key of a long name is the name's first 479 bytes followed by a digest. The full name is the
+first field of the row's value. Only this module sees the shortened keys."""
 
 from __future__ import annotations
 
@@ -35,7 +32,8 @@ def stored_key(name: bytes) -> bytes:
 def full_names(pieces: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
     """Yield the rows of a user or role table, sorted, with shortened names restored in full."""
     same_prefix: list[Pair] = []
-    """Rows whose shortened names begin alike, collected to be sorted by full name."""
+    """Rows whose shortened names have the same prefix. They are collected to sort them by full
+    name."""
     for piece in pieces:
         rows: list[Pair] = []
         for key, record in piece:

@@ -1,8 +1,7 @@
-"""A read-only view of all layers at one moment, for hashes and backups.
+"""A read-only view of the database at one moment, for hashes and backups.
 
-It has its own read transaction. LMDB can't reuse pages that are freed later, so the file grows with
-the writes while a snapshot is open (spec/storage.md §4.2): close it soon.
-"""
+The view holds an LMDB read transaction, which keeps LMDB from reusing freed pages. So the file
+grows with every write until the view is closed (spec/storage.md §4.2)."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ SMALL_TABLES: Final = (
     MEMBERS_REMOVED,
     CLUSTER,
 )
-"""Tables changed by `put` and `delete`; the key table only grows by `append`."""
+"""All tables except the key table. Their rows are changed with `put` and `delete`."""
 TABLES: Final = (KEY, *SMALL_TABLES)
 
 # Keys of `meta` that the backend itself writes, always in the transaction of their effects.

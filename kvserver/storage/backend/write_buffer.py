@@ -1,4 +1,4 @@
-"""Changes since the last flush, in dictionaries.
+"""Holds the database changes since the last flush in memory.
 
 The event loop fills the active buffer. `begin_flush` freezes it, so the flush thread can read it
 without a lock.
@@ -37,8 +37,7 @@ class WriteBuffer:
         self.removed: dict[bytes, None] = {}
         """The revision keys of compacted records that the flush must delete from LMDB."""
         self.tables: dict[str, dict[bytes, bytes | None]] = {table: {} for table in SMALL_TABLES}
-        """The changed rows by table; None is a deletion. The applied position is stored in
-        `meta`."""
+        """The changed rows of each small table. A value of None marks a deleted row."""
         self._sorted_keys: list[bytes] = []
 
     @property
@@ -56,7 +55,8 @@ class WriteBuffer:
         return len(self.records) + len(self.removed) + rows - position_rows
 
     def remove(self, revision_keys: Iterable[bytes]) -> None:
-        """Remove compacted records: at once if they are in `records`, else at the next flush."""
+        """Remove compacted records. Records in this buffer are dropped at once, and the others are
+        deleted from LMDB by the next flush."""
         for key in revision_keys:
             record = self.records.pop(key, None)
             if record is None:
@@ -86,8 +86,8 @@ class WriteBuffer:
         return iter(merge(records, *self.tombstones) if self.tombstones else records)
 
     def sorted_keys(self) -> list[bytes]:
-        """Return the record keys in ascending order. They are inserted in that order, so the cached
-        list only needs to be extended."""
+        """Return the revision keys of the buffered records in ascending order. The list is
+        cached."""
         known = self._sorted_keys
         if len(known) < len(self.records):
             known.extend(islice(self.records, len(known), None))

@@ -1,8 +1,7 @@
-"""A snapshot file: the image, followed by its SHA-256 (spec/bbolt.md F17).
+"""Opens snapshot files and verifies their checksum (spec/bbolt.md F17).
 
-An image is made of pages, so a size of 32 modulo 512 means that the file has a digest. A file
-copied from a data directory has none, and a tail of unused pages.
-"""
+A snapshot file is a bbolt database followed by its 32-byte SHA-256. A database file copied from a
+data directory has no checksum. The file has a checksum if its size modulo 512 is 32."""
 
 from __future__ import annotations
 
@@ -71,8 +70,8 @@ def open_snapshot_file(path: str) -> Iterator[SnapshotFile]:
 
 
 def _lock_shared(path: str, descriptor: int) -> None:
-    """Take a shared lock, or raise ImageError if a running etcd has locked the file. Reading it
-    then would return inconsistent pages."""
+    """Take a shared lock on a database file. Raise ImageError if a running etcd has locked the
+    file, because its pages could change while they are read."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:

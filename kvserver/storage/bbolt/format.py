@@ -27,11 +27,13 @@ META: Final = 0x04
 HEADER: Final = Struct("<QHHI")
 """A page header: id, flags, count, overflow (F2)."""
 BRANCH_ELEMENT: Final = Struct("<IIQ")
-"""An element of a branch page: pos, ksize, child (F8)."""
+"""The layout of an element of a bbolt branch page: key offset, key size, child page (F8)."""
 LEAF_ELEMENT: Final = Struct("<IIII")
-"""An element of a leaf page: flags, pos, ksize, vsize. pos is relative to the element (F9)."""
+"""The layout of an element of a bbolt leaf page: flags, the key's offset from the element, key
+size, value size (F9)."""
 BUCKET: Final = Struct("<QQ")
-"""A bucket header: root, sequence. If root is 0, an inline page follows (F10)."""
+"""The layout of a bbolt bucket header: root page number and sequence. If the root is 0, the
+bucket's only page follows the header (F10)."""
 META_BODY: Final = Struct("<IIIIQQQQQ")
 """The body of a meta page: magic, version, page size, flags, root, sequence, freelist, high water,
 txid (F4)."""
@@ -51,15 +53,16 @@ FIRST_TREE_PAGE: Final = 2
 ELEMENTS_MAX: Final = 0xFFFE
 KEY_BYTES_MAX: Final = 32768
 SNAPSHOT_TXIDS: Final = (2, 1)
-"""The transaction IDs of a snapshot's two meta pages. Page 0 has the newer one (F6)."""
+"""The transaction IDs that are written into a snapshot's two meta pages. Page 0 gets the higher ID
+(F6)."""
 
 
 class ImageError(KeydeckError):
-    """A bbolt database or snapshot file is invalid. The message says where."""
+    """A bbolt database or snapshot file is invalid. The message names the invalid part."""
 
 
 class Meta(NamedTuple):
-    """The content of one of the two meta pages."""
+    """The content of a bbolt meta page. A bbolt file starts with two such pages."""
 
     page_bytes: int
     root: int

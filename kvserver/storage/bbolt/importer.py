@@ -1,4 +1,4 @@
-"""Imports the records of an image into the backend of a new member (spec/bbolt.md §3.2).
+"""Copies a snapshot's bbolt database into the backend of a new member (spec/bbolt.md §3.2).
 
 Tables are copied byte for byte, except for data of the old cluster (members, applied index, term,
 configuration) and the storage version, which follows the cluster version. Records that would later
@@ -52,9 +52,8 @@ PASSED_META = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
 
 
 class Bump(NamedTuple):
-    """A revision bump: raises the revision by `revisions`, and marks all earlier ones as compacted
-    (R5). Clients that have seen newer revisions than the backup contains then get a compaction
-    error and read again."""
+    """A request to raise the revision of a restored store by `revisions`, and to mark all earlier
+    revisions as compacted (R5). This makes clients discard data that is newer than the backup."""
 
     revisions: int
 
@@ -108,7 +107,8 @@ class Importer:
             self.flush()
 
     def record_slices(self, slices: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
-        """Import the key bucket's records. Yield after each list, so that the caller can flush."""
+        """Import the MVCC records in `slices`, one list at a time. Yield after each list, so that
+        the caller can flush."""
         append = self._backend.append
         parse = kv_pb2.KeyValue.FromString
         revision = b""
@@ -181,8 +181,8 @@ def _check_row(table: str, key: bytes, value: bytes) -> None:
 
 
 def _is_valid_version(version: bytes) -> bool:
-    """Whether this is a valid cluster version. Raises ImageError for a version above this
-    program's, because its data may have an unknown meaning (spec/bbolt.md §3.3)."""
+    """Whether `version` is a valid cluster version. Raises ImageError if it is newer than this
+    server's version (spec/bbolt.md §3.3)."""
     try:
         numbers = tuple(int(part) for part in version.decode().split("."))
     except ValueError:

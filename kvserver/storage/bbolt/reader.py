@@ -1,4 +1,4 @@
-"""Reads an image page by page and checks everything (spec/bbolt.md §2.1).
+"""Reads a bbolt database page by page, and validates every page (spec/bbolt.md §2.1).
 
 A snapshot may come from an untrusted source, so every number is checked before it is used, and
 every error is an `ImageError` that names the page. Pages are read with `pread`: truncating a mapped
@@ -141,8 +141,8 @@ class Image:
         return page, flags, count, overflow + 1
 
     def check(self) -> None:
-        """Read everything. Raises ImageError unless every page is valid and used exactly once
-        (F15)."""
+        """Read the whole database. Raises ImageError if a page is invalid, or isn't used exactly
+        once (F15)."""
         used = PageMap(self.meta.high_water)
         for bucket in self.buckets(used):
             bucket.check(used)

@@ -54,11 +54,12 @@ class NewCluster:
 
     name: str
     peer_urls: Mapping[str, tuple[str, ...]]
-    """The peer URLs by member name, including `name`."""
+    """The peer URLs of each member by member name, including the member that is being restored."""
     token: str
 
     def members(self) -> list[Member]:
-        """Return the members sorted by ID, which is the order of their conf changes (R4)."""
+        """Return the new cluster's members sorted by ID. They are added to the raft log in this
+        order (R4)."""
         found = [Member(member_id(u, self.token), u, n) for n, u in self.peer_urls.items()]
         return sorted(found, key=lambda member: member.id)
 
@@ -174,7 +175,8 @@ def _fill_backend(
 def _create_wal(
     fs: FileSystem, layout: DataDir, cluster: NewCluster, snapshot: RaftSnapshot, segment_bytes: int
 ) -> None:
-    """Create a WAL with one conf change per member, followed by the snapshot (R4)."""
+    """Create a WAL with one conf change that adds each member, followed by a record of the raft
+    snapshot (R4)."""
     members = cluster.members()
     ids = [member.id for member in members]
     metadata = WalMetadata(cluster.local_id, cluster_id(ids))

@@ -23,13 +23,13 @@ from kvserver.storage.bbolt.tables import View, bucket_slices, storage_version
 from kvserver.storage.bbolt.writer import ImageWriter
 
 TEMPORARY_PREFIX = "tmp-snapshot-"
-"""The name prefix of the temporary file, on file systems without anonymous files.
-`datadir.remove_leftovers` deletes files with this prefix."""
+"""The name prefix of a backup's temporary file, if the file system can't create unnamed files.
+Leftover files with this prefix are deleted at startup."""
 
 
 STEP_RECORDS = 250
-"""The number of records that one step copies into a snapshot. A step blocks the event loop for
-about 0.3 ms, and a put may have to wait for three or four steps."""
+"""The number of records that are copied into a backup before other requests can run. Copying them
+takes about 0.3 ms."""
 
 
 class ClosableView(View, Protocol):
@@ -42,7 +42,8 @@ class ImageBuilder:
     def __init__(self, view: ClosableView) -> None:
         self.version = storage_version(view)
         self.metas = b""
-        """The two meta pages that begin the file. They are known after the last `step`."""
+        """The two meta pages at the start of the bbolt file. They are set once the database is
+        complete."""
         self._view = view
         self._writer = ImageWriter()
         self._steps = self._build()

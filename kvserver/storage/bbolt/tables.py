@@ -1,5 +1,5 @@
-"""The content of an image: etcd's ten buckets, read from a snapshot of the backend (spec/bbolt.md
-§3.1).
+"""Provides the content of etcd's ten bbolt buckets from the backend, for writing a snapshot file
+(spec/bbolt.md §3.1).
 
 The tables have etcd's names, keys and values and are copied. Only `storageVersion` is added, which
 etcd 3.6 requires and which follows the cluster version (spec/cluster.md §6.3).
@@ -20,7 +20,7 @@ BUCKETS = tuple(sorted(TABLES))
 """The names of etcd's buckets, sorted as in a bbolt file."""
 CLUSTER_VERSION_KEY = b"clusterVersion"
 STORAGE_VERSION_FIRST = (3, 6)
-"""The first release that stores a storage version. Older releases would ignore one."""
+"""The first etcd version whose database contains a `storageVersion`."""
 
 
 class View(Protocol):

@@ -31,11 +31,11 @@ from kvserver.storage.bbolt.format import (
 )
 
 Child = tuple[bytes, int]
-"""The first key of a page and the page's number."""
+"""A reference from a branch page to a child page: the child's first key and its page number."""
 
 LEAF_PAGES_MAX = 8
-"""The maximum number of pages in a leaf node. A leaf gets more pages while much of its last page
-would be empty, which halves the size of a file with 2 kB values (B4)."""
+"""The maximum number of pages in a bbolt leaf node. Leaves of several pages waste less space when
+values are large (B4)."""
 WASTE_PARTS = 8
 """A page wastes space if more than 1/WASTE_PARTS of it is unused."""
 WRITTEN_PAGE_BYTES_MAX = 65536
@@ -140,8 +140,9 @@ class TreeWriter:
         self._leaf_bytes, self._capacity_bytes, self._last_key = used, capacity, last
 
     def _make_room(self, used: int, pair: Pair) -> tuple[int, int]:
-        """Make room for `pair` by adding pages to the leaf or by starting a new leaf. `used` is the
-        leaf's size with the pair. Return its new size and capacity."""
+        """Make room for `pair` by adding pages to the current leaf or by starting a new leaf.
+        `used` is the leaf's size in bytes including the pair. Return (size, capacity) of the leaf
+        that gets the pair."""
         page = self._pages.page_bytes
         need = ELEMENT_BYTES + len(pair[0]) + len(pair[1])
         if self._leaf and not self._may_grow(used, used - need):
@@ -183,7 +184,8 @@ class TreeWriter:
             height += 1
 
     def inline_value(self) -> bytes | None:
-        """Return the bucket encoded for storage inside its parent; None if too large (B6, F10)."""
+        """Return the bucket encoded as a value in its parent's page, as bbolt stores small buckets.
+        Return None if the bucket is too large for that (B6, F10)."""
         if self._levels or self._leaf_bytes > self._pages.page_bytes // 4:
             return None
         head = BUCKET.pack(0, 0) + HEADER.pack(0, LEAF, len(self._leaf), 0)
@@ -237,8 +239,8 @@ class ImageWriter:
         self._root.add([(self._name, value)])
 
     def finish(self) -> bytes:
-        """Finish the image. Return the meta pages, which the caller writes at the start of the
-        file."""
+        """Finish the bbolt database. Return its meta pages, which the caller writes at the start of
+        the file."""
         root = self._root.finish()
         pages = self._pages
         self.size_bytes = pages.next * pages.page_bytes
@@ -252,5 +254,5 @@ class ImageWriter:
         return self._pages.waiting_bytes
 
     def take(self) -> bytes:
-        """The pages finished since the last call."""
+        """Return the bbolt pages that were finished since the last call."""
         return self._pages.take()

@@ -1,7 +1,7 @@
-"""The hash of a member's whole backend (spec/kv.md X6): every table but raft's bookkeeping.
+"""Computes the hash of a member's database for the Hash RPC (spec/kv.md X6). Raft's own state isn't
+included.
 
-It can't be compared with that of etcd, but it is equal for Keydeck members with the same state.
-"""
+Keydeck members with the same data have the same hash. etcd members have a different hash."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ class BackendHash:
         return False
 
     def upcoming(self) -> None:
-        """Request no records to preload: the kernel already reads ahead in sequential scans."""
+        """Return None: no records need to be preloaded from disk, because the kernel reads ahead
+        during this sequential scan."""
 
     def result(self) -> int:
         return self._hash

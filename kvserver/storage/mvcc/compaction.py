@@ -1,5 +1,5 @@
-"""Compaction: the compact revision changes at once, superseded records are removed in steps
-(spec/kv.md §9).
+"""Compacts the MVCC store. The compact revision changes at once, and the old records are then
+removed in short steps (spec/kv.md §9).
 
 After `Store.compact`, reads below the revision fail, and the compaction is recorded as scheduled.
 Its job computes the hash up to that revision (X5), removes superseded records, and records the
@@ -84,7 +84,8 @@ class Compactions:
         """The Range and HashKV requests in progress, which a compaction has to wait for."""
 
     def schedule(self, revision: int, previous: int) -> CompactionJob:
-        """Queue a compaction to `revision`. `previous` is the compact revision until now."""
+        """Queue a compaction to `revision`, and return its job. `previous` is the revision of the
+        preceding compaction."""
         # Keep the hash only if the previous compaction has removed all its records (X5).
         job = CompactionJob(self, revision, previous, hashes=previous == self.finished_revision)
         failpoints.hit("compactBeforeCommitScheduledCompact")
@@ -133,7 +134,8 @@ class Step(NamedTuple):
 
 
 WAITED: Final = Step(batches=1.0)
-"""A step that only waited for reads. The pause after it is as long as after a full batch."""
+"""The result of a compaction step that removed nothing, because it had to wait for running reads.
+It is followed by the same pause as a full batch of removals."""
 
 
 class CompactionJob:
@@ -169,14 +171,15 @@ class CompactionJob:
         self._removable = _RevisionSet()
         """Revisions that are removed from the index, but not yet from the backend."""
         self._oldest = self._bound
-        """The oldest revision to remove. If no hash is needed, the backend scan starts there."""
+        """The oldest revision that this compaction removes. The scan of the backend starts there,
+        unless a hash of all records is needed."""
         step_records = min(STEP_RECORDS, max(compactions.batch_revisions, 1))
         self._scan = HashScan(
             compactions.backend, revision, previous, self._removable.excluding, step_records
         )
 
     def step(self) -> bool:
-        """Do one step. Return True when the compaction is finished."""
+        """Do the next short part of the compaction. Return True when the compaction is finished."""
         if self.is_finished:
             return True
         compactions, index = self._compactions, self._compactions.index

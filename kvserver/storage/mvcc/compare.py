@@ -1,4 +1,5 @@
-"""Evaluates the compares of a transaction (spec/kv.md §8.4) on the state before it (T9)."""
+"""Evaluates the compares of a transaction (spec/kv.md §8.4). They see the store as it was before
+the transaction (T9)."""
 
 from __future__ import annotations
 
@@ -53,8 +54,9 @@ def _number_relates(store: Store, compare: rpc_pb2.Compare, key: bytes) -> bool:
 
 
 def _numbers(store: Store, compare: rpc_pb2.Compare, key: bytes) -> tuple[int, int]:
-    """Return the two numbers to compare: the key's version, revision or lease, and the request's.
-    An unset request field counts as 0 (C2). An unknown target gives (0, 0) (C5)."""
+    """Return the two numbers that a Txn compare tests: the key's actual version, revision or lease
+    ID, and the number given in `compare`. An unset number counts as 0 (C2). An unknown compare
+    target gives (0, 0) (C5)."""
     index = store.index
     target: int = compare.target
     if target == _MOD:

@@ -11,7 +11,8 @@ from kvserver.wire.responses import prev_kvs
 
 
 class PreviousRecords:
-    """Reads the `prev_kvs` of a `LongDelete` in steps. It delays compactions until it is freed."""
+    """Reads the previous values (`prev_kvs`) for a deletion of very many keys, in short steps.
+    Compactions wait until this object is freed."""
 
     def __init__(self, store: Store, deletion: LongDelete) -> None:
         self.parts: list[bytes] = []
@@ -21,7 +22,7 @@ class PreviousRecords:
         self._open_read = store.compactions.open_reads.begin(deletion.main - 1)
 
     def upcoming(self) -> list[RevisionKey]:
-        """The records that the next step reads."""
+        """Return the revision keys of the records that the next call of `step` reads."""
         index, bound = self._store.index, bound_after(self._open_read.revision)
         first = len(self.parts) * long_delete.STEP_KEYS
         keys = self._keys[first : first + long_delete.STEP_KEYS]
@@ -34,10 +35,10 @@ class PreviousRecords:
 
 
 class DeletionHistory:
-    """Gives watchers the events of a deletion of very many keys (`LongDelete`).
+    """Provides the watch events for a deletion of very many keys (`LongDelete`).
 
-    Later compactions wait until this object is freed. The keys' previous values can only be missing
-    after a snapshot from the leader (spec/watch.md N3)."""
+    Later compactions wait until this object is freed. So the keys' previous values stay readable,
+    unless a snapshot from the leader replaces the database (spec/watch.md N3)."""
 
     def __init__(self, store: Store, deletion: LongDelete) -> None:
         self.revision = deletion.main

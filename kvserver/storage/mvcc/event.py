@@ -23,7 +23,7 @@ class Event(NamedTuple):
 
 
 def event_of(revision: RevisionKey, record: bytes) -> Event:
-    """Return the event that wrote a stored record."""
+    """Convert a stored MVCC record to a watch event."""
     main = main_of(revision)
     sub = sub_of(revision)
     if is_tombstone(revision):

@@ -13,8 +13,8 @@ from kvserver.wire.key_value import key_of
 
 
 class HashJob:
-    """Computes the store's hash at a revision, or at the current one for 0. Call `step` until it
-    returns True, then use `result` or `hash`."""
+    """Computes the HashKV checksum at a revision; revision 0 means the current one. Call `step`
+    until it returns True, then use `result` or `hash`."""
 
     __slots__ = ("_open_read", "_scan", "_store", "hash")
 

@@ -29,8 +29,8 @@ Kept = Callable[[list[Pair]], list[Pair]]
 
 
 class KVHash(NamedTuple):
-    """A hash of the records in (compact_revision, revision], and of older ones that are still
-    live."""
+    """The result of HashKV. The hash covers the records after `compact_revision` up to `revision`,
+    and the older records that compaction keeps."""
 
     hash: int
     compact_revision: int
@@ -81,8 +81,8 @@ class HashScan:
         """The records that the last step has read."""
         self._counted = SEED
         self._hash_of_all: int | None = SEED
-        """The hash over all records, including those up to the compact revision. It is the result
-        if no key is live at `revision`, and becomes None as soon as a live key is found."""
+        """A second hash, which also covers the records up to the compact revision. It is the result
+        if no key exists at the hashed revision. It is set to None once an existing key is found."""
 
     def step(self) -> bool:
         """Hash the next records. Return True when the scan is complete."""
@@ -125,8 +125,9 @@ class HashScan:
         self._counted = _crc(pairs, self._counted)
 
     def _surviving(self, pairs: list[Pair], below: int) -> list[Pair]:
-        """Drop the records that a running compaction will remove, so that all members get the same
-        hash. Only the first `below` pairs are old enough to be affected."""
+        """Return `pairs` without the records that a running compaction will remove, so that all
+        members get the same hash. `below` is the number of leading pairs that are old enough to be
+        removed."""
         if self._survives is None or not below:
             return pairs
         return self._survives(pairs[:below]) + pairs[below:]

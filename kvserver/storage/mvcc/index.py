@@ -9,8 +9,7 @@ Invariants
 Reads of the current revision use `live` only. Reads of the past look at live and dead keys and pick
 their revision. Intervals are [key, end); an end of None means that there is none.
 
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -24,13 +23,15 @@ from kvserver.storage.mvcc.long_delete import LongDelete
 from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of
 
 CHANGES_MAX: Final = 32_768
-"""The number of recent key creations and deletions that the index remembers. `count_at` undoes them
-to count the keys at a past revision."""
+"""The number of recent key creations and deletions that the key index remembers. They are used to
+count the keys at a past revision without a scan."""
 SKIPPED_KEYS: Final = 4000
-"""The number of keys that `Index.keys` skips at once if a `LongDelete` deleted them all."""
+"""The number of keys that `Index.keys` skips at a time when it passes over the keys of a large,
+unfinished deletion."""
 
 Page = tuple[list[RevisionKey], bytes | None]
-"""The revision keys of some keys in key order, and the next key to read (None at the end)."""
+"""One batch of a key range: the revision keys of its records in key order, and the key at which the
+next batch starts (None after the last batch)."""
 
 
 class Index:
@@ -42,14 +43,14 @@ class Index:
         self.live = KeyTree()
         self.dead = KeyTree()
         self.deletions: list[LongDelete] = []
-        """The large deletions whose keys aren't all removed from `live` yet, oldest first. Each
-        remaining key belongs to only one of them."""
+        """The large deletions whose keys haven't all been removed from the index yet, oldest first.
+        No key is waiting in more than one deletion."""
         self.changes: list[tuple[int, bytes, int]] = []
-        """(revision, key, 1) for each creation and (revision, key, -1) for each deletion."""
+        """The recent key creations as (revision, key, 1) and deletions as (revision, key, -1)."""
         self._deleted: list[tuple[int, list[bytes]]] = []
         """(revision, keys) of each recent `LongDelete`. These deletions aren't in `changes`."""
         self.changes_floor = 0
-        """The revision above which `changes` and `_deleted` are complete."""
+        """The index remembers all key creations and deletions after this revision."""
 
     # Writing
 
@@ -85,7 +86,8 @@ class Index:
     def add_put(
         self, key: bytes, revision: RevisionKey, create_revision: int, version: int
     ) -> None:
-        """Index a put that was read from the backend. The key's older records may be compacted."""
+        """Add a stored put to the index while the index is rebuilt. The key's earlier puts might be
+        missing because of a compaction."""
         if self.live.seek(key):
             history = self._history_at_cursor()
             key_history.add_put(history, revision, create_revision, version)
@@ -94,7 +96,8 @@ class Index:
             self._create(key, revision, create_revision, version)
 
     def add_tombstone(self, key: bytes, tombstone: RevisionKey) -> None:
-        """Move a deleted key to `dead`. The key may be unknown if its puts were compacted."""
+        """Record in the index that `key` was deleted. The index might not know the key yet, if its
+        puts were compacted."""
         if self.live.seek(key):
             history = self._history_at_cursor()
             self.live.remove()
@@ -107,7 +110,8 @@ class Index:
     def _create(
         self, key: bytes, revision: RevisionKey, create_revision: int, version: int
     ) -> None:
-        """Insert a new key into `live`, at the position that the preceding `seek` found."""
+        """Insert a new key into the tree of existing keys. The caller must have called `seek` for
+        this key."""
         history = self._take_dead(key)
         if history is not None or version != 1:
             history = history or key_history.empty()
@@ -129,8 +133,10 @@ class Index:
     def compactable(
         self, key: bytes, limit: int
     ) -> tuple[list[tuple[bytes, KeyHistory]], bytes | None]:
-        """Examine up to `limit` existing and `limit` deleted keys, starting at `key`. Return the
-        (key, history) pairs that have old revisions or a tombstone, and the next key to examine."""
+        """Find keys that a compaction might shorten, because they have old revisions or a
+        tombstone. Return their (key, history) pairs, and the key at which to continue.
+
+        The search starts at `key`, and examines up to `limit` existing and `limit` deleted keys."""
         stop = self._skip(key, None, limit)
         found = []
         for tree, kept in ((self.live, 1), (self.dead, 0)):
@@ -180,11 +186,12 @@ class Index:
         return main_of(self.live.revision()) if self._seek(key) else 0
 
     def generation(self, key: bytes) -> tuple[int, int]:
-        """The create revision and the version; both are 0 if the key isn't live."""
+        """Return the key's create revision and version, or (0, 0) if the key doesn't exist."""
         return key_history.generation(self._history_at_cursor()) if self._seek(key) else (0, 0)
 
     def find(self, key: bytes, bound: bytes) -> RevisionKey | None:
-        """Return the key's newest put before `bound`, a revision key from `bound_after`."""
+        """Return the revision key of the last put of `key` before the revision key `bound`. Return
+        None if the key didn't exist then."""
         if self._seek(key):
             newest = self.live.revision()
             return newest if newest < bound else _find(self.live.history(), bound)
@@ -215,8 +222,9 @@ class Index:
         return keys
 
     def page(self, key: bytes, end: bytes | None, limit: int) -> Page:
-        """Return the current revisions of at most `limit` keys in [key, end), and the next key to
-        read. Keys that a `LongDelete` has yet to remove are omitted, but count towards `limit`."""
+        """Return the current revision keys of at most `limit` keys in [key, end), and the key at
+        which to continue. The result can be shorter while a large deletion is unfinished, because
+        deleted keys count towards `limit`."""
         stop = self.live.skip(key, end, limit)
         following = None if stop == end else stop
         if not self.pending_count(key, stop):
@@ -228,9 +236,9 @@ class Index:
         return [revision for current_key, revision in rows if current_key not in pending], following
 
     def page_at(self, key: bytes, end: bytes | None, limit: int, bound: bytes) -> Page:
-        """Like `page`, but for the past state just before the revision key `bound`. Examines at
-        most `limit` existing and `limit` deleted keys, including keys that didn't exist in that
-        state."""
+        """Return the revision keys that the keys in [key, end) had just before the revision key
+        `bound`, and the key at which to continue. At most `limit` existing and `limit` deleted keys
+        are examined."""
         stop = self._skip(key, end, limit)
         following = None if stop == end else stop
         live, dead = self.live.revisions(key, stop), self.dead.revisions(key, stop)
@@ -259,14 +267,15 @@ class Index:
         return found
 
     def _skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
-        """Return an end that limits [key, end) to `count` existing and `count` deleted keys."""
+        """Return a range end that shortens [key, end) to at most `count` existing keys and at most
+        `count` deleted keys."""
         return self.dead.skip(key, self.live.skip(key, end, count), count)
 
     # Counting at a recent revision
 
     def count_at(self, revision: int, key: bytes, end: bytes | None) -> int | None:
-        """Return the number of keys in the interval at `revision`, by undoing the changes since
-        then. Return None if these are no longer remembered."""
+        """Return the number of keys that existed in [key, end) at `revision`. Return None if the
+        index no longer remembers all key creations and deletions since that revision."""
         if revision < self.changes_floor:
             return None
         count = self.count(key, end)

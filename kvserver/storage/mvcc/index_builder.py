@@ -1,8 +1,7 @@
-"""Rebuilds the index from the records in the backend, which takes most of the time of a start.
+"""Rebuilds the key index from the records in the backend, in one pass in revision order. This takes
+most of a member's startup time.
 
-One pass over all records in revision order. A member that serves requests meanwhile adds them a few
-at a time.
-"""
+A member that is already serving requests adds a few records at a time."""
 
 from __future__ import annotations
 
@@ -13,8 +12,8 @@ from kvserver.wire.key_value import key_of, numbers_of
 
 
 class IndexBuilder:
-    """Builds the key index and the keys' leases from records. `add` all records in revision
-    order."""
+    """Builds the key index from stored records, and collects the lease ID of each key. Pass all
+    records to `add` in revision order."""
 
     __slots__ = ("index", "leases", "newest_revision")
 

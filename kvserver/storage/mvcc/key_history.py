@@ -40,7 +40,7 @@ def empty() -> KeyHistory:
 
 
 def created_by(put: RevisionKey) -> KeyHistory:
-    """The history of a key that has been put once."""
+    """Return the history of a key whose only revision is the revision key `put`."""
     return bytearray(b"%b%b%b\0" % (put[:8], _FIRST_VERSION, put))
 
 
@@ -65,7 +65,8 @@ def add_tombstone(history: KeyHistory, tombstone: RevisionKey) -> None:
 
 
 def find(history: KeyHistory, bound: bytes) -> RevisionKey | None:
-    """Return the key's newest put before the revision key `bound`; None if absent or deleted."""
+    """Return the revision key of the last put in `history` before the revision key `bound`. Return
+    None if the key didn't exist then."""
     count = _count_below(history, bound)
     if not count:
         return None
@@ -86,7 +87,8 @@ def removable(history: KeyHistory, revision: int, bound: bytes) -> int:
 
 
 def revisions(history: KeyHistory, first: int, last: int) -> list[RevisionKey]:
-    """The revisions at the positions [first, last); the oldest is at 0."""
+    """Return the revision keys at the positions [first, last) of a key's history. Position 0 is the
+    oldest revision."""
     return [_revision_at(history, position) for position in range(first, last)]
 
 

@@ -1,10 +1,9 @@
-"""Keys in ascending order, each with its newest revision and its history: a B+ tree of two levels.
+"""A two-level B+ tree that maps keys, in ascending order, to their newest revision and history.
 
-A dictionary next to a sorted list takes half as much memory again, needs a look-up for each key of
-a range, and blocks the event loop whenever it grows. Here a change touches one or two leaves.
+A dictionary plus a sorted list would need 50 % more memory, and would block the event loop whenever
+it is resized. A change to the tree touches only one or two leaves.
 
-Intervals are [key, end); an end of None means that there is none.
-"""
+Intervals are [key, end). An end of None means no upper bound."""
 
 from __future__ import annotations
 
@@ -24,8 +23,8 @@ _write_revision: Final = Struct(f"{PUT_LENGTH}s").pack_into
 
 @final
 class _Leaf:
-    """A leaf with three columns: keys, revision keys and histories. The revision keys are joined,
-    so each takes 17 bytes instead of 72."""
+    """A leaf of the key tree, with its keys, their revision keys and their histories. The revision
+    keys are concatenated to save memory."""
 
     __slots__ = ("histories", "keys", "revisions")
 
@@ -43,11 +42,10 @@ class _Leaf:
 
 @final
 class KeyTree:
-    """An ordered map from keys to their newest revision and history. Owner: the event loop.
+    """An ordered map from keys to their newest revision and history. Used only on the event loop.
 
-    Single keys are read and changed at a cursor, which `seek` sets. It is valid until a key is
-    inserted or removed.
-    """
+    To read or change one key, first move the tree's cursor to it with `seek`. Inserting or removing
+    a key invalidates the cursor."""
 
     __slots__ = ("_leaf", "_leaves", "_number", "_position", "_separators", "_sizes", "size")
 
@@ -131,7 +129,8 @@ class KeyTree:
         return number, bisect_left(self._leaves[number].keys, key)
 
     def _rebalance(self, number: int, count: int, leaf: _Leaf) -> None:
-        """Replace `count` leaves, starting at position `number`, with `leaf`, split if too long."""
+        """Replace `count` leaves, starting at position `number`, with `leaf`. Split `leaf` if it
+        has too many keys."""
         size = len(leaf.keys)
         leaves = [leaf]
         if size > LEAF_KEYS_MAX:
@@ -146,7 +145,7 @@ class KeyTree:
     # Intervals
 
     def count(self, key: bytes, end: bytes | None) -> int:
-        """The number of keys in the interval. Takes about 50 µs for a million."""
+        """Return the number of keys in [key, end). Counting a million keys takes about 50 µs."""
         first, before = self._locate(key)
         if end is None:
             return sum(self._sizes[first:]) - before
@@ -154,7 +153,8 @@ class KeyTree:
         return sum(self._sizes[first:last]) - before + within
 
     def skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
-        """The key that follows the first `count` keys of the interval; `end` if there is none."""
+        """Return the key that follows the first `count` keys in [key, end), or `end` if there is no
+        such key."""
         first, position = self._locate(key)
         position += count
         for number in range(first, len(self._sizes)):

@@ -1,10 +1,10 @@
-"""A deletion of very many keys: it takes effect at once, and the index is updated afterwards.
+"""Deletes very many keys without blocking the event loop. The deletion takes effect at once, but
+the key index is updated later.
 
 The store moves to the new revision and the backend gets all tombstones, so flushes, snapshots and
-restarts see a complete deletion. A key is *pending* until it has been removed from the index and
-from its lease. This happens in steps between other requests, or as soon as a request names the key.
-Reads of intervals leave pending keys out (index.py). No response depends on how many are left.
-"""
+restarts see a complete deletion. A deleted key is *pending* until it has been removed from the
+index and from its lease. Pending keys are removed in short steps, or as soon as a request names
+them. Range reads skip pending keys (index.py), so clients never see them."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]
 
 
 class Tombstones(Sequence[Pair]):
-    """The records of a deletion, created when they are read. Creating or freeing a list of them all
-    would block the event loop."""
+    """A lazy sequence of the tombstone records of a large deletion. Each record is created when it
+    is read, because building them all at once would block the event loop."""
 
     def __init__(self, keys: list[bytes], main: int) -> None:
         self._keys = keys
@@ -97,7 +97,8 @@ class LongDelete:
         return self._is_pending[self._span(key, end)].count(True)
 
     def without_pending(self, keys: list[bytes]) -> list[bytes]:
-        """Return the sorted `keys` without those that this deletion has yet to remove."""
+        """Filter the sorted list `keys`: drop the keys that this deletion has deleted but not yet
+        removed from the key index."""
         if not keys or not self.pending_count(keys[0], keys[-1] + b"\0"):
             return keys
         deleted, position = self.keys, self._first

@@ -1,4 +1,4 @@
-"""Reads in progress at past revisions. A compaction waits for them."""
+"""Tracks the running reads of past revisions, so that a compaction can wait for them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ class OpenRead:
 
 
 class OpenReads:
-    """Tracks the reads that compactions must wait for. A read ends when its marker is freed."""
+    """Tracks the reads that compactions must wait for. A read counts as running until its
+    `OpenRead` object is freed."""
 
     __slots__ = ("_reads",)
 

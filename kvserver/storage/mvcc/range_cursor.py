@@ -55,7 +55,7 @@ class RangeCursor:
         return True
 
     def upcoming(self) -> list[RevisionKey]:
-        """Records that the next step reads from the disk."""
+        """Return the revision keys of the records to preload from disk before the next `step`."""
         return self._answer.upcoming
 
     @property
@@ -63,7 +63,8 @@ class RangeCursor:
         return self._answer.kv_count
 
     def result(self) -> Result:
-        """Run the remaining steps. Returns the revision for the header (H2) and the body."""
+        """Finish the Range. Return the revision for the response header (H2), and the encoded
+        response without its header."""
         while not self.step():
             pass
         return self._header_revision, b"".join(self._parts(b""))

@@ -9,7 +9,8 @@ from kvserver.storage.mvcc.revision import RevisionKey, main_of
 from kvserver.wire.key_value import create_revision_of
 
 NEWEST: Final = -1
-"""The revision of a query for the current state, including changes of the running transaction."""
+"""A special revision number that makes a query read the current state, including the changes of the
+running transaction."""
 
 _NONE: Final = rpc_pb2.RangeRequest.NONE
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
@@ -33,7 +34,7 @@ def has_filters(request: rpc_pb2.RangeRequest) -> bool:
 
 
 class RangeQuery:
-    """A parsed Range request, for a revision that can be read."""
+    """A parsed Range request whose revision is known to be neither compacted nor in the future."""
 
     __slots__ = (
         "count_only",

@@ -1,9 +1,8 @@
-"""The steps of a Range.
+"""Generators that execute a Range request in small pieces.
 
-The order is: collect in key order, filter, sort, truncate, encode (spec/kv.md R9). Every generator
-yields the cost of each slice of work, roughly in microseconds; the cursor adds them up and decides
-when to pause.
-"""
+A Range collects keys in key order, then filters, sorts, truncates and encodes them (spec/kv.md R9).
+After each piece of work, a generator yields its estimated duration in microseconds. `RangeCursor`
+adds up the durations to decide when to let other requests run."""
 
 from __future__ import annotations
 
@@ -29,14 +28,15 @@ from kvserver.wire.responses import range_kvs_parts
 PAGE_KEYS: Final = 2000
 """The maximum number of keys that a Range reads from the key index at a time."""
 PAGE_KEYS_MIN: Final = 200
-"""The minimum number of keys read from the index at a time; some may not match the query."""
+"""The minimum number of keys that a Range reads from the key index at a time."""
 FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
 """The approximate total size of the records that a Range reads from the backend at a time."""
 FETCH_COST_MIN: Final = 250
 """The minimum estimated time, in microseconds, of one read of records from the backend."""
 UNJOINED_PARTS_MAX: Final = 1200
-"""A response with more byte strings than this joins them, which makes sending faster."""
+"""If a Range response consists of more byte strings than this, they are concatenated to make
+sending faster."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _MOD: Final = rpc_pb2.RangeRequest.MOD
@@ -62,12 +62,12 @@ class Answer:
         self.parts: list[bytes] = []
         """The encoded `kvs` field of the RangeResponse, as a list of byte strings."""
         self.kv_count = 0
-        """Records in `parts`."""
+        """The number of key-value pairs that are encoded in the response so far."""
         self.final_parts = 0
-        """The number of leading items of `parts` that are excluded from further joining."""
+        """The number of byte strings at the start of `parts` that won't be concatenated again."""
         self.more = False
         self.upcoming: list[RevisionKey] = []
-        """Records that are read next, if their pages may have to come from the disk."""
+        """The revision keys of the records to preload from disk before the Range continues."""
 
 
 def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
@@ -96,7 +96,7 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
 
 
 def count(store: Store, query: RangeQuery) -> int:
-    """Return the number of keys in the query's interval (R4), without yielding."""
+    """Return the number of keys in the query's key range (R4), computed in one call."""
     answer = Answer()
     for _ in _count(store, query, answer):
         pass
@@ -106,7 +106,8 @@ def count(store: Store, query: RangeQuery) -> int:
 def _collect(
     store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
-    """Set `answer.count`, and append the revision keys that the Range needs to `revisions`."""
+    """Count the keys in the query's range into `answer.count`. Append the revision keys of the
+    records that the query needs to `revisions`."""
     index = store.index
     key, end = query.key, query.end
     if query.count_only or not query.reads_newest(store.revision) or index.pending_count(key, end):
@@ -130,7 +131,8 @@ def _collect(
 def _walk(
     store: Store, query: RangeQuery, key: bytes, revisions: list[RevisionKey]
 ) -> Iterator[int]:
-    """Append to `revisions` the revision keys from `key` on, until the query has enough."""
+    """Read the key index from `key` on, and append each key's revision key to `revisions`. Stop
+    when the query has all the keys it needs."""
     following: bytes | None = key
     keys_needed = query.keys_needed
     while following is not None and (keys_needed is None or len(revisions) < keys_needed):
@@ -145,15 +147,16 @@ def _walk(
 
 
 def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
-    """Return the revision keys of about `limit` keys from `key` on, and the next key to read."""
+    """Read about `limit` keys of the query's range from the key index, starting at `key`. Return
+    their revision keys, and the key at which to continue."""
     if query.reads_newest(store.revision):
         return store.index.page(key, query.end, limit)
     return store.index.page_at(key, query.end, limit, bound_after(query.revision))
 
 
 def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
-    """Set `answer.count` to the number of keys in the query's range (R4). Only a revision that is
-    too old for `Index.count_at` needs a scan of the keys."""
+    """Set `answer.count` to the number of keys in the query's range (R4). The keys are only scanned
+    if the query reads a very old revision."""
     index = store.index
     if query.reads_newest(store.revision):
         answer.count = index.count(query.key, query.end)
@@ -190,7 +193,8 @@ def _fetch(store: Store, revisions: list[RevisionKey], answer: Answer) -> Iterat
 def _encode_by_record(
     store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
-    """Filter, sort and encode records, for queries that need fields of the record."""
+    """Read the records for `revisions`, then filter, sort and encode them into `answer`. Used when
+    a filter or the sort order depends on the records' content."""
     filters = query.filters
     records: list[bytes] = []
     for piece in _fetch(store, revisions, answer):

@@ -1,4 +1,4 @@
-"""RangeStream: one Range in chunks (spec/kv.md §14).
+"""Implements the RangeStream RPC, which returns the result of a Range in chunks (spec/kv.md §14).
 
 All chunks read the revision pinned at the first one. Because the client may be slow, a compaction
 doesn't wait for the stream: if its revision is compacted, the stream ends with the error for
@@ -28,7 +28,8 @@ from kvserver.wire.responses import range_kvs_parts, range_stream_response, rang
 
 FIRST_CHUNK_KEYS: Final = 10
 CHUNK_KEYS_MAX: Final = 4096
-"""The maximum number of keys in one response, so that it blocks the event loop briefly."""
+"""The maximum number of keys in one RangeStream response. It limits how long building a response
+blocks the event loop."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE

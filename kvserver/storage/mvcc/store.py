@@ -1,11 +1,10 @@
-"""The store: applies writes to the index and the backend, and reads single keys.
+"""The MVCC store, which applies writes to the key index and the backend, and reads single keys.
 
-Owner: the loop. A write changes memory only: the index, and the backend's active buffer, which the
-flush thread brings to disk together with the consistent index. It either raises a `RequestError`
-before its first change or succeeds (spec/kv.md §4 step 9).
+The store is used only on the event loop. A write only changes memory; the flush thread saves the
+changes later. A write either succeeds, or raises a `RequestError` before it changes anything
+(spec/kv.md §4 step 9).
 
-Results are `(revision for the header, response body without its header)`.
-"""
+Results are `(revision for the header, response body without its header)`."""
 
 from __future__ import annotations
 
@@ -45,7 +44,7 @@ FIRST_REVISION: Final = 1
 
 
 class LeaseBinder(Protocol):
-    """The part of the lessor that the store uses."""
+    """The methods of the lease manager (`Lessor`) that the MVCC store calls."""
 
     def exists(self, lease_id: int) -> bool: ...
 
@@ -63,7 +62,7 @@ class Counters:
         self.ranges = 0
         self.puts = 0
         self.put_bytes = 0
-        """The size of the encoded records."""
+        """The total size of the encoded records that puts have written."""
         self.deletes = 0
         self.txns = 0
 
@@ -78,7 +77,8 @@ class Store:
         self.counters = Counters()
         self.index = Index()
         self.leases: dict[bytes, int] = {}
-        """The lease ID by key. Includes deleted keys that a `LongDelete` has yet to remove."""
+        """Maps each key that has a lease to its lease ID. Keys of a large deletion remain in this
+        map until they are removed from the key index."""
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
         self.compactions = Compactions(backend, self.index)
@@ -111,22 +111,24 @@ class Store:
         return self.index.count(b"", None)
 
     def take_events(self) -> Sequence[Event]:
-        """Remove and return the watch events since the last call. Call this after each applied
-        request. If the result is empty, also call `take_long_delete`."""
+        """Return the watch events since the last call, and forget them. Call this after each
+        applied request. If there are no events, check for a large deletion with
+        `take_long_delete`."""
         events = self._events
         if events:
             self._events = []
         return events
 
     def take_long_delete(self) -> LongDelete | None:
-        """Remove and return the last request's deletion of very many keys, if any. Such a deletion
-        produces no events or `prev_kvs`; `DeletionHistory` and `PreviousRecords` read them
-        later."""
+        """If the last request deleted very many keys, return that deletion once; otherwise return
+        None. The watch events and `prev_kvs` of such a deletion must be read separately
+        (deletion_history.py)."""
         deletion, self._long_delete = self._long_delete, None
         return deletion
 
     def still_attached(self, keys: list[bytes]) -> list[bytes]:
-        """Filter a lease's `keys`, dropping deleted keys that aren't detached from it yet."""
+        """Return a lease's `keys` without those that an unfinished large deletion has already
+        deleted."""
         for deletion in self.index.deletions:
             if not deletion.is_revoke:  # or its keys belong to no existing lease
                 keys = deletion.without_pending(keys)
@@ -199,8 +201,8 @@ class Store:
     # Shared by requests and the operations of transactions
 
     def check_put_against_state(self, request: rpc_pb2.PutRequest) -> None:
-        """Raise an error if the put's lease doesn't exist. Then raise one if the put keeps the
-        value or lease of a key that doesn't exist (P2 to P4)."""
+        """Raise an error if the put names a lease that doesn't exist, or if it sets `ignore_value`
+        or `ignore_lease` for a key that doesn't exist (P2 to P4). The lease is checked first."""
         lease = request.lease
         if lease and not self.lessor.exists(lease):
             raise LeaseNotFound
@@ -321,12 +323,13 @@ class Store:
         return self.leases.get(key, 0) if self.index.is_live(key) else 0
 
     def kv_at(self, key: bytes, revision: int) -> bytes | None:
-        """The record of a key as of an uncompacted revision."""
+        """Return the encoded KeyValue that `key` had at `revision`, or None if the key didn't
+        exist. The revision must not be compacted."""
         found = self.index.find(key, bound_after(revision))
         return None if found is None else self.record(found)
 
     def record(self, revision: RevisionKey) -> bytes:
-        """Return the record for a revision that is in the index, and so must exist."""
+        """Return the stored record for a revision key that was taken from the key index."""
         record = self.backend.get(revision)
         if record is None:
             raise FatalError(
@@ -336,8 +339,8 @@ class Store:
         return record
 
     def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
-        """At most `limit` stored events, from the change (main, sub) to the end of `last_revision`,
-        in the order in which they happened (spec/watch.md V3)."""
+        """Return up to `limit` past watch events, oldest first (spec/watch.md V3). They start at
+        revision `main` and sub revision `sub`, and end with `last_revision`."""
         pairs = self.backend.scan(revision_key(main, sub), bound_after(last_revision), limit)
         return [event_of(revision, record) for revision, record in pairs]
 

@@ -1,10 +1,8 @@
-"""Runs transactions: choose a branch, check all its operations, then execute them (spec/kv.md
-§8.3).
+"""Runs Txn requests against the MVCC store (spec/kv.md §8.3).
 
-Three passes, so that a transaction fails before its first change or not at all: every compare of
-the chosen path against the state before (T9), every check of the chosen path in op order (T10),
-then the ops in list order at one revision (T11).
-"""
+A transaction runs in three passes, so that it can only fail before its first change. The first pass
+evaluates the compares and chooses the branches (T9). The second checks the chosen operations (T10).
+The third executes them in order, at one revision (T11)."""
 
 from __future__ import annotations
 
@@ -34,13 +32,14 @@ TXN: Final = "request_txn"
 END: Final = "end"
 
 Path = list[tuple[str, Any]]
-"""The (kind, operation) pairs that a Txn executes, in order. Each nested or outer Txn is enclosed
-by `(TXN, succeeded)` and `(END, None)`. The list is flat, because deep nesting would exceed
+"""The operations that a Txn executes, as a flat list of (kind, operation) pairs. `(TXN, succeeded)`
+marks the start of a Txn or nested Txn, and `(END, None)` its end. A nested structure could exceed
 Python's recursion limit."""
 
 
 def run_txn(store: Store, request: rpc_pb2.TxnRequest | PlainTxn) -> Result:
-    """Run a transaction. The store's revision moves only if something changes (M8)."""
+    """Run a transaction. The store's revision only increases if the transaction changes a key
+    (M8)."""
     store.counters.txns += 1
     if isinstance(request, PlainTxn):
         body = _run_plain(store, request)
@@ -90,8 +89,8 @@ def _choose(store: Store, request: rpc_pb2.TxnRequest) -> Path:
 
 
 def _check(store: Store, path: Path) -> None:
-    """Check the chosen operations against the state, and raise the first error in their order
-    (T10)."""
+    """Check the operations that a Txn will execute against the store's contents. Raise the error of
+    the first operation that would fail (T10)."""
     for kind, request in path:
         if kind == PUT:
             store.check_put_against_state(request)

@@ -1,7 +1,6 @@
-"""Checks of requests before they are proposed or read (spec/kv.md P1, K5, R1, §8.1).
+"""Validates KV requests before they are proposed or executed (spec/kv.md P1, K5, R1, §8.1).
 
-They don't depend on the store, so all members and all branches get the same result (T5).
-"""
+The checks don't depend on the store's contents. Both branches of a Txn are checked (T5)."""
 
 from __future__ import annotations
 
@@ -32,8 +31,8 @@ _VALUE: Final = rpc_pb2.RangeRequest.VALUE
 _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
 
 NESTED_OPS_FACTOR: Final = 16
-"""A Txn with all its nested Txns may have this many times the operation limit of a single Txn. etcd
-has no such total limit, so a request could keep every member busy for seconds."""
+"""Limits the total number of operations in a Txn and its nested Txns to this multiple of
+`--max-txn-ops`. Without the limit, one request could keep every member busy for seconds."""
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
@@ -87,15 +86,16 @@ def txn_is_serializable(request: rpc_pb2.TxnRequest) -> bool:
 
 
 class _LevelCheck:
-    """Validates the operations, and their number, in a Txn and its nested Txns. `changes` counts
-    the writes, because the duplicate-key check is only needed for two or more."""
+    """Validates the operations in a Txn and its nested Txns, and checks that there aren't too many.
+    It also counts the writes in `changes`."""
 
     def __init__(self, ops_max: int) -> None:
         self.changes = 0
         self.is_nested = False
         self._ops_left = ops_max
         self._deleted_from: list[bytes] = []
-        """The start keys of the deletes without an upper bound that may precede this operation."""
+        """The start keys of the Txn's open-ended deletes that could run before the operation being
+        checked."""
 
     def level(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
         compares, success, failure = request.compare, request.success, request.failure
@@ -116,9 +116,11 @@ class _LevelCheck:
         self._deleted_from += on_success
 
     def _put(self, put: rpc_pb2.PutRequest) -> None:
-        """Validate a put. Raise `KeyNotFound` if it keeps the value or lease of a key that an
-        unbounded delete in the same Txn may have removed. The duplicate-key check (T4) misses this
-        case, and it would crash etcd members."""
+        """Validate a put in a Txn.
+
+        Raises `KeyNotFound` if the put sets `ignore_value` or `ignore_lease`, and an earlier
+        open-ended delete in the Txn could remove its key. Such a Txn passes the duplicate-key check
+        (T4), but would crash etcd members."""
         check_put(put)
         deleted = self._deleted_from
         if deleted and (put.ignore_value or put.ignore_lease) and put.key >= min(deleted):
@@ -146,7 +148,7 @@ class _LevelCheck:
 
 
 class _DeletedKeys:
-    """The union of intervals [first, end), kept as disjoint ones in order."""
+    """The key ranges that a Txn deletes, stored as sorted, disjoint intervals [first, end)."""
 
     def __init__(self) -> None:
         self._firsts: list[bytes] = []
@@ -201,7 +203,8 @@ def _changes(ops: Ops) -> tuple[set[bytes], _DeletedKeys]:
 
 
 def _deleted_by(request: rpc_pb2.DeleteRangeRequest) -> Interval:
-    """Return the key range of a delete for the duplicate-key check; empty if unbounded (T4)."""
+    """Return the key range that a delete covers, for finding keys that a Txn changes twice. A
+    delete without an upper bound counts as an empty range (T4)."""
     key = request.key
     return key, request.range_end or key + b"\0"
 

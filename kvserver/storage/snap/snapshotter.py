@@ -1,4 +1,4 @@
-"""One directory of snapshot files: save, list, load, purge."""
+"""Saves, lists, loads and deletes the raft snapshot files of a member."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def decode_file(content: bytes) -> Snapshot:
 
 
 class Snapshotter:
-    """Manages the snapshot files of a directory. Owner: the thread that saves a snapshot."""
+    """Manages the snapshot files of a directory. Used only by the thread that saves a snapshot."""
 
     def __init__(self, fs: FileSystem, directory: str, log: Logger = NULL_LOGGER) -> None:
         self._fs = fs

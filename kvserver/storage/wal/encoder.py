@@ -1,9 +1,8 @@
-"""Encodes WAL records on the event loop, and decides where they go and when a segment ends.
+"""Encodes WAL records on the event loop, and decides their file offsets and when to start a new
+segment.
 
-The encoder owns the offsets, the CRC chain and the decision to cut; it never touches a file. Each
-call makes one `AppendBatch`, and batches are written in the order they were made. So a new batch
-may be made while earlier ones still wait for the disk.
-"""
+The encoder never touches a file. Each call returns one `AppendBatch`, and batches must be written
+in that order. A batch can be encoded while earlier ones still wait for the disk."""
 
 from __future__ import annotations
 
@@ -29,7 +28,8 @@ class Cut:
 
 
 class AppendBatch(NamedTuple):
-    """Bytes to write at an offset of the current segment, optionally followed by a `Cut`."""
+    """Bytes to write at an offset of the current WAL segment. The batch can also say that a new
+    segment starts afterwards (`Cut`)."""
 
     data: bytes
     offset: int
@@ -39,7 +39,7 @@ class AppendBatch(NamedTuple):
 
 
 class Position(NamedTuple):
-    """The state that a new encoder needs to continue a log."""
+    """The state at the end of an existing WAL, which an encoder needs to append to it."""
 
     sequence: int
     offset: int
@@ -50,7 +50,7 @@ class Position(NamedTuple):
 
 
 class WalEncoder:
-    """Turns entries, hard states and snapshot records into batches. Owner: the event loop."""
+    """Turns entries, hard states and snapshot records into batches. Used only on the event loop."""
 
     def __init__(self, position: Position, segment_bytes: int) -> None:
         self._sequence = position.sequence
@@ -83,8 +83,8 @@ class WalEncoder:
         return AppendBatch(data, offset, True, self._cut())
 
     def encode_snapshot(self, index: int, term: int, conf_state: ConfState | None) -> AppendBatch:
-        """Encode the record of a snapshot whose file is durable. The batch is always synced and
-        never starts a new segment."""
+        """Encode the WAL record for a raft snapshot whose file is already on disk. The returned
+        batch requires a sync, and never starts a new segment."""
         record = encode_snapshot_record(SnapshotRecord(index, term, conf_state))
         frame, self._crc = encode_record(RecordType.SNAPSHOT, record, self._crc)
         self._last_index = max(self._last_index, index)

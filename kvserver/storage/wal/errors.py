@@ -1,4 +1,5 @@
-"""Errors of the WAL. All are fatal and say what to do."""
+"""The errors of the WAL. Each one stops the member, and its message tells the operator what to
+do."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ class WalError(FatalError):
 
 
 class WalFileNotFound(WalError):
-    """No segment begins at or below the wanted index, or a segment is missing in between."""
+    """A WAL segment that is needed to read the log from the requested index is missing."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(f"wal: file not found: {detail}. {RECOVERY_ADVICE}")
@@ -45,7 +46,7 @@ class WalCorrupt(WalError):
 
 
 class SnapshotNotFound(WalError):
-    """The log has no record of the snapshot it was opened at."""
+    """The WAL has no record of the raft snapshot from which it should be read."""
 
 
 class SnapshotMismatch(WalError):
@@ -63,4 +64,4 @@ class WalTorn(WalError):
 
 
 class WalWriteFailed(WalError):
-    """A write or sync failed. Nothing may be written after it."""
+    """Writing or syncing the WAL failed. The WAL must not be written again."""

@@ -1,8 +1,8 @@
-"""Converts raft's values to and from raftpb and walpb (spec/raft-wire.md §1, §7).
+"""Converts raft's values to and from the protobuf messages in WAL records (spec/raft-wire.md §1,
+§7).
 
-Written as etcd up to 3.6 does, including zeros, because all releases and tools can read that.
-Entries are written by `wire/wal_frame.py`.
-"""
+Fields are written even if they are zero, as etcd up to 3.6 does, because all releases and tools can
+read that. Raft entries are encoded by `wire/wal_frame.py`."""
 
 from __future__ import annotations
 

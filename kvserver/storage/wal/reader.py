@@ -1,4 +1,4 @@
-"""Reads the log: frames, the CRC chain, and the resulting entries and state.
+"""Parses WAL segments, verifies their CRCs, and returns the raft entries and state in them.
 
 `SegmentReader` turns one segment's bytes into records and classifies damage (spec/storage.md §2.5):
 *torn* is what a crash can leave at the end of the last segment, anything else is corruption.
@@ -107,9 +107,8 @@ class SegmentReader:
         return WalCorrupt(reason, self.path, self.offset)
 
     def _has_lost_sector(self, start: int, end: int) -> bool:
-        """Whether a crash kept one disk sector of the record at [start, end) from being written.
-
-        Such a sector has only zeroes in the record's part, and after the record's end."""
+        """Whether the record at the offsets [start, end) has a disk sector that was never written
+        because of a crash. Such a sector is recognised by its zero bytes."""
         while start < end:
             border = (start // SECTOR_BYTES + 1) * SECTOR_BYTES
             if not self._image[start:border].strip(b"\0"):
@@ -120,7 +119,7 @@ class SegmentReader:
 
 @dataclass(slots=True)
 class WalContents:
-    """The content of a log after a snapshot."""
+    """The data that was read from a WAL, starting after a given raft snapshot."""
 
     metadata: bytes = b""
     hard_state: HardState = field(default_factory=HardState)
@@ -129,7 +128,7 @@ class WalContents:
 
 
 class LogReader:
-    """Combines the segments, which are added in order, into `WalContents`. Can be used once."""
+    """Reads the segments of one WAL in order, and collects their records into `WalContents`."""
 
     def __init__(self, at: tuple[int, int]) -> None:
         self.contents = WalContents()

@@ -92,7 +92,8 @@ def _last_at_or_below(segments: Sequence[SegmentName], index: int) -> int | None
 
 
 def releasable(segments: Iterable[SegmentName], index: int) -> int:
-    """Number of leading segments that only have entries before `index`; never includes the last."""
+    """Return how many of the oldest segments contain only raft entries before `index`. The newest
+    segment is never counted."""
     names = list(segments)
     for position, name in enumerate(names):
         if name.first_index >= index:

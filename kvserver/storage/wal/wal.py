@@ -1,4 +1,5 @@
-"""The log as the member uses it: create, open, read once, then append.
+"""The public interface of the write-ahead log. A member creates or opens the WAL, reads it once,
+and then appends to it.
 
 The event loop calls `encode` and `encode_snapshot`; the WAL thread calls `write`, `release_to` and
 `close`. Only batches are passed between the two. `create`, `open` and `read_all` run before there
@@ -118,10 +119,10 @@ class Wal:
         return cls(fs, directory, locked, segment_bytes, log, at)
 
     def read_all(self) -> WalContents:
-        """Return everything after the snapshot that the log was opened at. A torn tail is repaired.
+        """Read the WAL from the snapshot that was passed to `open`. An incomplete last record is
+        cut off.
 
-        Raises `WalError`: corruption, a missing snapshot record, a hole in the entries.
-        """
+        Raises `WalError` if the WAL is corrupt, has no record of the snapshot, or lacks entries."""
         try:
             reader, image = self._read()
         except WalTorn as torn:
@@ -202,7 +203,8 @@ class Wal:
         self.write(self.encode_snapshot(index, term, conf_state))
 
     def release_to(self, index: int) -> int:
-        """Unlock segments that only have entries before `index`. Returns their number."""
+        """Unlock the segments that contain only raft entries before `index`, so that they can be
+        deleted. Return how many were unlocked."""
         return self._writer.release_to(index)
 
     def purge(self, keep: int) -> list[str]:

@@ -24,7 +24,8 @@ from kvserver.storage.wal.segment import NEXT_NAMES, SegmentName, create_segment
 
 
 class SegmentWriter:
-    """Holds the open, locked segments and the preallocated next one. Owner: the WAL thread."""
+    """Holds the open, locked segments and the preallocated next one. Used only by the WAL
+    thread."""
 
     def __init__(
         self,
@@ -34,7 +35,8 @@ class SegmentWriter:
         segment_bytes: int,
         log: Logger,
     ) -> None:
-        """`locked` are the open segments in order; the last one is appended to."""
+        """`locked` lists the open, locked WAL segments, oldest first. New records go into the last
+        one."""
         self._fs = fs
         self._directory = directory
         self._segments = locked
@@ -101,9 +103,8 @@ class SegmentWriter:
         self.prepare_next()
 
     def prepare_next(self) -> None:
-        """Preallocate the next segment, so that the change to it doesn't take long. If there isn't
-        enough space, the member continues, because the segment is only needed when the current one
-        is full."""
+        """Preallocate the next WAL segment, so that switching to it is fast. A full disk isn't an
+        error yet, because the segment is only needed later."""
         try:
             self._next = self._create_next()
         except OSError as error:
@@ -123,8 +124,8 @@ class SegmentWriter:
         return path, handle
 
     def release_to(self, index: int) -> int:
-        """Close segments that only have entries before `index`. Returns their number. They may then
-        be deleted (spec/storage.md §2.2)."""
+        """Close the segments that contain only raft entries before `index`, so that they can be
+        deleted (spec/storage.md §2.2). Return how many were closed."""
         count = releasable([name for name, _ in self._segments], index)
         for _, handle in self._segments[:count]:
             self._fs.close(handle)
