@@ -9,8 +9,8 @@ PROXIES = ("gateway", "grpc-proxy")
 
 
 def main() -> None:
-    """Run a member, or a proxy if the first argument names one, with compiled modules if there are
-    any (`platform/compiled.py`)."""
+    """Run a cluster member, or a proxy if the first command-line argument names a proxy. Compiled
+    versions of the modules are used if they exist (`platform/compiled.py`)."""
     use_compiled_modules()
     if sys.argv[1:2] and sys.argv[1] in PROXIES:
         from kvserver.tools.proxy.command import main as run_proxy

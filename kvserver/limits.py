@@ -19,14 +19,15 @@ SHUTDOWN_GRACE_SECONDS_MIN: Final = 0.1
 REQUEST_TIMEOUT_BASE_SECONDS: Final = 5.0
 """The request timeout is this plus two election timeouts (spec/kv.md E1)."""
 UNAPPLIED_ENTRIES_MAX: Final = 5000
-"""Committed entries that may wait for apply before proposals are refused (spec/kv.md L3)."""
+"""New proposals are rejected while more than this many committed entries wait to be applied
+(spec/kv.md L3)."""
 
 # Backend
 QUOTA_BYTES_DEFAULT: Final = 2 * 1024**3
 QUOTA_BYTES_WARN: Final = 8 * 1024**3
 BACKEND_HEADROOM_BYTES: Final = 1024**3
-"""Address space that is mapped beyond twice the quota. It costs nothing, and a full map is
-fatal."""
+"""LMDB's memory map is twice the quota plus this many bytes. Unused address space is free, whereas
+a full map would stop the member."""
 BACKEND_MAP_BYTES_MIN: Final = 16 * 1024**3
 PUT_COST_BYTES: Final = 256
 LEASE_COST_BYTES: Final = 64
@@ -35,10 +36,11 @@ FLUSH_RECORDS_MAX: Final = 10_000
 FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
 """Size of buffered changes at which a flush to LMDB starts without waiting for its interval."""
 UNFLUSHED_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Applied bytes not yet in LMDB at which new proposals wait. Bounds the memory with a slow disk, or
-during a defragmentation under heavy load."""
+"""New proposals wait while this many bytes of applied changes aren't flushed to LMDB. This bounds
+memory use when the disk is slow or a defragmentation is running."""
 FLUSH_SLICE_RECORDS: Final = 1000
-"""Records the flush thread writes per pause of the event loop (about 0.3 ms)."""
+"""The number of records that the flush thread writes while the event loop pauses once to let it
+have the GIL (about 0.3 ms)."""
 FLUSH_SLICE_REMOVALS: Final = 200
 """Compacted records that the flush thread removes per pause of the event loop (5 us each)."""
 FLUSH_SLICE_TOMBSTONES: Final = 250
@@ -48,17 +50,17 @@ FLUSH_SLICE_BYTES: Final = 1024 * 1024
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
 """Maximum time for which the event loop pauses for the flush thread."""
 COMPACTION_FLUSH_BYTES: Final = 1024 * 1024
-"""A compaction waits for a flush when it has changed pages of this size, so that the WAL's syncs
-don't wait for a large commit."""
+"""After modifying this many bytes of LMDB pages, a compaction waits for them to be flushed. A
+larger flush would delay the WAL's syncs."""
 COMPACTION_BATCH_REVISIONS: Final = 1000
 
 # Loop
 GIL_SWITCH_SECONDS: Final = 0.0005
-"""Time after which a busy event loop gives the GIL to the WAL thread. A write needs the GIL several
-times, and Python's default is ten times as long."""
+"""Python's thread switch interval, after which a busy event loop gives the GIL to the WAL thread.
+It is a tenth of the default, because each write needs the GIL several times."""
 GIL_YIELD_SECONDS: Final = 0.0001
-"""How long an overloaded loop pauses for the WAL's thread: a little more than a thread needs to
-wake up."""
+"""How long an overloaded event loop sleeps so that the WAL thread can take the GIL. A thread needs
+slightly less than this to wake up."""
 
 # Leases (spec/lease.md)
 LEASE_TTL_SECONDS_MAX: Final = 9_000_000_000
@@ -103,15 +105,15 @@ PEER_STREAM_BYTES_MAX: Final = 32 * 1024 * 1024
 COMMIT_DELAY_SECONDS: Final = 0.002
 """How long a leader delays a new commit index, in the hope of sending it with later entries."""
 COMMIT_EAGER_SECONDS: Final = 1.0
-"""How long commits are sent without delay to a member after it has forwarded a write or a read."""
+"""After a follower forwards a write or a read, the leader sends it new commit indexes without delay
+for this long."""
 PEER_PIPELINE_MESSAGES_MAX: Final = 64
 PEER_PIPELINE_WORKERS: Final = 4
 PEER_IO_SECONDS_MIN: Final = 5.0
 """`--raft-read-timeout` and `--raft-write-timeout` are raised to this value if they are lower."""
 PEER_HEARTBEAT_SECONDS: Final = PEER_IO_SECONDS_MIN / 3
 PEER_DIAL_SECONDS_BASE: Final = 1.0
-"""Timeout for connecting to another member. The election timeout, which grows with the distance, is
-added to it."""
+"""The timeout for connecting to another member is this value plus the election timeout."""
 PEER_REDIAL_SECONDS: Final = 0.1
 PEER_STABLE_SECONDS: Final = 5.0
 """How long a member must have been connected to count as up in strict reconfiguration checks."""
@@ -145,8 +147,9 @@ PEER_HASH_SECONDS: Final = 60.0
 """Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 LOG_HELD_ENTRIES_MAX: Final = 200_000
-"""Limits, in bytes and entries, of the log that is kept for a snapshot receiver. Beyond either, the
-log is compacted and the receiver has to start again, so the leader's memory stays bounded."""
+"""The maximum size, in bytes and in entries, of the raft log that the leader keeps for a follower
+that is receiving a snapshot. A longer log is compacted, and the follower then needs a new
+snapshot."""
 PEER_APPLIED_WAIT_SECONDS: Final = 1.0
 """How long a forwarded lease request waits for this member to apply its committed entries."""
 REMOVED_STOP_SECONDS: Final = 1.0
@@ -167,18 +170,18 @@ SNAPSHOT_READ_BYTES: Final = 1024 * 1024
 SNAPSHOT_STREAMS_MAX: Final = 4
 """Maximum number of concurrent backups. Each needs a copy of the whole database on disk."""
 SNAPSHOT_DISK_RESERVE_BYTES: Final = 32 * 1024 * 1024
-"""Space that a backup leaves free on the disk, because the log needs it."""
+"""The disk space that a backup's temporary file must leave free for the WAL."""
 IMAGE_PAGE_RUN_BYTES_MAX: Final = 1024**3
-"""Size limit of one page with its overflow pages when an image is read. It is far above any value,
-and bounds the memory for a damaged file."""
+"""The maximum size of a bbolt page, including its overflow pages, when a snapshot file is read. The
+limit bounds the memory that a damaged file can use."""
 
 # Requests (wire/decoding.py)
 TXN_DEPTH_MAX: Final = 200
 """Maximum nesting depth of a client's transaction, whatever `--max-txn-ops` is. Raft entries
 proposed by other members aren't limited."""
 UNUSUAL_REQUEST_FIELDS_MAX: Final = 65_536
-"""Maximum number of fields in a very deep or malformed request, which Python parses field by
-field."""
+"""The maximum number of protobuf fields in a request that is too deeply nested or too malformed for
+the fast parser. Such a request is parsed slowly, in Python."""
 
 # Auth
 AUTH_NAME_BYTES_MAX: Final = 32_768
@@ -191,10 +194,10 @@ PROFILE_SECONDS_DEFAULT: Final = 30
 PROFILE_SECONDS_MAX: Final = 60
 PROFILE_DEPTH_MAX: Final = 128
 PROFILE_STACKS_MAX: Final = 20_000
-"""Maximum number of distinct stacks in a profile. Further ones are attributed to their outermost
-function."""
+"""The maximum number of distinct call stacks in a profile. Samples with further stacks are counted
+under their outermost function."""
 PROFILE_TASKS_MAX: Final = 1000
-"""Maximum number of asyncio tasks that are listed. Each connection may have one."""
+"""The maximum number of asyncio tasks that the profiling endpoint lists."""
 
 assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX

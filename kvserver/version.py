@@ -1,8 +1,7 @@
-"""Versions: the etcd release whose API is implemented, and Keydeck's own.
+"""Defines Keydeck's own version, and the version of etcd whose API it implements.
 
-Clients decide by the former which features they use (spec/cluster.md §6); `/version` and the log
-contain both.
-"""
+Clients use the etcd version to decide which features are available (spec/cluster.md §6). `/version`
+and the log show both versions."""
 
 import re
 

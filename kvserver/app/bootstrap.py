@@ -49,21 +49,22 @@ from kvserver.storage.wal.wal import Wal
 
 @dataclass(frozen=True, slots=True)
 class NewCluster:
-    """The settings of a new cluster: this member's name, peer URLs and token, the URLs of all
-    initial members by name, or how to join an existing cluster."""
+    """The settings that a member without data needs to create a cluster or to join one."""
 
     name: str
     peer_urls: tuple[str, ...]
     token: str
     cluster: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     join: Callable[[], JoinedCluster] | None = None
-    """Fetches the cluster from the other members. Set for `--initial-cluster-state existing`."""
+    """A function that fetches the member list from an existing cluster. It is only set with
+    `--initial-cluster-state existing`."""
     check: Callable[[int], None] | None = None
     """Raises an error if the member with the given ID has already been bootstrapped."""
     validate: Callable[[], None] = lambda: None
     """Raises an error for contradictory flags. Only called if the member has no data yet."""
     is_forced: bool = False
-    """Whether --force-new-cluster is set: the member continues alone with its data."""
+    """Whether `--force-new-cluster` is set: this member keeps its data and removes all other
+    members."""
 
     def members(self) -> list[Member]:
         """The initial members, in ascending id order."""
@@ -87,7 +88,8 @@ class Recovered:
     applied_index: int
     snapshot_index: int
     known_members: tuple[Member, ...] = ()
-    """The members of the cluster that this member is joining, until its own raft log has them."""
+    """The member list of the cluster that this member is joining. It is used until this member has
+    received the cluster's raft log."""
 
 
 def recover(
@@ -100,8 +102,8 @@ def recover(
     open_backend: Callable[[str, int], FileBackend] = LmdbBackend,
     segment_bytes: int = WAL_SEGMENT_BYTES,
 ) -> Recovered:
-    """Open the data directory, or create a new cluster if it is empty. `open_backend(path,
-    map_bytes)` and `segment_bytes` are parameters for the simulator."""
+    """Load a member's state from its data directory, or create a new cluster if the directory is
+    empty. Only the test simulator passes `open_backend` and `segment_bytes`."""
     snapshotter = Snapshotter(fs, snap_dir, log)
     backend_path = os.path.join(snap_dir, "db")
     is_new = not has_segments(fs, wal_dir)
@@ -172,8 +174,8 @@ def _choose_ids(new_cluster: NewCluster) -> tuple[int, int, tuple[Member, ...]]:
 
 
 def _first_entries(new_cluster: NewCluster) -> tuple[HardState, list[Entry]]:
-    """A new cluster's log: one conf change per member, the same on all (spec/cluster.md §2.1,
-    spec/raft-wire.md §4.1)."""
+    """Return the initial hard state and raft log of a new cluster. The log has one conf change per
+    member, and is the same on every member (spec/cluster.md §2.1, spec/raft-wire.md §4.1)."""
     entries = []
     for index, member in enumerate(new_cluster.members(), 1):
         change = ConfChange(0, ConfChangeType.ADD_NODE, member.id, encode_conf_context(member))

@@ -31,7 +31,8 @@ NO_V2_API_SINCE = (3, 6)
 
 
 class ClusterMember:
-    """Runs the background tasks for a member's cluster duties. Owner: the event loop."""
+    """Runs a member's cluster tasks: publishing its name and URLs, monitoring versions, and handing
+    over the leadership at shutdown. Used only on the event loop."""
 
     def __init__(self, runtime: Runtime, member: MemberLoop, network: PeerNetwork) -> None:
         self.published: asyncio.Future[None] = runtime.loop.create_future()
@@ -140,8 +141,9 @@ class ClusterMember:
     # -- publishing
 
     async def _publish(self) -> None:
-        """Propose this member's name and client URLs until they are applied (spec/cluster.md §2.1).
-        The member first catches up, because the entry's encoding depends on the cluster version."""
+        """Publish this member's name and client URLs through raft, retrying until that succeeds
+        (spec/cluster.md §2.1). The member first catches up with the raft log, to learn the cluster
+        version that determines the request's format."""
         member = self._member
         while True:
             await member.leader_known()
@@ -163,8 +165,8 @@ class ClusterMember:
         self.published.set_result(None)
 
     async def _learn_versions(self) -> None:
-        """Fetch the members' server versions, if they are needed to encode proposals compatibly.
-        The members of a new cluster get some time to start."""
+        """Fetch the members' server versions if they are needed to encode proposals that every
+        member understands. In a new cluster, wait a while for members that haven't started yet."""
         forms = self._forms
         if forms.cluster_version >= NEW_FORMS_SINCE and len(self._membership.members()) > 1:
             forms.servers = {}
@@ -203,8 +205,8 @@ class ClusterMember:
             refuse_v2_keys(self._membership)
 
     async def _warn_of_v2_keys(self) -> None:
-        """Log warnings if the cluster has keys of etcd's v2 API. The member keeps running, because
-        otherwise one v2 request could cost the cluster its quorum."""
+        """Log warnings if the cluster has keys written through etcd's v2 API. The member doesn't
+        stop, because a single v2 write could then take down a quorum."""
         while self._forms.cluster_version < NO_V2_API_SINCE and not self._config.drops_v2_keys:
             try:
                 refuse_v2_keys(self._membership)

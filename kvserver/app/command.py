@@ -56,8 +56,9 @@ def main() -> None:
 
 
 def exit_process(code: int) -> NoReturn:
-    """End the process with an exit code or, if it is negative, by the signal of that number, so
-    that a shell and systemd see the reason. PID 1 can't end by a signal and exits with 0."""
+    """End the process with the exit code `code`. A negative code ends it with the signal `-code`
+    instead, so that a shell or systemd sees the reason. PID 1 can't be ended that way, and exits
+    with 0."""
     if code < 0 and os.getpid() != 1:
         signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)

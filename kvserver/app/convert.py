@@ -158,8 +158,8 @@ def _space_advice(fs: FileSystem, layout: DataDir, error: Exception) -> str:
 
 
 def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int) -> str:
-    """Return the path of the database to convert: the member's own, or one received from the leader
-    and not installed yet."""
+    """Return the path of the database to convert. Usually this is the member's own database. It can
+    also be a database that was received from the leader but not installed yet."""
     snapshot_index = point.snapshot.index if point.snapshot else 0
     entries = point.contents.entries
     last = entries[-1].index if entries else snapshot_index
@@ -276,8 +276,8 @@ def _apply(entry: Entry, membership: Membership) -> None:
 
 
 def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -> None:
-    """Raise an error if the converted database is too large for the quota, because it would stop
-    the whole cluster's writes. LMDB may need more space than bbolt."""
+    """Raise an error if the converted database is too large for the quota. Such a database would
+    block writes in the whole cluster. The same data can need more space in LMDB than in bbolt."""
     applied = backend.applied_position.consistent_index
     unapplied = sum(len(entry.data) for entry in point.contents.entries if entry.index > applied)
     size = backend.size_bytes + unapplied
@@ -296,8 +296,8 @@ def _term_at(point: StartingPoint, index: int) -> int:
 
 
 def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
-    """Return the raft configuration for the converted database. A learner that etcd 3.5.16 wrongly
-    lists as a voter after `member update` stays a learner."""
+    """Return the raft configuration for the converted database. Learners stay learners, even if
+    etcd 3.5.16 has wrongly recorded them as voters after `member update`."""
     ids = {member.id for member in membership.members()}
     learners = {member.id for member in membership.members() if member.is_learner}
     if point.snapshot is not None and point.snapshot.data:
@@ -320,8 +320,8 @@ def _save_snapshot(
     position: AppliedPosition,
     membership: Membership,
 ) -> None:
-    """Take a raft snapshot at the applied index, so that etcd doesn't read older entries. It may
-    fail to decode those of earlier cluster versions (spec/raft-wire.md §5)."""
+    """Save a raft snapshot at the applied index, so that etcd doesn't replay older entries. etcd
+    might fail to decode entries from earlier cluster versions (spec/raft-wire.md §5)."""
     index = position.consistent_index
     if index <= (point.snapshot.index if point.snapshot else 0):
         return

@@ -71,7 +71,8 @@ class Dependencies(NamedTuple):
 
 
 class Core:
-    """The parts of one member, built from the contents of its disk. Owner: the event loop."""
+    """The raft node, storage, state machines and main loop of one member, built from the data on
+    its disk. Used only on the event loop."""
 
     def __init__(self, config: Config, recovered: Recovered, deps: Dependencies) -> None:
         self.config = config
@@ -141,7 +142,8 @@ class Core:
         )
 
     def start(self) -> None:
-        """Start the periodic tasks, apply what is committed, and connect to the other members."""
+        """Start the periodic tasks, apply the committed raft entries, and connect to the other
+        members."""
         self.periodic.start()
         self.member.start()
         self.cluster.start()

@@ -15,13 +15,14 @@ from kvserver.raft.codec import decode_conf_change, encode_conf_change
 from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 
 OWN_URL = "http://localhost:2380"
-"""The peer URL for a member that is missing from its own log. The operator corrects it with
-MemberUpdate."""
+"""The placeholder peer URL that `--force-new-cluster` gives this member if its raft log doesn't
+list it. The operator corrects the URL with MemberUpdate."""
 
 
 def committed_members(conf_state: ConfState, entries: Iterable[Entry]) -> tuple[set[int], set[int]]:
-    """Return the voters and learners after applying the conf changes in `entries` to `conf_state`.
-    The sets may be too large, because a change may turn out to be invalid."""
+    """Return the IDs of the voters and of the learners after applying the conf changes in `entries`
+    to `conf_state`. The changes aren't validated, so the sets can include members whose addition
+    was rejected."""
     voters = set(conf_state.voters) | set(conf_state.voters_outgoing)
     learners = set(conf_state.learners) | set(conf_state.learners_next)
     for entry in entries:

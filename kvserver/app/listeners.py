@@ -24,7 +24,7 @@ SECURE_SCHEMES = ("https", "unixs")
 
 
 class Listeners:
-    """Opens the listeners of a member and holds its TLS settings. Owner: the event loop."""
+    """Opens the listeners of a member and holds its TLS settings. Used only on the event loop."""
 
     def __init__(self, config: Config, clock: Clock, log: Logger) -> None:
         """Create the auto-TLS certificates and load all others. Raises `FatalError` for unusable
@@ -49,9 +49,9 @@ class Listeners:
         await self._listen(transport, self._config.listen_peer_urls, self._peers, "peer")
 
     async def listen_to_clients(self, transport: Transport, monitoring: Transport) -> None:
-        """Listen on the client URLs with `transport`, and on the metrics URLs with `monitoring`,
-        using the same TLS settings. The client URLs serve gRPC, and also HTTP unless it has
-        separate URLs."""
+        """Serve `transport` on the client URLs, and `monitoring` on the metrics URLs. Both use the
+        client TLS settings. The client URLs serve gRPC, and also HTTP unless
+        `--listen-client-http-urls` is set."""
         config, tls = self._config, self._clients
         http_urls = config.listen_client_http_urls
         await self._listen(
@@ -70,7 +70,7 @@ class Listeners:
         serve_grpc: bool = True,
         serve_http: bool = True,
     ) -> None:
-        """Listen on the URLs. Those with the same address share a socket, with or without TLS."""
+        """Listen on the URLs. An http and an https URL with the same address share one socket."""
         for socket_address, socket_urls in (await _by_address(urls)).items():
             secure = [url for url in socket_urls if urlsplit(url).scheme in SECURE_SCHEMES]
             accept_plain = len(secure) < len(socket_urls)

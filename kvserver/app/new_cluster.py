@@ -13,8 +13,8 @@ from kvserver.tls import ClientTls
 
 
 def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
-    """Return the settings for a new cluster from the flags. Other members are only contacted after
-    the disk has been checked."""
+    """Build the settings for creating or joining a cluster from the flags. This function doesn't
+    contact other members."""
     cluster = {name: tuple(urls) for name, urls in config.initial_cluster.items()}
     urls = tuple(config.initial_cluster.get(config.name, config.initial_advertise_peer_urls))
     others = [url for name, known in cluster.items() if name != config.name for url in known]

@@ -46,7 +46,8 @@ MEGABYTE = 1 << 20
 
 
 class MemberServer:
-    """One member of a cluster with its listeners, threads and files. Owner: the event loop."""
+    """One member of a cluster with its listeners, threads and files. Used only on the event
+    loop."""
 
     def __init__(
         self,
@@ -224,11 +225,11 @@ class MemberServer:
             self._fatal.result()
 
     async def stop(self, grace_seconds: float = 1.0) -> None:
-        """Reject new requests, answer open ones, write everything to disk and close the files.
+        """Reject new requests, finish the running ones, write everything to disk and close the
+        files.
 
-        `grace_seconds` covers both the leadership transfer and the open requests, because
-        supervisors start their timeout when they send the signal.
-        """
+        `grace_seconds` is the total time allowed for transferring the leadership and for finishing
+        the running requests."""
         ends_at = self._clock.monotonic() + grace_seconds
         services = self._services
         place = {"name": self._config.name, "data_dir": self._config.data_dir}
@@ -262,11 +263,10 @@ class MemberServer:
             self._fatal.set_exception(error)
 
     def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Handle an exception from a callback, or from a future whose result was never read.
+        """Handle an uncaught exception on the event loop.
 
-        Socket errors and expected errors of cancelled waiters are harmless. Any other may have left
-        the state partly changed, so the member stops.
-        """
+        Socket errors, and expected errors of requests that were cancelled, don't stop the member.
+        Any other exception does, because the member's state might be half changed."""
         error = context.get("exception")
         is_expected = isinstance(error, KeydeckError) and not isinstance(error, FatalError)
         if (

@@ -1,7 +1,6 @@
 """Everything that a member serves: gRPC services, plain HTTP, the peer port and the metrics.
 
-The transports are started by app/server.py. Owner: the event loop.
-"""
+The transports are started by app/server.py. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -105,7 +104,7 @@ def call_reporter(
 
 
 class Services:
-    """The transports of one member and the handlers behind them."""
+    """The gRPC and HTTP servers of one member, with their request handlers."""
 
     def __init__(self, core: Core, deps: Dependencies, layout: DataDir) -> None:
         config, member, storage, network = core.config, core.member, core.storage, core.network

@@ -5,8 +5,7 @@ the request's own rules inside the state machine it belongs to, all before the f
 rejected command raises `RequestError`; the applied index advances all the same. A result is
 `(revision for the header, response body without its header)`.
 
-Owner: the loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -30,8 +29,8 @@ from kvserver.storage.mvcc.txn import run_txn
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 NEAR_QUOTA_BYTES: Final = 512 * 1024 * 1024
-"""With less free quota than this, every request's size is checked against the quota. It is more
-than can be written between two calls of `refresh_quota`."""
+"""When fewer bytes than this are left under the backend quota, each write is checked against the
+quota. The value exceeds what can be written between two updates of the free space."""
 
 REJECTED_WHEN_CORRUPT: Final = frozenset(
     {
@@ -108,8 +107,8 @@ class Applier:
         return handler(request, now)
 
     def check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Raise an error if `identity` lacks the permission. Errors for active alarms take
-        precedence (spec/kv.md §4 step 9)."""
+        """Raise an error if the user `identity` isn't permitted to make the request. If an active
+        alarm also forbids the request, raise the alarm's error instead (spec/kv.md §4 step 9)."""
         if self.alarms.has_corrupt and kind in REJECTED_WHEN_CORRUPT:
             raise errors.Corrupt
         if not self._auth_store.is_enabled:
@@ -135,9 +134,10 @@ class Applier:
         return self._backend.size_bytes + self._backend.pending_bytes + cost < self.quota_bytes
 
     def _apply_within_quota(self, cost: int, apply: Callable[[], Result]) -> Result:
-        """Apply a write of `cost` bytes, and check it against the backend quota. A write that
-        exceeds the quota is still applied, because other members may have had space for it. Its
-        client gets an error, and the NOSPACE alarm follows (spec/kv.md L5)."""
+        """Apply a write of `cost` bytes, and check it against the backend quota.
+
+        A write that exceeds the quota is still applied, so that all members keep the same data. But
+        its client gets an error, and the NOSPACE alarm is activated (spec/kv.md L5)."""
         has_room = self.has_room_for(cost)
         result = apply()
         if not has_room:

@@ -44,7 +44,7 @@ BASE64: Final = re.compile("[A-Za-z0-9+/]*={0,2}")
 
 
 class AuthApplier:
-    """Applies auth operations to the auth store. Owner: the loop."""
+    """Applies auth operations to the auth store. Used only on the event loop."""
 
     def __init__(self, store: AuthStore, checker: Checker) -> None:
         self.store = store
@@ -81,8 +81,8 @@ class AuthApplier:
             self.checker.permit_role_get(identity, request.role)
 
     def apply(self, kind: Kind, request: Any, index: int) -> bytes:
-        """Apply an auth operation and return the response body. `index` is the entry's index, which
-        simple tokens contain."""
+        """Apply an auth operation and return the response body. `index` is the raft entry's index,
+        which is used to build simple auth tokens."""
         if kind is Kind.AUTHENTICATE:
             return self._authenticate(request, index)
         return self._handlers[kind](request)
@@ -144,8 +144,9 @@ class AuthApplier:
         return b""
 
     def _hash(self, password: str, hashed: str) -> bytes | None:
-        """Return the password hash for a user request, or None if `hashed` is invalid. etcd 3.4
-        sends only `password`, which is then hashed (spec/auth.md §1)."""
+        """Return the password hash to store for a user. If the request has a hash (`hashed`), use
+        that, or return None if it is invalid. Requests from etcd 3.4 have only `password`, which is
+        then hashed (spec/auth.md §1)."""
         if not hashed and (password or self.store.rules_version() < (3, 5)):
             try:
                 return self.store.hash_password(password)

@@ -68,8 +68,8 @@ _USERNAME: Final = "etcdserverpb.RequestHeader.username"
 
 
 def encode_command(kind: Kind, request: Any, header: bytes) -> bytes:
-    """Encode an operation and its header, in field order. A client's request must come from
-    `decode_request`, or be a `PlainPut` or `PlainTxn`."""
+    """Encode an operation and its request header as the data of a raft entry. A client's `request`
+    must be a result of `decode_request`, a `PlainPut` or a `PlainTxn`."""
     body: bytes
     if isinstance(request, PlainPut) or isinstance(request, PlainTxn):  # noqa: SIM101 (compiled)
         body = request.encoded
@@ -121,7 +121,8 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
 
 
 def _with_strings(request: Any, strings: dict[str, str]) -> SimpleNamespace:
-    """Return a substitute for a user or role request whose names aren't valid UTF-8."""
+    """Return an object with the same fields as a user or role request. It is used when a name isn't
+    valid UTF-8, which a protobuf message can't hold."""
     fields = {
         field.name: strings.get(field.full_name, getattr(request, field.name))
         for field in request.DESCRIPTOR.fields

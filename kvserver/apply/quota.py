@@ -1,4 +1,4 @@
-"""The cost of a request against the backend's quota (spec/kv.md L4)."""
+"""Computes how many bytes a request counts against the backend quota (spec/kv.md L4)."""
 
 from __future__ import annotations
 

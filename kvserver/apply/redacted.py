@@ -19,8 +19,8 @@ SECRET_TYPES = ("Auth", "InternalAuth", "Authenticate")
 
 
 def redacted(request: object) -> str:
-    """Format a request as one line without secrets. Formatting stops at the length limit, because a
-    request may contain 100,000 others."""
+    """Format a request for the log, as one line without values or passwords. Formatting stops at a
+    length limit, because a transaction can contain very many operations."""
     if isinstance(request, PlainPut | PlainTxn):
         request = request.message()
     if not isinstance(request, Message) or type(request).__name__.startswith(SECRET_TYPES):

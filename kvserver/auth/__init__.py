@@ -1,7 +1,5 @@
-"""Users, roles, permissions and tokens (spec/auth.md).
+"""Authentication and authorization: users, roles, permissions and tokens (spec/auth.md).
 
-Without clock, disk or network. The store only changes through the log, so all members decide alike.
-Each user's permissions are derived from it and computed again when its revision changes. One
-function lists what a request requires (`required_permissions`), and one place checks it
-(`checker`).
-"""
+Users and roles only change through the raft log, so all members make the same decisions.
+`required_permissions` lists the permissions that a request needs, and `checker` checks them. The
+package doesn't access the clock, the disk or the network itself."""

@@ -15,8 +15,8 @@ from kvserver.proto import rpc_pb2
 
 
 class Checker:
-    """Checks permissions. Everything is allowed while authentication is disabled. Owner: the
-    loop."""
+    """Checks permissions. Everything is allowed while authentication is disabled. Used only on the
+    event loop."""
 
     def __init__(self, store: AuthStore, lease_keys: LeaseKeys) -> None:
         self.store = store
@@ -26,7 +26,8 @@ class Checker:
         """Raise an error unless the user has permission for all keys that the request accesses.
 
         A request that accesses no keys, such as an empty transaction, needs no credentials. A user
-        with the role root may revoke a lease even with a token of an old auth revision."""
+        with the root role can revoke a lease even if the user's token predates a change to users or
+        roles."""
         store = self.store
         if not store.is_enabled:
             return
@@ -53,7 +54,8 @@ class Checker:
                 raise errors.PermissionDenied
 
     def _keys_to_check(self, identity: Identity, lease_id: int) -> Sequence[bytes]:
-        """Return at most two keys of a lease whose permission check decides for all of its keys."""
+        """Return at most two of a lease's keys. Checking the user's permission for these keys gives
+        the same result as checking all of the lease's keys."""
         keys = self._lease_keys(lease_id)
         if len(keys) <= 2:
             return keys
@@ -64,8 +66,8 @@ class Checker:
         ]
 
     def permit_keys(self, identity: Identity, is_write: bool, keys: Sequence[bytes]) -> None:
-        """Raise unless the user may read, or if `is_write` write, all `keys`, which must be
-        sorted."""
+        """Raise an error unless the user has permission for all `keys`: write permission if
+        `is_write`, otherwise read permission. `keys` must be sorted."""
         if not self.store.is_enabled:
             return
         permissions = self.store.user_permissions(identity)

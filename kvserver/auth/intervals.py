@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 
 OPEN_END = b"\x00"
-"""The range end that means "all keys from the first one on". No other range can end with it."""
+"""The special `range_end` which means that a key range has no upper bound."""
 
 
 class Intervals:
@@ -59,7 +59,7 @@ class Intervals:
         return at >= 0 and key < self._ends[at] and range_end <= self._ends[at]
 
     def first_missing(self, keys: Sequence[bytes]) -> bytes | None:
-        """The first of the ascending `keys` that isn't in the set. Checks one key per interval."""
+        """Return the first key in the sorted `keys` that isn't in this set, or None if all are."""
         position = 0
         while position < len(keys):
             key = keys[position]

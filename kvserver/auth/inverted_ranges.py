@@ -32,8 +32,9 @@ class GrantTree:
     """An immutable red-black tree of permitted key ranges, with the same shape as etcd's."""
 
     def __init__(self, grants: Iterable[tuple[bytes, bytes]], *, orders_by_end: bool) -> None:
-        """Build the tree from (key, range_end) pairs, in the order of the user's roles. Ranges with
-        the same key are ordered by end if `orders_by_end` (etcd 3.7), otherwise by insertion."""
+        """Build the tree from the (key, range_end) pairs of a user's permissions, listed in the
+        order of the user's roles. With `orders_by_end`, ranges with the same key are sorted by
+        their end, as in etcd 3.7. Otherwise they keep their order."""
         self._orders_by_end = orders_by_end
         self._root: _Node | None = None
         for key, range_end in grants:

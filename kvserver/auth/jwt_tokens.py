@@ -1,9 +1,8 @@
-"""JSON Web Tokens: signed, not stored (spec/auth.md §7.2).
+"""Issues and verifies JSON Web Tokens as auth tokens (spec/auth.md §7.2).
 
-A token names a user and the auth revision it was issued at, so any later change of users or roles
-outdates it. Every member checks it by the shared keys; only the member that served Authenticate
-signs.
-"""
+A token contains a user name and the auth revision at which it was issued, so any later change to
+users or roles makes it outdated. The member that serves the login signs the token. Tokens aren't
+stored: every member verifies them with the shared keys."""
 
 from __future__ import annotations
 

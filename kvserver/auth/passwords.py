@@ -28,8 +28,8 @@ def hash_password(password: str, cost: int) -> bytes:
 
 
 def password_matches(password: str, password_hash: bytes) -> bool:
-    """Whether the password matches the hash. False if the password is too long or the hash is
-    invalid, as it is after a change to the empty password."""
+    """Whether the password matches the bcrypt hash. Returns False if the password is too long or
+    the hash is invalid. A user whose password was changed to "" has an invalid hash."""
     encoded = password.encode()
     if len(encoded) > PASSWORD_BYTES_MAX:
         return False

@@ -1,4 +1,4 @@
-"""The order of a role's permissions after a grant (spec/auth.md §4).
+"""Sorts a role's permissions exactly as etcd does after a grant (spec/auth.md §4).
 
 etcd appends the new permission and sorts by key with Go's pattern-defeating quicksort, which isn't
 stable. A later grant can only change the first permission with its key, so the order of equal keys
@@ -26,8 +26,9 @@ def with_permission(granted: list[Permission], new: Permission) -> list[Permissi
 
 
 def _quicksort(items: list[Permission], low: int, high: int) -> None:
-    """Partition `items[low:high]` as Go does, until only stable steps remain. Go's fallback to
-    heapsort is omitted: a nearly sorted list of this length never triggers it."""
+    """Do the part of Go's quicksort on `items[low:high]` that can reorder equal keys. The caller
+    finishes with a stable sort. Go's fallback to heapsort is omitted, because permission lists
+    never trigger it."""
     was_balanced = was_partitioned = True
     while high - low in UNSTABLE_LENGTHS:
         if not was_balanced:
@@ -56,8 +57,9 @@ def _quicksort(items: list[Permission], low: int, high: int) -> None:
 def _partition(
     items: list[Permission], low: int, high: int, *, takes_equal: bool
 ) -> tuple[int, bool]:
-    """Move the items with keys below that of `items[low]` to the front, by swapping misplaced items
-    from both ends. Return the end of the front part, and whether no item was misplaced."""
+    """Partition `items[low:high]` around the pivot `items[low]`, as Go's quicksort does. Smaller
+    keys move to the front; with `takes_equal`, equal keys do too. Return the index at which the
+    front part ends, and whether the items were already partitioned."""
     bound = items[low].key + b"\0" * takes_equal
     front = {at for at in range(low + 1, high) if items[at].key < bound}
     end = low + 1 + len(front)

@@ -4,8 +4,7 @@ It only changes through entries of the log and is stored in the backend's tables
 Every change is checked before its first effect. Derived permissions are dropped whenever the
 revision changes, so they are the same on all members and after a restart.
 
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -32,7 +31,8 @@ class NoPasswordUser(errors.RequestError):
 
 
 class NameTooLong(errors.RequestError):
-    """The name of a user or a role is too long. etcd has no message for this, because it panics."""
+    """The name of a user or a role is too long. This error is specific to Keydeck; etcd panics
+    instead."""
 
     code = errors.Code.INVALID_ARGUMENT
     message = f"auth: a name has at most {AUTH_NAME_BYTES_MAX} bytes"
@@ -158,9 +158,8 @@ class AuthStore:
         self._increment_revision()
 
     def authenticate(self, name: str, prefix: str, index: int) -> str:
-        """Issue an auth token for a user whose password is already verified. A simple token
-        consists of the random `prefix` and a number derived from the raft `index` (spec/auth.md
-        §7.1)."""
+        """Issue an auth token for a user whose password is already verified. etcd's "simple" tokens
+        are built from the random `prefix` and the raft `index` (spec/auth.md §7.1)."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)
@@ -250,8 +249,9 @@ class AuthStore:
         self._increment_revision()
 
     def grant_permission(self, name: str, permission: auth_pb2.Permission | None) -> None:
-        """Grant a permission to the role `name`. As in etcd, the role's first permission with the
-        same key is replaced if its range end is also the same (spec/auth.md §4)."""
+        """Grant a permission to the role `name`. As in etcd, only the role's first permission with
+        the same key is considered for replacement. It is replaced if its range end matches too;
+        otherwise the new permission is added (spec/auth.md §4)."""
         permission = checked_permission(permission)
         role = self._existing_role(name)
         granted = list(role.keyPermission)
@@ -264,7 +264,7 @@ class AuthStore:
         self._increment_revision()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
-        """Revoke the permission on exactly this range, whatever its type."""
+        """Revoke the role's read or write permission on exactly this key range."""
         role = self._existing_role(name)
         kept = [p for p in role.keyPermission if _range_of(p) != (key, range_end)]
         if len(kept) == len(role.keyPermission):

@@ -1,4 +1,5 @@
-"""The interface of all kinds of tokens, and simple tokens (spec/auth.md §6, §7)."""
+"""Defines the interface of auth token providers, and implements etcd's "simple" tokens
+(spec/auth.md §6, §7)."""
 
 from __future__ import annotations
 
@@ -17,8 +18,9 @@ class TokenAhead(errors.InvalidAuthToken):
 
 
 class RevisionAhead(TokenAhead):
-    """A JWT has a newer auth revision than this member, which lags or was restored from a backup.
-    etcd rejects only reads with such a token."""
+    """A JWT was issued at a newer auth revision than this member has. Either the member lags
+    behind, or it was restored from a backup. etcd rejects such a token for reads, but accepts it
+    for writes."""
 
     code = errors.AuthOldRevision.code
     message = errors.AuthOldRevision.message
@@ -26,8 +28,8 @@ class RevisionAhead(TokenAhead):
 
 class Tokens(Protocol):
     def assign(self, username: str, prefix: str, index: int) -> str:
-        """Create a simple token while an Authenticate entry is applied. Signing providers return
-        ""."""
+        """Create and store an auth token while an Authenticate entry is applied. A provider of
+        signed tokens (JWT) stores nothing and returns ""."""
 
     def sign(self, username: str, revision: int) -> str | None:
         """Return a signed auth token, or None if this provider doesn't sign. Called on the member

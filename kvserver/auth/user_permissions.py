@@ -12,7 +12,8 @@ READ, WRITE, READWRITE = 0, 1, 2
 
 
 class UserPermissions:
-    """The keys that a user may read and write at one auth revision. WRITE never implies READ."""
+    """The keys that a user can read and the keys that the user can write, at one auth revision.
+    Write permission doesn't include read permission."""
 
     __slots__ = ("_grants", "_rules_version", "_trees", "is_root", "read", "write")
 

@@ -14,12 +14,13 @@ from typing import Final
 from kvserver.lease.lease import Lease
 
 OUTDATED_ENTRIES_MIN: Final = 1024
-"""Minimum heap size for a rebuild, which happens once half of the heap's entries are outdated."""
+"""The heap of lease deadlines is rebuilt when half of its entries are outdated, but only if it has
+at least this many entries."""
 
 
 class Deadlines:
-    """A heap of leases, ordered by when their expiry is checked next. Owner: the loop, through the
-    Lessor."""
+    """A heap of leases, ordered by when their expiry is checked next. Used only on the event
+    loop."""
 
     __slots__ = ("_heap", "_leases")
 
@@ -50,7 +51,8 @@ class Deadlines:
         heapify(self._heap)
 
     def due(self, now: float, count_max: int, retry_seconds: float) -> list[int]:
-        """Return the IDs of expired leases, earliest first. Each recurs after `retry_seconds`."""
+        """Return the IDs of up to `count_max` expired leases, earliest first. A lease that still
+        exists after `retry_seconds` is returned again."""
         heap = self._heap
         found: list[int] = []
         while heap and heap[0][0] <= now and len(found) < count_max:

@@ -1,4 +1,4 @@
-"""Errors of leases that are not errors of etcd's API."""
+"""Internal lease errors, which have no equivalent in etcd's API."""
 
 from kvserver.errors import Code, RequestError
 

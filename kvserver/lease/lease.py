@@ -9,7 +9,7 @@ from sortedcontainers import SortedList
 
 
 class Lease:
-    """A lease and its keys. Owner: the event loop, through the `Lessor`.
+    """A lease and its keys. Used only on the event loop.
 
     `deadline` is a monotonic time, and infinite except on the leader. `queued_at` is the deadline
     under which the lease is in the expiry heap, which may be older. `remaining_seconds` is the TTL

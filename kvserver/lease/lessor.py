@@ -5,8 +5,7 @@ aren't replicated: only the primary (the leader) has them. Nothing expires here:
 proposes to revoke the leases that are `due`, and until that is applied they and their keys remain.
 A lease past its deadline can't be renewed (spec/lease.md K4).
 
-Owner: the event loop. Without a clock: `now` is a monotonic time in seconds.
-"""
+Used only on the event loop. Without a clock: `now` is a monotonic time in seconds."""
 
 from __future__ import annotations
 
@@ -27,8 +26,8 @@ RETRY_SECONDS: Final = REQUEST_TIMEOUT_BASE_SECONDS + 2 * ELECTION_SECONDS
 """Time after which revoking an expired lease is proposed again (spec/lease.md E2)."""
 SPREAD_LEASES_MIN: Final = 1000
 SPREAD_PER_SECOND: Final = 750
-"""Lease expiries per second that a new leader schedules: three quarters of the maximum revocation
-rate (spec/lease.md P2)."""
+"""A new leader postpones lease expiries so that about this many fall into one second. The value is
+three quarters of the maximum revocation rate (spec/lease.md P2)."""
 
 
 def ttl_seconds_min(election_ticks: int, heartbeat_seconds: float) -> int:
@@ -38,7 +37,7 @@ def ttl_seconds_min(election_ticks: int, heartbeat_seconds: float) -> int:
 
 
 class Lessor:
-    """All leases of a member."""
+    """Manages all leases of a member: their TTLs, their keys and, on the leader, their expiry."""
 
     def __init__(
         self, *, ttl_min: int, checkpoints: bool = False, retry_seconds: float = RETRY_SECONDS
@@ -62,7 +61,8 @@ class Lessor:
 
     @property
     def waiting_count(self) -> int:
-        """Callers of `when_ended` and `when_primary` that have not been called back yet."""
+        """Return the number of callbacks that wait for a lease to end or for this member to become
+        the leader."""
         return sum(map(len, self._waiting.values())) + len(self._waiting_for_promotion)
 
     # -- through the log
@@ -141,8 +141,9 @@ class Lessor:
             lease.detach(key)
 
     def keys(self, lease_id: int) -> Sequence[bytes]:
-        """Return the sorted keys of a lease, or none if it is unknown. Keys of a large, unfinished
-        deletion may still be included; `StateMachines.lease_keys` omits them."""
+        """Return the sorted keys of a lease, or no keys if the lease is unknown. The result can
+        include keys that a large, unfinished deletion has already deleted.
+        `StateMachines.lease_keys` omits those."""
         lease = self._leases.get(lease_id)
         return [] if lease is None else lease.keys()
 
@@ -151,8 +152,9 @@ class Lessor:
     def renew(self, lease_id: int, now: float) -> int | None:
         """Reset a lease to its full TTL and return the TTL, or 0 if there is no such lease.
 
-        Returns None if the lease has expired, or if its checkpoint must first be cleared through
-        raft (spec/lease.md K4, K10). Hot path: usually needs no heap operation."""
+        Return None without renewing if the lease has expired. Also return None if a remaining TTL
+        was saved for the lease (a checkpoint), which must first be cleared through raft
+        (spec/lease.md K4, K10)."""
         if not self.is_primary:
             raise NotPrimary
         lease = self._leases.get(lease_id)

@@ -1,4 +1,5 @@
-"""Adapts proposed operations to the oldest etcd release in the cluster (spec/raft-wire.md W2, W6).
+"""Adapts proposed operations so that the oldest etcd release in the cluster can apply them
+(spec/raft-wire.md W2, W6).
 
 An old member crashes permanently on an unknown operation, and its data diverges if it ignores a
 field. So every proposal except a write of keys or leases passes through `EntryForms`."""
@@ -21,8 +22,8 @@ Version = tuple[int, int]
 UNDECIDED = (3, 0)
 """The cluster version that is assumed until the leader has reached all members once."""
 NEW_FORMS_SINCE = (3, 5)
-"""The first etcd version that proposes password hashes instead of passwords, and that sets member
-attributes and the cluster version without v2 requests."""
+"""The first etcd version with two changes to raft entries: they contain password hashes instead of
+passwords, and member attributes and the cluster version no longer use v2 requests."""
 SEVERAL_LEARNERS_SINCE = (3, 6)
 UNKNOWN_ALARMS_SINCE = (3, 6)
 """The first etcd version that doesn't crash when an alarm of unknown type is activated."""
@@ -36,12 +37,12 @@ SINCE = {
 
 
 class EntryForms:
-    """Adapts operations to the oldest release in the cluster. Owner: the event loop."""
+    """Adapts operations to the oldest release in the cluster. Used only on the event loop."""
 
     def __init__(self, membership: Membership) -> None:
         self.servers: Mapping[int, str | None] | None = None
-        """The server version that each member last reported, by member ID. None until this member
-        has caught up with the log, because its cluster version may be outdated until then."""
+        """The server version that each member last reported, by member ID. The whole value is None
+        until this member has caught up with the raft log."""
         self._membership = membership
 
     @property
@@ -77,8 +78,8 @@ class EntryForms:
         return kind, request
 
     def check_conf_change(self, kind: ConfChangeType) -> None:
-        """Raise `TooManyLearners` if the change adds a second learner and older members would
-        reject it."""
+        """Raise `TooManyLearners` if the change would add a second learner while some member runs
+        an etcd release that allows only one."""
         if (
             kind is ConfChangeType.ADD_LEARNER_NODE
             and any(member.is_learner for member in self._membership.members())
@@ -87,11 +88,11 @@ class EntryForms:
             raise errors.TooManyLearners
 
     def _running(self) -> Version:
-        """Return the oldest etcd version that a member currently runs, which may be newer than the
-        cluster version. The caller must have just updated `servers`.
+        """Return the oldest etcd version that any member currently runs. The caller must first
+        refresh the reported versions in `servers`.
 
         An unreachable member is assumed to run the cluster version. If there is no cluster version
-        yet, that member is ignored, so that a new cluster works even if one member never starts."""
+        yet, unreachable members are ignored."""
         if self.servers is None:
             raise errors.NotCapable
         version = self.cluster_version
@@ -101,6 +102,7 @@ class EntryForms:
         return max(oldest, version)
 
     def _guaranteed(self) -> Version:
-        """Return the oldest release that any member may run, even if `servers` is outdated."""
+        """Return a lower bound for the etcd versions of all members. The bound holds even if their
+        last reported versions are outdated."""
         running, version = self._running(), self.cluster_version
         return running if version == UNDECIDED else version

@@ -11,8 +11,8 @@ from kvserver.platform import failpoints
 class FailpointDelay:
     """Implements a failpoint's sleep by postponing the caller's next step, without blocking.
 
-    To be used only while the failpoint is armed (`failpoints.is_armed`). Owner: the event loop.
-    """
+    To be used only while the failpoint is armed (`failpoints.is_armed`). Used only on the event
+    loop."""
 
     __slots__ = ("_is_over", "_loop", "_name", "_timer", "_wakeup", "is_active")
 
@@ -26,8 +26,8 @@ class FailpointDelay:
         self._is_over = False
 
     def holds_next_step(self) -> bool:
-        """Whether the caller must wait for the failpoint's sleep. Its end wakes the member's
-        loop."""
+        """Whether the caller must postpone its next step because the failpoint is sleeping. The
+        member's loop is woken when the sleep ends."""
         if self._is_over:
             self._is_over = False
             return False
@@ -37,8 +37,8 @@ class FailpointDelay:
         return self.is_active
 
     def block(self) -> None:
-        """Trigger the failpoint synchronously, for work that can't be postponed. A sleep then
-        blocks the event loop. Cancels a non-blocking delay that is in progress."""
+        """Trigger the failpoint now, and block the event loop if the failpoint sleeps. This is for
+        work that can't be postponed. Any non-blocking delay in progress is cancelled."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

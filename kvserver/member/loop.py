@@ -1,11 +1,9 @@
-"""The event loop of a member: it owns raft, the state machines and everything that changes them.
+"""The main loop of a member, which drives raft and the state machines.
 
-In one iteration the new proposals become one batch of raft entries, raft's `Ready` is carried out
-in the order that `plan_ready` gives, and committed entries are applied. Two threads write to the
-disks; only immutable values are passed to them.
+Each iteration passes the new proposals to raft as one batch, carries out raft's `Ready`, and
+applies committed entries. Two threads write to the disks; only immutable values are passed to them.
 
-Proposals that arrive while entries are being written are the next batch (group commit).
-"""
+Proposals that arrive during a WAL write form the next batch (group commit)."""
 
 from __future__ import annotations
 
@@ -136,8 +134,9 @@ class MemberLoop:
         self._slow_disk = SlowDiskTransfer(runtime, node)
         self._timeouts = TimeoutErrors(network, state.membership, runtime.election_seconds)
         self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
-        """The failpoint delay before a raft `Ready` is handled. As in etcd, raft gets no ticks or
-        messages during the delay, but reads and applying continue."""
+        """The delay that a failpoint can insert before a raft `Ready` is handled. During the delay
+        raft gets no ticks or messages, as in etcd. Reads and committed entries are still
+        processed."""
         self._installer = SnapshotInstaller(
             runtime, state, storage, self.sliced_reads, self.compactions
         )
@@ -154,9 +153,11 @@ class MemberLoop:
         self._is_conf_change_committed = False
         """Whether this follower must apply a conf change before it responds to the leader."""
         self._unsynced_hard_state: HardState | None = None
-        """A raft hard state that is safe to lose. It is written with the next entries."""
+        """A raft hard state that hasn't been written yet, because losing it in a crash is harmless.
+        It is written to the WAL with the next entries."""
         self._started_term = 0
-        """The last term in which this member was leader and had applied its first entry."""
+        """The latest term in which this member, as the leader, has applied the term's first
+        entry."""
         self._leadership_changed = asyncio.Event()
         self._has_stalled = False
         """Whether this leader was paused for so long that another may have been elected."""
@@ -289,8 +290,8 @@ class MemberLoop:
         return bool(queue) and not self.apply_loop.delay.is_active
 
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
-        """Apply entries for one time slice. Return whether to continue with another slice at
-        once."""
+        """Apply committed raft entries for a short time. Return whether the caller should call this
+        again at once."""
         boundary = self.apply_loop.run(may_wait=may_wait)
         if self.hub.has_work:
             self.schedule_hub()
@@ -316,7 +317,7 @@ class MemberLoop:
         self.wake()
 
     def _follow_membership(self) -> None:
-        """Adapt to a change of raft's configuration and the membership."""
+        """Update this member's components after the cluster's membership has changed."""
         self.reads.is_immediate = False  # until the next iteration
         self.is_learner = self.member_id in self.node.conf_state.learners
         self._network.reconcile()
@@ -352,11 +353,11 @@ class MemberLoop:
         self._notify_leadership()
 
     def _term_started(self) -> None:
-        """Handle the first applied entry of a raft term: a leader starts the lease deadlines
-        (spec/lease.md P1).
+        """Handle the first applied entry of a raft term. If this member is the leader, start the
+        lease deadlines (spec/lease.md P1).
 
-        This happens only once per term, although a rejected conf change looks like such an entry.
-        Starting the deadlines again would extend leases that are being revoked."""
+        Repeated calls in the same term don't restart the deadlines, because that would extend
+        leases that are being revoked."""
         term = self.apply_loop.applied_term
         if self.is_leader and self._started_term < term == self.node.term:
             self._started_term = term
@@ -372,8 +373,8 @@ class MemberLoop:
             await self._leadership_changed.wait()
 
     async def term_started(self, after: int) -> int:
-        """Wait until this member leads in a term after `after`, and has applied everything that
-        earlier leaders committed. Returns the term."""
+        """Wait until this member is the leader in a term greater than `after`, and has applied all
+        entries that earlier leaders committed. Return that term."""
         while self._started_term <= after:
             await self._leadership_changed.wait()
         return self._started_term
@@ -392,8 +393,9 @@ class MemberLoop:
             ) from None
 
     def is_active_leader(self, now: float) -> bool:
-        """Whether this member is the leader and can rule out that another has been elected. It
-        can't after a pause of several ticks, until a quorum confirms it (spec/lease.md K7)."""
+        """Whether this member is certain that it is still the leader. After its process was paused
+        for several ticks, the result is False until a quorum confirms the leadership (spec/lease.md
+        K7)."""
         return not self._has_stalled and now - self.proposals.now <= self._stall_seconds
 
     def is_blocked(self, now: float) -> bool:
@@ -406,7 +408,8 @@ class MemberLoop:
 
     async def responsive(self) -> None:
         """Wait until this member can serve a linearizable read and its current WAL writes have
-        finished. As in etcd, a stalled disk makes this wait. Raises `RequestError`."""
+        finished. As in etcd, the call doesn't return while the disk is stalled. Raises
+        `RequestError`."""
         await self.reads.readable()
         written = asyncio.Event()
         self._storage.after_appends(written.set)
@@ -443,11 +446,11 @@ class MemberLoop:
             self.wake()
 
     def _tick_raft(self) -> None:
-        """Advance raft's clock by one tick, unless this is a non-leader with a WAL write in
-        progress.
+        """Advance raft's clock by one tick. A follower or candidate skips the tick while a WAL
+        write is in progress.
 
-        A new election would invalidate a vote that is still being written. With a disk slower than
-        the election timeout, no leader would ever be elected."""
+        Otherwise, with a very slow disk, each election would time out before the votes are written,
+        and no leader would ever be elected."""
         if self.node.is_leader or not self._storage.appends_under_way:
             self.node.tick()
 

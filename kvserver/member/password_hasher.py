@@ -1,8 +1,7 @@
 """Password hashing in threads: bcrypt releases the GIL, so it doesn't delay the event loop.
 
 The queue is bounded; beyond that a login fails with an error that allows a retry (spec/auth.md §1).
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 

@@ -28,18 +28,18 @@ from kvserver.proto import internal_pb2, rpc_pb2
 
 PROBE_SECONDS = 0.01
 IDLE_PROBES = 8
-"""An idle event loop's lag is measured this many times less often, to save CPU time."""
+"""While the event loop is idle, the interval between lag measurements is multiplied by this factor
+to save CPU time."""
 IDLE_SECONDS = 0.0005
 """The lag below which the event loop counts as idle."""
 WINDOW_SECONDS = 60.0
 
 
 class LagProbe:
-    """Measures how long the event loop delays callbacks, every 10 ms while it is busy.
+    """Measures how late the event loop runs callbacks. A busy loop is measured every 10 ms.
 
-    `max_seconds` is the maximum of this minute and the last, so that a scrape every 15 s or 30 s
-    cannot miss a pause.
-    """
+    `max_seconds` is the highest lag in the current and the previous minute, so that a metrics
+    scrape every 30 s can't miss a pause."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, clock: Clock, probe_seconds: float = PROBE_SECONDS
@@ -81,7 +81,7 @@ class LagProbe:
 
 
 class PeriodicTasks:
-    """Runs the periodic tasks on timers. Owner: the event loop."""
+    """Runs the periodic tasks on timers. Used only on the event loop."""
 
     def __init__(
         self,
@@ -163,8 +163,8 @@ class PeriodicTasks:
         self._revoke_some()
 
     def _checkpoint_leases(self) -> None:
-        """Record the remaining TTL of leases, so that a new leader doesn't restart them in full
-        (spec/lease.md §9)."""
+        """Write the remaining TTLs of leases to the raft log, so that a new leader doesn't reset
+        the leases to their full TTL (spec/lease.md §9)."""
         member = self._member
         due = member.lessor.due_checkpoints(self._clock.monotonic(), CHECKPOINTS_PER_ENTRY_MAX)
         if not due or not member.is_leader or member.is_stopped:

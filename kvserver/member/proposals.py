@@ -23,7 +23,8 @@ from kvserver.raft.types import ConfChange, ConfChangeType
 from kvserver.wire.internal_request import RequestHeaderEncoder
 
 LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)
-"""Operations whose `Kind` is at most this number are the same in all etcd releases."""
+"""Operations whose `Kind` number is at most this value are understood by all etcd releases, so they
+are proposed without a version check."""
 
 
 class Waiter(Protocol):
@@ -88,7 +89,7 @@ class Proposal:
 
 
 class ProposalQueue:
-    """All proposals whose clients wait for the outcome. Owner: the event loop."""
+    """All proposals whose clients wait for the outcome. Used only on the event loop."""
 
     def __init__(
         self, runtime: Runtime, node: RawNode, request_ids: RequestIds, forms: EntryForms
@@ -105,7 +106,8 @@ class ProposalQueue:
         self.forwarded: dict[bytes, Proposal] = {}
         """Proposals that were sent to the leader and not applied yet, by entry data."""
         self._new_leader: tuple[int, float] | None = None
-        """The term and time of the most recent commit of a leader's first entry."""
+        """The term of the newest leader that has committed an entry, and the time of its first
+        commit."""
         self._conf_waiters: dict[int, tuple[Waiter, float]] = {}
         self._node = node
         self._request_ids = request_ids
@@ -128,11 +130,10 @@ class ProposalQueue:
         waiter: Waiter | None,
         identity: Identity = NOBODY,
     ) -> None:
-        """Put one command into the log on behalf of `identity`; `waiter` gets the outcome once it
-        is applied. Raises `RequestError` if the command can't be proposed.
+        """Propose a command to raft on behalf of the user `identity`. `waiter` gets the result once
+        the command is applied. Raises `RequestError` if the command can't be proposed.
 
-        Hot path: no future, task or closure.
-        """
+        This is a hot path, so it creates no future, task or closure."""
         if self.refusal is not None:
             raise self.refusal
         request_id = self._request_ids.next()
@@ -175,8 +176,8 @@ class ProposalQueue:
     def propose_conf_change(
         self, kind: ConfChangeType, node_id: int, context: bytes, waiter: Waiter
     ) -> None:
-        """Propose a configuration change. Raft takes one at a time: a second one before the first
-        is applied would be lost (spec/raft.md §8). Raises `RequestError`."""
+        """Propose a configuration change. Raises `RequestError` if it can't be proposed. Raft drops
+        a change that is proposed before the previous one is applied (spec/raft.md §8)."""
         if self.refusal is not None:
             raise self.refusal
         self.forms.check_conf_change(kind)
@@ -193,11 +194,11 @@ class ProposalQueue:
     # -- to raft
 
     def give_to_raft(self, may_append: bool) -> None:
-        """Pass the new proposals on: a leader appends them if `may_append`, a follower forwards
-        them.
+        """Pass the new proposals to raft. A leader appends them to its log if `may_append` is true.
+        A follower forwards them to the leader.
 
-        The role is read from raft itself, because the last `Ready` may be outdated. A former leader
-        would record wrong log indexes, and its clients would get the results of other requests."""
+        The member's role is read directly from raft, because an outdated role could give clients
+        the results of other requests."""
         if self._node.is_leader:
             if may_append:
                 proposals, self.new = self.new, []
@@ -207,8 +208,8 @@ class ProposalQueue:
             self._forward()
 
     def _append(self, proposals: list[Proposal]) -> bool:
-        """Append proposals to the leader's log. Return False during a leadership transfer: they
-        then wait for the next leader, whereas etcd returns an error (spec/kv.md E6)."""
+        """Append proposals to the leader's log. During a leadership transfer, return False instead,
+        and the proposals wait for the next leader. etcd fails them in that case (spec/kv.md E6)."""
         index = self._node.last_index
         try:
             self._node.propose([proposal.data for proposal in proposals])
@@ -274,11 +275,12 @@ class ProposalQueue:
         succeeded_before: float,
         timeout_of: Callable[[float], errors.RequestError],
     ) -> None:
-        """Fail proposals that started before the time `before`. Proposals forwarded to a former
-        leader fail sooner: once the new leader's first commit is older than `succeeded_before`.
+        """Fail the proposals that have timed out, which are those that started before the time
+        `before`.
 
-        `timeout_of(started_at)` is the error for a proposal of unknown outcome (spec/kv.md E5).
-        """
+        Proposals that were forwarded to a former leader also fail if the new leader's first commit
+        was before the time `succeeded_before`. `timeout_of(started_at)` returns the error for a
+        proposal whose outcome is unknown (spec/kv.md E5)."""
         failed = _expire(self.appended, before, timeout_of)
         failed += _expire(self.forwarded, before, timeout_of)
         if self._new_leader is not None and self._new_leader[1] < succeeded_before:
@@ -317,8 +319,8 @@ class ProposalQueue:
 def _expire(
     waiting: dict[Any, Proposal], before: float, error: Callable[[float], errors.RequestError]
 ) -> list[Proposal]:
-    """Fail and return the proposals that started before the time `before`. `waiting` must be
-    roughly in order of time."""
+    """Fail and return the proposals that started before the time `before`. The proposals in
+    `waiting` must be roughly ordered by start time."""
     keys = []
     for key, proposal in waiting.items():
         if proposal.started_at >= before:

@@ -43,7 +43,8 @@ class ReadRound:
 
 
 class ReadIndexQueue:
-    """Lets concurrent linearizable reads share one ReadIndex request. Owner: the event loop."""
+    """Lets concurrent linearizable reads share one ReadIndex request. Used only on the event
+    loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode, request_ids: RequestIds) -> None:
         self.is_immediate = False
@@ -65,8 +66,8 @@ class ReadIndexQueue:
     # -- for services
 
     def read(self, call: Any, answer: Callable[[], bytes | None]) -> bytes | None:
-        """Run a linearizable read. Return `answer()` if it may run at once; otherwise return None
-        and reply to `call` later."""
+        """Run a linearizable read. `answer()` computes the response. Return the response if the
+        read can run at once. Otherwise return None, and send the response to `call` later."""
         if self.is_immediate:
             return answer()
 
@@ -81,8 +82,9 @@ class ReadIndexQueue:
             await future
 
     async def caught_up(self) -> None:
-        """Wait until this member has applied every entry whose effects a client may have seen.
-        Unlike `readable`, this also waits on a cluster's only voter. Raises `RequestError`."""
+        """Wait until this member has applied every raft entry whose effects a client might have
+        seen. This holds even in a single-voter cluster, where ordinary reads don't wait. Raises
+        `RequestError`."""
         index = self._node.observable_commit_index
         if index > self._node.applied_index:
             future = self._loop.create_future()
@@ -121,8 +123,8 @@ class ReadIndexQueue:
                 self._node.read_index(found.context)
 
     def confirm(self, context: bytes, index: int) -> None:
-        """Record raft's response `index` to the ReadIndex request `context`. Repeated responses and
-        responses to finished requests are ignored."""
+        """Record the read index that raft returned for the ReadIndex request identified by
+        `context`. Duplicate and late responses are ignored."""
         found = self.rounds.get(context)
         if found is not None and found.index is None:
             found.index = index
@@ -140,7 +142,8 @@ class ReadIndexQueue:
     # -- failures
 
     def fail_unconfirmed(self, error: errors.RequestError) -> None:
-        """Fail the reads whose ReadIndex request the previous leader left open (spec/kv.md E3)."""
+        """Fail the reads whose ReadIndex request the previous leader never answered (spec/kv.md
+        E3)."""
         contexts = [context for context, found in self.rounds.items() if found.index is None]
         self._counters.read_indexes_failed += len(contexts)
         for context in contexts:

@@ -15,7 +15,7 @@ from kvserver.platform.scheduler import Scheduler
 
 
 class Counters:
-    """Events in the member's loop since the start of the process, for the metrics."""
+    """Counts events in the member's loop since the process started, for the metrics."""
 
     def __init__(self) -> None:
         self.proposals_failed = 0
@@ -30,8 +30,7 @@ class Counters:
 class Wakeup:
     """Requests an iteration of the member's loop, from any part of the member.
 
-    Requests made before an iteration begins are merged. Owner: the event loop.
-    """
+    Requests made before an iteration begins are merged. Used only on the event loop."""
 
     __slots__ = ("_loop", "_requested")
 

@@ -43,8 +43,8 @@ class Caller(Waiter, Protocol):
 
 @dataclass(slots=True)
 class _Read:
-    """A cursor and the call that waits for it. Must not be part of a reference cycle: compaction
-    waits until finished cursors are freed (storage/mvcc/compaction.py)."""
+    """A read in progress, and the RPC that waits for its result. This object must not be part of a
+    reference cycle, because compactions wait until it is freed (storage/mvcc/compaction.py)."""
 
     cursor: Cursor
     call: Caller
@@ -58,13 +58,14 @@ class _Read:
 
 
 class SlicedReads:
-    """Runs reads step by step and limits the number of long ones. Owner: the event loop."""
+    """Runs large reads in short steps, and limits how many run at once. Used only on the event
+    loop."""
 
     def __init__(self, queue: WorkQueue, read_ahead: ReadAhead) -> None:
         self.read_ahead = read_ahead
         self.store_generation = 0
-        """A counter that is incremented when a snapshot replaces the store, which ends all reads of
-        the old one."""
+        """Counts how often a snapshot from the leader has replaced the store. Reads that started
+        before a replacement are aborted."""
         self.hash_seconds = Histogram(exponential(0.01, 2, 15))
         self.hash_rev_seconds = Histogram(exponential(0.01, 2, 15))
         self.backup_seconds = Histogram(exponential(0.01, 2, 17))
@@ -84,18 +85,18 @@ class SlicedReads:
         is_long: bool = True,
         is_write: bool = False,
     ) -> None:
-        """Execute the read `cursor` step by step, then answer `call` with `reply()`, unless that
-        returns None. If the read is abandoned, `close` is called.
+        """Run the read `cursor` in short steps, then send the result of `reply()` to `call`.
+        Nothing is sent if `reply()` returns None. If the read is abandoned, `close` is called.
 
-        `is_long` makes the read count towards the limit on concurrent long reads. `is_write` means
-        that the call has changed data, so its client must not get an error that invites a retry."""
+        With `is_long`, the read counts towards the limit on concurrent long reads. `is_write` says
+        that the RPC has already changed data, so it must not fail with a retryable error."""
         self._long_reads += is_long
         self._resume(_Read(cursor, call, reply, close, is_long, is_write, self.store_generation))
 
     @property
     def is_full(self) -> bool:
-        """Whether a new long read must wait (see `when_free`), because too many are running or
-        others are waiting. The records of running reads slow the garbage collector."""
+        """Whether a new long read must wait for its turn, because too many long reads are running
+        or others are already waiting."""
         has_queue = bool(self._waiting) and not self._is_admitting
         return has_queue or self._long_reads >= LONG_READS_MAX
 

@@ -16,7 +16,7 @@ from kvserver.storage.mvcc.store import Store
 
 
 class StateMachines(NamedTuple):
-    """The state machines of a member, which share one backend. Owner: the event loop."""
+    """The state machines of a member, which share one backend. Used only on the event loop."""
 
     store: Store
     lessor: Lessor
@@ -35,8 +35,8 @@ class StateMachines(NamedTuple):
         return interrupted
 
     def lease_keys(self, lease_id: int) -> Sequence[bytes]:
-        """Return the sorted keys of a lease, or no keys if the lease is unknown. The result may not
-        be a copy, so it is only valid until the next raft entry is applied."""
+        """Return the sorted keys of a lease, or no keys if the lease is unknown. The result can be
+        the lease's own list, so it is only valid until the next raft entry is applied."""
         keys = self.lessor.keys(lease_id)
         if keys and self.store.index.pending_count(keys[0], keys[-1] + b"\0"):
             return self.store.still_attached(list(keys))

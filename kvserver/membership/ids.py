@@ -37,7 +37,7 @@ class RequestIds:
     """Generates unique IDs for requests, ReadIndex contexts and leases (spec/raft-wire.md §3).
 
     An ID consists of 16 bits of the member ID, 40 bits of start time in milliseconds, and an 8-bit
-    counter that overflows into the time. Owner: the event loop."""
+    counter that overflows into the time. Used only on the event loop."""
 
     __slots__ = ("_next", "_prefix")
 

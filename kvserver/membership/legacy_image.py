@@ -1,8 +1,8 @@
-"""The JSON image of etcd's v2 store in a raft snapshot. Keydeck only writes the membership into it
+"""Encodes and decodes the member list in raft snapshots, in the JSON format of etcd's v2 store
 (spec/raft-wire.md §6).
 
-Members up to 3.5 take the membership of an installed snapshot from here, so it must be exact.
-"""
+etcd up to 3.5 reads its membership from this JSON when it installs a snapshot, so the format must
+match exactly."""
 
 from __future__ import annotations
 

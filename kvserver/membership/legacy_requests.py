@@ -1,6 +1,8 @@
-"""The v2 PUT requests with which etcd up to 3.5 proposes member attributes and the cluster version
-(spec/raft-wire.md §5). etcd 3.4 knows only this form, and etcd 3.7 only the newer one. Keydeck
-applies both."""
+"""Builds and applies the v2 requests that set member attributes and the cluster version
+(spec/raft-wire.md §5).
+
+etcd up to 3.5 proposes these requests. etcd 3.4 understands no others, and etcd 3.7 only
+understands their v3 replacements. Keydeck applies both kinds."""
 
 from __future__ import annotations
 
@@ -20,8 +22,8 @@ KEYS_DIRECTORY = "/1"
 
 
 def apply_legacy(request: legacy_pb2.Request, membership: Membership) -> None:
-    """Apply a v2 request that sets member attributes or the cluster version. For a write to a v2
-    API key, only record the key's name, even if the write's condition would fail."""
+    """Apply a v2 request that sets member attributes or the cluster version. If the request writes
+    a key of the v2 API instead, record only the key's name, so that the operator can be warned."""
     raw: str | bytes = request.Path  # bytes if it isn't UTF-8
     path = raw if isinstance(raw, str) else raw.decode(errors="replace")
     is_put = request.Method == "PUT"

@@ -1,9 +1,8 @@
 """The membership state machine: conf changes, attributes, the cluster version.
 
-Owner: the loop, through apply. Every member checks a conf change in the same way, in the order of
+Used only on the event loop. Every member checks a conf change in the same way, in the order of
 spec/raft-wire.md §4: removed id; promote: unknown, not a learner; add: exists, URL in use, too many
-learners; remove and update: unknown; update: another member's URL.
-"""
+learners; remove and update: unknown; update: another member's URL."""
 
 from __future__ import annotations
 
@@ -37,7 +36,8 @@ class Tables(Protocol):
 
 
 class Membership:
-    """Members by id, removed ids, and the cluster version."""
+    """The replicated state of the cluster: its members, the IDs of removed members, and its
+    version."""
 
     def __init__(
         self, tables: Tables, learners_max: int = 1, joined_members: Iterable[Member] = ()
@@ -54,7 +54,7 @@ class Membership:
         """The target version of the current downgrade, or "" (spec/cluster.md §6.4)."""
 
     def restore(self) -> None:
-        """Read everything back from the backend."""
+        """Reload the members, the removed IDs and the cluster version from the backend."""
         self._members = {}
         for _, record in self._tables.items("members"):
             member = decode_member(record)
@@ -95,8 +95,9 @@ class Membership:
         return [member for member in self.members() if not member.is_learner]
 
     def rules_version(self) -> tuple[int, int]:
-        """Return the etcd version whose behaviour to follow where releases apply entries
-        differently. It is the cluster version, or this server's version until there is one."""
+        """Return the etcd version whose behaviour to follow when releases differ in how they apply
+        a raft entry. This is the cluster version, or this server's version if the cluster has none
+        yet."""
         decided = minor_version(self.version or "") or (0, 0)
         return decided if decided >= (3, 4) else OWN_MINOR
 

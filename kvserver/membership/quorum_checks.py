@@ -44,8 +44,9 @@ def check_add(members: Iterable[Member], is_learner: bool, connected: Set[int]) 
 def check_remove(
     members: Iterable[Member], target: int, local_id: int, connected: Set[int], is_target_up: bool
 ) -> None:
-    """Check that the cluster keeps its quorum if `target` is removed. `is_target_up` is whether the
-    target is connected now, for any length of time."""
+    """Raise an error if removing the member `target` would leave the cluster without a quorum.
+    `connected` holds the members with a stable connection. `is_target_up` says whether the target
+    is connected right now, however briefly."""
     voters = _voters(members)
     if target not in {voter.id for voter in voters}:
         return
@@ -60,8 +61,8 @@ def check_remove(
 
 
 def check_promote(members: Iterable[Member]) -> None:
-    """Check that enough voters have started to promote a learner. The learner counts as started,
-    because it is in sync."""
+    """Raise an error if too few voters have started to form a quorum after a learner is promoted.
+    The learner counts as started."""
     voters = _voters(members)
     if _started(voters) + 1 < quorum(len(voters) + 1):
         raise errors.MemberNotEnoughStarted

@@ -39,8 +39,8 @@ LONG_DELETES_MAX = 64  # not Final: the simulator changes it
 """No raft entry is applied while this many deletions of very many keys are unfinished. Each such
 deletion slows key lookups and delays responses to its watchers."""
 DELETION_PAUSE_SECONDS = 0.001  # not Final: the simulator changes it
-"""Pause between two steps of deleting very many keys. Without it, a write would wait for one step
-in each of the event loop iterations that it needs."""
+"""The pause between two steps of deleting very many keys. It lets other writes finish without
+waiting for several steps."""
 
 
 class Boundary(Enum):
@@ -48,11 +48,12 @@ class Boundary(Enum):
 
     CONF_CHANGE = auto()
     TERM_START = auto()
-    """A new leader's first raft entry. It follows all entries that earlier leaders committed."""
+    """The first raft entry of a new leader. Once it is applied, so are all entries that earlier
+    leaders committed."""
 
 
 class ApplyLoop:
-    """Queues committed entries and applies them. Owner: the event loop."""
+    """Queues committed entries and applies them. Used only on the event loop."""
 
     def __init__(
         self,
@@ -99,8 +100,11 @@ class ApplyLoop:
     # -- slices
 
     def run(self, *, may_wait: bool = True) -> Boundary | None:
-        """Apply queued raft entries for one time slice. Return the kind of entry that ended it
-        early, if any. Unless `may_wait`, a sleeping failpoint blocks the event loop."""
+        """Apply queued raft entries for a short time. If an entry that needs the member's attention
+        stops this early, return that entry's kind.
+
+        `may_wait` only affects failpoints: if it is false, a failpoint's sleep blocks the event
+        loop."""
         queue, times = self.queue, self._times
         boundary: Boundary | None = None
         now = times.begin()
@@ -208,8 +212,8 @@ class ApplyLoop:
             times.note(kind, request, proposal, failure)
 
     def _notify(self, deletion: LongDelete | None) -> bool:
-        """Send the events of the last applied command to the watchers. Return False if it has
-        none."""
+        """Send the watch events of the last applied command to the watchers. Return False if the
+        command produced no events."""
         events = self._store.take_events()
         if events:
             self._hub.notify(events[0].main, events)

@@ -1,5 +1,5 @@
-"""Durations of applying committed entries, for the metrics and for a log message about each slow
-entry (spec/observability.md §2.1, §6)."""
+"""Measures how long committed entries take to apply, for the metrics and to log slow entries
+(spec/observability.md §2.1, §6)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ it."""
 
 
 class ApplyTimes:
-    """Measures how long commands take to apply. Owner: the event loop."""
+    """Measures how long commands take to apply. Used only on the event loop."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.clock_read_at = 0.0
@@ -37,8 +37,8 @@ class ApplyTimes:
         return now
 
     def note_batch(self) -> None:
-        """Record the durations of the commands in `batch`, each an equal share of the elapsed
-        time."""
+        """Record apply durations for the short commands collected in `batch`. The elapsed time is
+        divided equally among them."""
         now = self._monotonic()
         took_seconds = now - self.clock_read_at
         self.clock_read_at = now

@@ -1,5 +1,5 @@
-"""Applies conf changes: the membership decides whether a change is valid, then raft and membership
-change together (spec/raft-wire.md §4)."""
+"""Applies committed configuration changes to raft and to the member list (spec/raft-wire.md §4).
+Each change is first validated against the member list."""
 
 from __future__ import annotations
 

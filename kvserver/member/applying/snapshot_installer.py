@@ -15,11 +15,12 @@ from kvserver.raft.types import Snapshot
 from kvserver.storage.mvcc.index import Index
 
 DISCARDED_KEYS = 2000
-"""Keys of the old key index that are freed per step (about 1 ms) after installing a snapshot."""
+"""After a snapshot has replaced the key index, the old index is freed this many keys at a time
+(about 1 ms)."""
 
 
 class SnapshotInstaller:
-    """Installs snapshots received from the leader. Owner: the event loop."""
+    """Installs snapshots received from the leader. Used only on the event loop."""
 
     def __init__(
         self,

@@ -1,4 +1,5 @@
-"""Delays a leader's commit-only messages, so that the commit index is sent with later entries.
+"""Briefly delays the leader's announcement of a new commit index, so that the index can be sent
+together with the next entries.
 
 Raft normally announces each commit in an append message without entries. With sequential writes,
 these appends and their responses are half of all messages. So a commit within 2 ms of the previous
@@ -6,7 +7,7 @@ one is announced up to 2 ms late. There is no delay for a follower that has forw
 because its client is waiting. There is none during a conf change either, because a removed member
 may get no further message.
 
-For raft, a delayed append is the same as a lost one. Owner: the event loop."""
+For raft, a delayed append is the same as a lost one. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ timers may fire early."""
 
 
 class CommitBroadcaster:
-    """Decides when the leader sends its commit index to followers, which raft leaves to it."""
+    """Decides when the leader sends a new commit index to its followers."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, node: RawNode, wakeup: Wakeup) -> None:
         self._loop = loop
@@ -39,7 +40,8 @@ class CommitBroadcaster:
         commit."""
         self._eager_until: dict[int, float] = {}
         self._early_commit_members: set[int] = set()
-        """Followers with waiting clients that can compute the commit index (raft/commits.py)."""
+        """The followers that have waiting clients, and that can derive the commit index from the
+        leader's last synced index (raft/commits.py)."""
         self._timer: asyncio.TimerHandle | None = None
 
     def check_commit(self) -> None:
@@ -87,7 +89,8 @@ class CommitBroadcaster:
         return list(expecting)
 
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
-        """Record that clients of `member` are waiting, so that it is told of commits at once."""
+        """Record that the follower `member` has clients waiting for a commit. New commit indexes
+        are then sent to that follower without delay."""
         self._eager_until[member] = self._loop.time() + COMMIT_EAGER_SECONDS
         if supports_early_commit:
             self._early_commit_members.add(member)

@@ -9,7 +9,7 @@ from kvserver.raft.rawnode import RawNode
 
 
 class HeartbeatTimer:
-    """Measures the time between a leader's ticks, which send the heartbeats. Owner: the event
+    """Measures the time between a leader's ticks, which send the heartbeats. Used only on the event
     loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode) -> None:

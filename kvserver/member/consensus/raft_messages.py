@@ -49,7 +49,7 @@ class Network(Protocol):
 
 
 class RaftInbox:
-    """Collects messages and delivery reports from the network. Owner: the event loop."""
+    """Collects messages and delivery reports from the network. Used only on the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode) -> None:
         self.received: list[Message] = []
@@ -62,8 +62,8 @@ class RaftInbox:
         self._log = runtime.log
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Queue messages from other members. Those beyond the limit are dropped; raft sends them
-        again."""
+        """Queue raft messages from other members. If the queue is full, messages are dropped; their
+        senders will retry."""
         if self.is_stopped or len(self.received) >= PEER_STREAM_MESSAGES_MAX:
             return
         if failpoints.is_armed("raftDropHeartbeat") and _drops(messages):
@@ -99,7 +99,7 @@ def _drops(messages: Sequence[Message]) -> bool:
 
 
 class RaftMessageQueue:
-    """Passes messages between the network and raft. Owner: the event loop."""
+    """Passes messages between the network and raft. Used only on the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network) -> None:
         self.pending_persist: deque[SendAfterPersist | InstallSnapshot] = deque()
@@ -120,8 +120,8 @@ class RaftMessageQueue:
     # -- in
 
     def step_received(self, now: float, *, leads: bool) -> None:
-        """Pass the received messages to raft. `leads`: whether this member was the leader at the
-        end of the last iteration."""
+        """Pass the queued messages from other members to raft. `leads` says whether this member was
+        the leader when its loop last ran."""
         inbox = self._inbox
         received, inbox.received = inbox.received, []
         step = self._node.step
@@ -181,15 +181,16 @@ class RaftMessageQueue:
             self.pending_persist.append(step)
 
     def may_install(self, step: InstallSnapshot) -> bool:
-        """Whether a received snapshot may be installed now. If it must wait for a WAL write, it is
-        queued, and `persisted` returns it later."""
+        """Whether a snapshot from the leader can be installed now. If a WAL write must finish
+        first, the snapshot is queued, and the method `persisted` returns it after that write."""
         if step.after_persist > self._persisted_number:
             self.pending_persist.append(step)
         return step.after_persist <= self._persisted_number
 
     def persisted(self, number: int, *, leads: bool) -> Sequence[Snapshot]:
-        """Handle the news that raft's `Ready` batches up to `number` are on disk. Send the messages
-        that waited for them, and return the snapshots that may now be installed."""
+        """Send the raft messages that were waiting for a WAL write, now that every `Ready` up to
+        the sequence number `number` is on disk. Return the received snapshots that can now be
+        installed."""
         self._persisted_number = number
         if leads and not self._node.is_alone:
             early_commit_hints = self._commits.early_commit_hints()

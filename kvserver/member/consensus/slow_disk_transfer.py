@@ -11,8 +11,8 @@ from kvserver.raft.rawnode import RawNode
 
 
 class SlowDiskTransfer:
-    """Transfers the leadership if this member's disk has stalled and a quorum has written entries
-    without it. A cluster whose disks are all slow keeps its leader. Owner: the event loop."""
+    """Transfers the leadership away when this leader's disk has stalled while a quorum of other
+    members keeps writing. If all disks are slow, the leader stays. Used only on the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode) -> None:
         self._election_seconds = runtime.election_seconds

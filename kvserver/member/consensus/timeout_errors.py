@@ -8,7 +8,8 @@ from kvserver.membership import Membership
 
 
 class TimeoutErrors:
-    """Chooses among etcd's timeout errors. Owner: the event loop."""
+    """Chooses which of etcd's timeout errors a timed-out write gets, based on the likely cause.
+    Used only on the event loop."""
 
     def __init__(self, network: Network, membership: Membership, election_seconds: float) -> None:
         self.leader_since = 0.0
@@ -25,8 +26,8 @@ class TimeoutErrors:
         return errors.Timeout()
 
     def _was_connected_since(self, leader: int, time: float) -> bool:
-        """Whether this member has been connected to the leader (if it leads: a quorum) since
-        `time`."""
+        """Whether this member has been connected to the leader since `time`. If this member is the
+        leader, it must have been connected to a quorum instead."""
         own_id = self._network.identity.member_id
 
         def is_connected(member: int) -> bool:

@@ -1,4 +1,4 @@
-"""The flush thread runs the backend's jobs, one after the other.
+"""The flush thread, which runs the backend's disk jobs one at a time.
 
 Jobs are immutable values or own what they contain (`storage.backend.api.Job`); results come back to
 the event loop in the order of the jobs. An error of a job is fatal for the member: the loop gets

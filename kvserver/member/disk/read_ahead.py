@@ -18,17 +18,17 @@ from kvserver.storage.backend.read_ahead import major_faults
 FAULT_CHECK_SECONDS: Final = 0.2
 ACTIVE_SECONDS: Final = 10.0
 FAULTS_MIN: Final = 4
-"""Major page faults between two periodic checks that turn read-ahead on. The threshold ignores the
-few faults from loading the program, because read-ahead quadruples a get's CPU time."""
+"""Records are preloaded by threads once this many major page faults occur between two periodic
+checks. Fewer faults are ignored, because preloading quadruples the CPU time of a read."""
 THREADS: Final = 16
 """Number of read-ahead threads. Disks can serve many reads at once."""
 KEYS_PER_JOB: Final = 16
 JOBS_MAX: Final = 4
-"""Maximum number of concurrent read-ahead jobs for one read, so that other reads get threads."""
+"""The maximum number of threads that preload records for a single read request at once."""
 
 
 class ReadAhead:
-    """Loads records into memory in threads before the event loop reads them. Owner: the event
+    """Loads records into memory in threads before the event loop reads them. Used only on the event
     loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, backend: Backend) -> None:
@@ -72,8 +72,8 @@ class ReadAhead:
             await future
 
     def begin(self, upcoming: Upcoming | None, then: Callable[[], None]) -> bool:
-        """Load the `upcoming` records in threads, then call `then`. Return False instead if they
-        are in memory already."""
+        """Start loading the `upcoming` records from disk in threads, and call `then` when they are
+        loaded. If they are already in memory, return False and don't call `then`."""
         if upcoming is None:
             return False
         pieces: list[Upcoming] = [upcoming]

@@ -1,11 +1,10 @@
-"""Writes of one member to its disks: WAL batches, flushes of the backend, raft snapshots.
+"""Coordinates a member's disk writes: WAL appends, backend flushes and raft snapshots.
 
 The WAL is the source of truth. Applied changes collect in the backend's buffer and are written to
 LMDB a tenth of a second later, together with the applied index. A snapshot record follows once LMDB
 has durably passed its index; only then are older WAL segments released (spec/storage.md §3).
 
-Owner: the event loop.
-"""
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -45,7 +44,8 @@ DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
 
 def may_hold(log: MemoryStorage, last: int) -> bool:
-    """Whether the raft log up to index `last` is small enough to keep for a snapshot receiver."""
+    """Whether the in-memory raft log, which ends at index `last`, is small enough that its
+    compaction can wait for a follower that is receiving a snapshot."""
     if last < log.first_index:
         return True
     if last - log.first_index >= LOG_HELD_ENTRIES_MAX:
@@ -83,7 +83,7 @@ class StorageStats:
 
 
 class MemberStorage:
-    """Keeps WAL, backend and snapshots consistent with what is applied."""
+    """Writes a member's WAL, backend and raft snapshots, and keeps the three consistent."""
 
     def __init__(self, runtime: Runtime, disk: Disk, node: RawNode, membership: Membership) -> None:
         config = runtime.config
@@ -141,7 +141,8 @@ class MemberStorage:
     def append(
         self, hard_state: HardState | None, entries: list[Entry], done: Callable[[], None]
     ) -> None:
-        """Write and sync one batch in the WAL's thread, then call `done` on the event loop."""
+        """Write and sync a hard state and raft entries in the WAL thread, then call `done` on the
+        event loop."""
 
         def finished(took_seconds: float) -> None:
             self.appends_under_way -= 1
@@ -219,10 +220,10 @@ class MemberStorage:
             self.flush_now()
 
     def when_durable(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once everything applied so far is in LMDB on disk.
+        """Call `callback` once all changes applied so far have been flushed to disk.
 
-        The flush doesn't start at once, because the caller may be in the middle of applying a raft
-        entry. Flushing its changes without its index would apply the entry twice after a crash."""
+        The flush starts a moment later, because the caller might be in the middle of applying a
+        raft entry. A half-applied entry must not be flushed."""
         self._loop.call_soon(self._when_durable, callback)
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
@@ -288,8 +289,9 @@ class MemberStorage:
         )
 
     def _record_snapshot(self, snapshot: Snapshot, took_seconds: float) -> None:
-        """Record a durable snapshot file in the WAL, then release older WAL segments. A commit
-        index at or beyond the snapshot is written first, so that a restart uses the snapshot."""
+        """Record a saved raft snapshot in the WAL, then allow older WAL segments to be deleted. The
+        commit index is written first, because a restart ignores a snapshot beyond the stored commit
+        index."""
         self.stats.snapshot_save.observe(took_seconds)
         status = self._node.status()
         hard_state = HardState(status.term, status.vote, status.committed)
@@ -371,8 +373,8 @@ class MemberStorage:
         self._after_job(self.backend.durable_index)
 
     def purge(self) -> None:
-        """Delete the WAL segments and snapshots beyond the configured numbers. Called every 30
-        s."""
+        """Delete the oldest WAL segments and snapshot files if there are more than `--max-wals` and
+        `--max-snapshots` allow. Called every 30 s."""
 
         def purge() -> None:
             self._wal.purge(self._wal_files_max)

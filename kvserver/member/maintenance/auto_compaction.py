@@ -1,4 +1,4 @@
-"""Auto-compaction in both modes (spec/kv.md §10), as pure state machines.
+"""Decides when to compact automatically, in periodic mode and in revision mode (spec/kv.md §10).
 
 `due(now, revision, is_leader)` is called at least every `step_seconds` and returns the revision to
 compact to, or None. `done(now, revision)` is called when that compaction has succeeded, or the
@@ -16,8 +16,8 @@ REVISION_MODE_STEP_SECONDS = 300.0
 
 
 class PeriodicCompactor:
-    """Compacts history older than `retention_seconds`. Samples the revision ten times per interval
-    (spec/kv.md A3)."""
+    """Decides when to compact the history that is older than `retention_seconds` (spec/kv.md
+    A3)."""
 
     def __init__(self, retention_seconds: float, now: float) -> None:
         interval = min(retention_seconds, HOUR_SECONDS)

@@ -16,7 +16,8 @@ from kvserver.platform.scheduler import Job
 from kvserver.storage.mvcc.compaction import CompactionJob
 
 DIRTY_BYTES_PER_WRITTEN = 4
-"""Extra bytes of LMDB pages that a compaction may change per flush, for each byte clients write."""
+"""Lets compaction keep up with writes: for each byte that clients write, a compaction can modify
+this many more bytes of LMDB pages before it waits for a flush."""
 
 
 class CompactionStats:
@@ -25,14 +26,15 @@ class CompactionStats:
     def __init__(self) -> None:
         self.pause_ms = Histogram(exponential(1, 2, 13))
         self.index_pause_ms = Histogram(exponential(0.5, 2, 14))
-        """etcd's metric of index compaction pauses. Keydeck reports the values of `pause_ms`."""
+        """The values for etcd's metric of index compaction pauses. Keydeck reports the same values
+        as for database compaction pauses (`pause_ms`)."""
         self.total_ms = Histogram(exponential(100, 2, 14))
         self.last_seconds = 0.0
         """When the last compaction was finished, in Unix time."""
 
 
 class CompactionRunner:
-    """Runs one compaction after the other. Owner: the event loop."""
+    """Runs one compaction after the other. Used only on the event loop."""
 
     def __init__(self, runtime: Runtime, storage: MemberStorage) -> None:
         self.stats = CompactionStats()
@@ -46,7 +48,8 @@ class CompactionRunner:
         self._waiters: list[Callable[[], None]] = []
         self._started = 0.0
         self._dirty_bytes = 0
-        """Estimated size of the LMDB pages that compaction changed since it waited for a flush."""
+        """The estimated size of the LMDB pages that the compaction has modified since it last
+        waited for a flush."""
         self._flushed_bytes = 0
         """`MemberStorage.flushed_bytes` at the time when compaction last waited for a flush."""
         self._is_read_ahead = False

@@ -17,7 +17,7 @@ class PeerHash(NamedTuple):
     hash: int
     compact_revision: int
     current_revision: int
-    """The member's newest revision when it responded, which may not be the hashed one."""
+    """The member's current revision when it responded. The hash can be for an older revision."""
 
 
 def mismatched_peers(local: PeerHash, peers: Mapping[int, PeerHash]) -> list[int]:
@@ -32,11 +32,11 @@ def mismatched_peers(local: PeerHash, peers: Mapping[int, PeerHash]) -> list[int
 def find_corrupt_member(
     leader: int, first: PeerHash, second: PeerHash, peers: Mapping[int, PeerHash]
 ) -> int | None:
-    """Return the ID of the corrupt member that the leader's periodic check finds, or None.
+    """Compare the leader's KV hash with the other members' hashes. Return the ID of a corrupt
+    member, or None.
 
-    `first` is the leader's hash before it queried the other members, and `second` its hash after a
-    linearizable read that followed their responses.
-    """
+    The leader hashes its store twice: `first` before it asks the other members, and `second` after
+    their responses and a linearizable read."""
     if (
         second.hash != first.hash
         and second.current_revision == first.current_revision

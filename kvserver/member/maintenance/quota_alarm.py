@@ -13,7 +13,8 @@ from kvserver.proto import rpc_pb2
 
 
 class QuotaAlarm:
-    """Checks writes against the quota and proposes the NOSPACE alarm. Owner: the event loop."""
+    """Checks writes against the quota and proposes the NOSPACE alarm. Used only on the event
+    loop."""
 
     def __init__(
         self, member_id: int, applier: Applier, proposals: ProposalQueue, log: Logger
