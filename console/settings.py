@@ -37,7 +37,8 @@ from console.domain.accounts.group_roles import parse_roles
 PACKAGE = Path(__file__).resolve().parent
 CHECKOUT = PACKAGE.parent
 FILES_DIR = CHECKOUT if (CHECKOUT / "manage.py").exists() else PACKAGE
-"""Where `templates` and `static` are: setup.py puts them into the installed package."""
+"""The directory that contains `templates` and `static`, in a checkout or in the installed
+package."""
 DATA_DIR = Path(
     os.environ.get("KEYDECK_DATA_DIR") or (CHECKOUT if FILES_DIR == CHECKOUT else Path()) / "data"
 ).resolve()

@@ -1,1 +1,1 @@
-"""Views, forms and URLs, one package for each area of the console."""
+"""The console's views, forms and URLs, in one package for each group of pages."""

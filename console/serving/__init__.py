@@ -1,1 +1,2 @@
-"""`manage.py serve`: first start, members and the console as child processes."""
+"""Implements `manage.py serve`, which sets up a data directory and runs the members and the console
+as child processes."""

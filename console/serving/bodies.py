@@ -1,10 +1,7 @@
-"""Request bodies, kept in files: daphne would hold a whole body in memory as messages.
+"""Keeps HTTP request bodies in files and limits their size. By default daphne holds them in memory.
 
-Here the body stays in the file that twisted has written it to, and Django reads that file. How
-large it may be depends on the session, which is looked up before the body is read: a request
-without one may send a small form only. A body beyond its limit is not kept; it is read to its end
-so that the browser receives the reason.
-"""
+The limit depends on the session: a visitor who isn't signed in may only send a small form. A body
+that is too large is read to its end and discarded, so that the browser can receive the error."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ FORM_BYTES = 64 * 1024
 """The bytes allowed for an upload form's other fields, on top of the file size limit."""
 
 UPLOADS_AT_ONCE = 2
-"""The limit for all request bodies together, as a number of uploads of the maximum size."""
+"""All request bodies in progress together may be as large as this many maximum-size uploads."""
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +73,8 @@ class BodyRequest(WebRequest):
 
     held_bytes = 0
     bytes_max: int | None = None
-    """The maximum size of this body. None while the session is looked up and reading is paused."""
+    """The size limit of this request's body. None until the request's session has been looked
+    up."""
 
     refusal: Refusal | None = None
     content: Any

@@ -1,5 +1,5 @@
-"""Reads the certificates for the connection of `serve` from files that another program renews, for
-example a Secret that is mounted into the console's pod."""
+"""Reloads the TLS certificates with which the console connects to its cluster. They come from files
+that another program renews, such as a mounted Kubernetes Secret."""
 
 from __future__ import annotations
 

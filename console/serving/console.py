@@ -1,4 +1,4 @@
-"""The console's own process, from its database to its web server."""
+"""Runs the console process: prepares its database and starts its web server."""
 
 from __future__ import annotations
 

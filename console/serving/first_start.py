@@ -62,7 +62,8 @@ def bootstrap_admin() -> str | None:
 
 
 def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
-    """Create the connection to the cluster of `serve`. If it exists, only update its endpoints."""
+    """Store the console's connection to the cluster that `manage.py serve` was started for. If the
+    connection already exists, only its endpoints are updated."""
     text = "\n".join(endpoints)
     cluster, is_new = Cluster.objects.get_or_create(
         slug=LOCAL, defaults={"name": name, "endpoints": text, "colour": "teal"}

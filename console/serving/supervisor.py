@@ -1,9 +1,7 @@
-"""Members and the console as child processes of `manage.py serve`.
+"""Runs the members and the console as child processes of `manage.py serve`.
 
-They end with it: by SIGTERM when it stops, and by the kernel's parent-death signal when it is
-killed. A console that ends, for example because the system is out of memory, is started again
-while the members go on.
-"""
+The children exit when `serve` does, even if it is killed. If the console process dies, it is
+restarted while the members keep running."""
 
 from __future__ import annotations
 
@@ -55,8 +53,8 @@ class LocalMember:
 def local_members(
     data_dir: Path, count: int, client_port: int, peer_port: int
 ) -> list[LocalMember]:
-    """Return the members to start. A single member uses `data_dir`/member. Several members form a
-    separate cluster, with ports ten apart."""
+    """Return the data directories and ports of `count` members to start on this machine. A single
+    member uses `data_dir`/member. Several members use other directories, and ports ten apart."""
     if count == 1:
         return [LocalMember(NAME, data_dir / "member", client_port, peer_port)]
     return [
@@ -142,8 +140,9 @@ class Child:
 
 
 def start_compiler() -> subprocess.Popen[bytes] | None:
-    """Start compiling the server's hot modules with mypyc, for the members' next start. Does
-    nothing if KEYDECK_COMPILED or KEYDECK_MEMBER_COMMAND is set."""
+    """Start compiling the server's performance-critical modules with mypyc in the background.
+    Members use the result when they next start. Does nothing if KEYDECK_COMPILED or
+    KEYDECK_MEMBER_COMMAND is set."""
     if os.environ.get("KEYDECK_COMPILED") or os.environ.get("KEYDECK_MEMBER_COMMAND"):
         return None
 
@@ -193,7 +192,8 @@ class Supervisor:
         self._compiler = start_compiler()
 
     def watch(self) -> None:
-        """Keep the console running. Raises ChildFailed when the last member has ended."""
+        """Block, and restart the console whenever it exits. Raises ChildFailed once all members
+        have exited."""
         running = list(self._members)
         while True:
             time.sleep(WATCH_SECONDS)

@@ -1,10 +1,9 @@
-"""Access control: every view declares a rule, and every request is checked.
+"""Checks for every request that the account may use the view.
 
-`@allow(...)` attaches the rule to the view and enforces it; `AccessMiddleware` refuses views
-without one, and tests/console/web/test_access.py lists all of them. A view of a cluster gets
-`request.cluster`, `request.role` and `request.reader`. It gets `request.writer` only if the rule
-says that the view writes, the method isn't GET and the connection isn't read-only.
-"""
+Each view declares who may use it with `@allow(...)`. `AccessMiddleware` refuses views that don't. A
+view of a cluster gets `request.cluster`, `request.role` and `request.reader`. It also gets
+`request.writer` if it declares `writes=True`, the method isn't GET and the connection isn't
+read-only."""
 
 from __future__ import annotations
 
@@ -53,8 +52,8 @@ class ReadOnly(PermissionDenied):
 
 
 class ConsoleRequest(HttpRequest):
-    """A request as views of a cluster get it. `allow` sets these attributes; the class exists for
-    type checkers."""
+    """The type of an HTTP request to a cluster's page. It declares the attributes that `@allow`
+    adds."""
 
     cluster: Cluster
     role: Role
@@ -64,7 +63,8 @@ class ConsoleRequest(HttpRequest):
 
 
 class WriteRequest(ConsoleRequest):
-    """The request of a view whose rule has `writes=True`. A GET has no `writer`."""
+    """The type of an HTTP request to a view that may change the cluster. `writer` isn't set for
+    GET."""
 
     writer: Writer
 
@@ -104,8 +104,8 @@ def _with_head(method: str) -> tuple[str, ...]:
 
 
 def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpResponse | None:
-    """Check a request against a rule. Returns None and sets the request's attributes if it may
-    continue; otherwise returns a redirect or raises an error."""
+    """Check a request against a view's access rule. If access is allowed, add the account's and
+    cluster's attributes to the request and return None. Otherwise return a redirect or raise."""
     if rule.who is Who.ANYONE:
         return None
     account = request.user

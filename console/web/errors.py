@@ -80,8 +80,7 @@ def attempt(tried: str, **context: Any) -> Iterator[None]:
 def cluster_error(
     request: HttpRequest, error: ClusterError, tried: str, **context: Any
 ) -> HttpResponse:
-    """Render the error page for a failed call to a cluster. `tried` is the beginning of a sentence
-    that names the action."""
+    """Render the error page for a failed call to a cluster. `tried` describes the failed action."""
     headline, status, explanation = STATES[type(error)]
     return render(
         request,
@@ -105,7 +104,8 @@ def cluster_error(
 
 
 def _stale_url(request: HttpRequest) -> str:
-    """Return the current key page's URL with serializable reads; "" on pages not about keys."""
+    """Return a URL that retries the current key page with serializable reads, which need no quorum.
+    Return "" if the page doesn't show keys."""
     match = request.resolver_match
     if request.method != "GET" or match is None or match.url_name not in {"keys", "key"}:
         return ""

@@ -1,8 +1,6 @@
-"""A short help text for each page.
+"""Holds the short help text of each console page.
 
-A page has its own text or that of its area; a route is a name in console/urls.py, an area is a
-package of views. tests/console/web/test_help.py checks that it is complete.
-"""
+A page without its own text uses the text of its views' package."""
 
 from __future__ import annotations
 

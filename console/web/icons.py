@@ -1,4 +1,4 @@
-"""Line drawings on a 16 × 16 grid, drawn with the text's colour."""
+"""The console's icons, as SVG line drawings on a 16 × 16 grid."""
 
 PATHS = {
     "keys": '<path d="M2.5 4h11M2.5 8h11M2.5 12h7"/>',

@@ -1,4 +1,4 @@
-"""Keys in URLs: `?key=` carries byte text (byte_text.py), percent-encoded like any text."""
+"""Puts etcd keys into URLs and parses them back. Bytes are first escaped as text (byte_text.py)."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def key_of(request: HttpRequest) -> bytes:
 
 
 def page_of(request: HttpRequest, view_options: ViewOptions) -> tuple[bytes, Page]:
-    """Return the prefix and the page that a request's URL selects. The parameter `pin` is the
-    revision of the first page; a revision in `view_options` overrides it."""
+    """Parse a key list's URL into the key prefix and the page of the list to show. The page is read
+    at the revision in `view_options`, or else at the one in the URL parameter `pin`."""
     query = request.GET
     prefix = bytes_of(query.get("prefix", ""))
     last_key = bytes_of(query["after"]) if query.get("after") else None

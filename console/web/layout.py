@@ -114,10 +114,8 @@ def context(request: HttpRequest) -> dict[str, Any]:
 
 
 def page_context(section: str, title: str = "", *crumbs: str) -> dict[str, Any]:
-    """The title, sidebar entry and breadcrumbs of a page.
-
-    Without a title it is the section's own page. `crumbs` replace the title in the breadcrumbs.
-    """
+    """Return the template context with a page's title, breadcrumbs and active sidebar entry
+    (`section`). Without a `title`, the page is the section's main page."""
     group, label = SECTIONS[section]
     trail: list[tuple[str, str | None]] = [(group, None)] if group in {"Cluster", "Console"} else []
     trail.append((label, section if title else None))
@@ -126,8 +124,8 @@ def page_context(section: str, title: str = "", *crumbs: str) -> dict[str, Any]:
 
 
 def editing(cluster: Cluster | None, role: Role | None) -> dict[str, Any]:
-    """Return the template context that says whether the console role and the connection allow
-    editing keys, and if not, why. etcd's permissions are checked in cluster_api/own_access.py."""
+    """Return the template context that says whether the account may edit keys, and if not, why. It
+    considers the console `role` and read-only connections, but not etcd's permissions."""
     why = ""
     if cluster is None or role is None or role < Role.EDITOR:
         why = "This needs the role editor"

@@ -1,10 +1,8 @@
-"""WebSockets that update a part of a page: access control, and the end of a connection.
+"""The base class and the access checks for WebSockets that keep a page up to date.
 
-A socket is accepted and then closed with 4401 (sign in) or 4403 (not allowed): a refusal before
-accepting looks like a broken network to the browser, and the extension would retry for ever.
-Origin is checked like CSRF's; session, account and role are looked up again
-while the socket is open, so a sign-out or a lost role ends it.
-"""
+A denied socket is accepted and then closed with code 4401 (not signed in) or 4403 (not allowed).
+Refusing the handshake would look like a network error, and the browser would retry forever. Access
+is rechecked while the socket is open, so signing out or losing a role closes it."""
 
 from __future__ import annotations
 
@@ -118,7 +116,8 @@ def admit(session_key: str | None, slug: str, needs: Role) -> tuple[int | None, 
 
 
 def account_of(session_key: str | None) -> Account | None:
-    """The account signed in on this session, by the same checks a page makes."""
+    """Return the account that is signed in to the session `session_key`, or None if it isn't
+    valid."""
     if not session_key:
         return None
     request = HttpRequest()

@@ -1,5 +1,5 @@
-"""Headers of all responses, including static files, and the refusal of views without an access
-rule."""
+"""Django middleware that adds security headers, compresses responses, serves static files, and
+rejects views that declare no access rule."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Redirects to a page that the request names: always a page of this console."""
+"""Validates the `next` URL of a request, so that redirects never leave the console."""
 
 from __future__ import annotations
 
@@ -9,10 +9,7 @@ PATH_CHARACTERS_MAX = 4000
 
 
 def next_path(request: HttpRequest) -> str:
-    """Return the request's `next` parameter if it is an absolute path on this site, else "".
-
-    Without its leading slash `redirect` would take it for the name of a view.
-    """
+    """Return the request's `next` parameter if it is an absolute path on this site, else ""."""
     path = request.POST.get("next") or request.GET.get("next", "")
     is_ours = path.startswith("/") and url_has_allowed_host_and_scheme(path, allowed_hosts=None)
     return path if is_ours and len(path) <= PATH_CHARACTERS_MAX else ""

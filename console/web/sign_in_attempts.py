@@ -1,4 +1,5 @@
-"""Sign-in attempts, counted before the password is checked so that parallel ones count too."""
+"""Counts sign-in attempts in order to throttle password guessing. An attempt is counted before its
+password is checked, so parallel attempts can't bypass the limit."""
 
 from __future__ import annotations
 
@@ -36,10 +37,11 @@ class Attempt:
 
 
 def begin(username: str, source: str, *, is_known: bool = False) -> Attempt:
-    """Count an attempt to sign in as `username`. Raises TooManyAttempts.
+    """Count an attempt to sign in as `username`. Raises TooManyAttempts if it must wait.
 
-    `source` is a network address, or identifies a browser or an account. `is_known` means that the
-    source belongs to the account's owner, so failures from other sources don't delay it."""
+    `source` says where the attempt comes from, such as an IP address or a browser's ID. Set
+    `is_known` if that source is known to be the account's owner; failures from other sources then
+    cause no delay."""
     _check(LoginFailure.objects.all(), username, source, is_known)
     now = timezone.now()
     LoginFailure.objects.filter(at__lt=now - timedelta(seconds=throttle.WINDOW_SECONDS)).delete()

@@ -95,8 +95,8 @@ def keeps_open(number: int) -> bool:
 
 @register.simple_tag
 def key_name(key: bytes, folder: bytes = b"") -> SafeString:
-    """A key relative to the open folder. Where space is short, CSS cuts the folders first, then the
-    middle of the name: keys that differ only at their end stay distinguishable."""
+    """Render a key's name relative to `folder`. The markup lets CSS shorten a long name while
+    keeping its end visible."""
     shown = key.removeprefix(folder) or key
     head, slash, last = shown.rpartition(b"/")
     if slash and not last:  # a name that ends in a slash
@@ -114,8 +114,8 @@ def key_name(key: bytes, folder: bytes = b"") -> SafeString:
 
 @register.simple_tag
 def num(value: object) -> SafeString | str:
-    """Format a number in groups of three digits. The gaps are CSS, so it is copied as one
-    number."""
+    """Render a number in groups of three digits. The gaps are made by CSS, so copying omits
+    them."""
     if not isinstance(value, int):  # the template variable is missing
         return "–"
     digits = str(abs(value))
@@ -239,7 +239,7 @@ def export_url(context: Context, kind: str) -> str:
 
 @register.simple_tag
 def icon(name: str) -> SafeString:
-    """A decorative icon; the text next to it has the meaning."""
+    """Render the SVG icon `name`. It is decorative, so it needs a text label next to it."""
     return format_html(
         '<svg class="icon" viewBox="0 0 16 16" aria-hidden="true" focusable="false">{}</svg>',
         mark_safe(PATHS[name]),
@@ -262,7 +262,8 @@ def op_range(operation: Operation) -> str:
 
 @register.simple_tag
 def under(keys: KeyRange) -> SafeString | str:
-    """A range in a sentence: `under /config/`, with the exact interval as a tooltip."""
+    """Render a key range as a phrase such as `under /config/`, with the exact bounds as a
+    tooltip."""
     if keys.is_everything:
         return "in the whole cluster"
     start, end = show(keys.start), show(keys.end) if keys.has_end else "∞"

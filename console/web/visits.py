@@ -1,7 +1,6 @@
-"""The keys that a person opened lately, and the keys and prefixes marked as favourites.
+"""Remembers each account's recently opened keys and its favourite keys and prefixes.
 
-They belong to the account and are offered by the search field. Names only, never values.
-"""
+The command palette offers them. Only key names are stored, never values."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Divides many changes into few guarded transactions that servers accept.
+"""Splits many key changes into transactions that stay within the server's size limits.
 
-A batch is written completely, or not at all if one of its keys has changed since it was read.
-"""
+Each transaction (batch) writes nothing if one of its keys has changed since it was read."""
 
 from __future__ import annotations
 
@@ -46,8 +45,8 @@ class Change:
 
 
 def batched(changes: Iterable[Change], ops_max: int = 0) -> Iterator[list[Change]]:
-    """Group changes into batches of at most `ops_max` (default OPS_MAX) changes and BYTES_MAX
-    bytes. A larger change is a separate batch."""
+    """Group changes into batches of at most `ops_max` changes (default OPS_MAX) and BYTES_MAX
+    bytes. A single change larger than BYTES_MAX gets a batch of its own."""
     batch: list[Change] = []
     size = 0
     for change in changes:

@@ -1,9 +1,7 @@
-"""Calls to a cluster: reads with failover, writes without repetition, and calls to many members at
-once.
+"""The `Client` class, which sends gRPC calls to a cluster's members.
 
-A member that doesn't respond delays a read only briefly: the read is also sent to the next one
-(hedged_read.py), and an endpoint that failed is tried last for some seconds.
-"""
+If a member is slow to answer a read, the read is also sent to the next member (hedged_read.py). A
+write is sent at most once. An endpoint that has failed is tried last for some seconds."""
 
 from __future__ import annotations
 
@@ -39,12 +37,14 @@ LEADER_CHANGE_RETRY_SECONDS = 0.1
 FAILED_ENDPOINT_SECONDS = 5.0
 """For how long after a failure an endpoint is tried only after all others."""
 FAILED_PROBE_SECONDS = 1.0
-"""The timeout for probing an endpoint that has recently failed, if there are several."""
+"""The timeout for checking whether a recently failed endpoint is reachable again. It applies only
+if the client has other endpoints."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointResult:
-    """One member's result in `fan_out`: a response or an error, and the duration."""
+    """One member's result of a call sent to several members: the response or error, and the
+    duration."""
 
     endpoint: Endpoint
     response: Any | None
@@ -76,11 +76,10 @@ class Client:
             return self._stubs[endpoint]
 
     def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """Send a read to the endpoints in turn, the last working one first, until one responds.
+        """Send a read-only request to one endpoint after another, and return the first response.
 
-        Only for calls that change nothing. Raises the last `CallFailed` if none responds, or at
-        once for an error that every member would return.
-        """
+        The endpoint that last worked is tried first. Raises `CallFailed` if no endpoint responds,
+        or at once for an error that every member would return."""
         return self._with_token(partial(self._read, select_method, request, seconds))
 
     def _read(
@@ -208,8 +207,9 @@ class Client:
         seconds: float | None,
         metadata: Metadata = (),
     ) -> Any:
-        """Start a streaming call with one request or an iterator of requests. Iterating over it
-        raises gRPC's errors; watch_stream.py and download.py convert them."""
+        """Start a streaming call to `endpoint` and return gRPC's response iterator. `requests` is
+        one request or an iterator of requests. Errors are raised as gRPC errors, not as
+        `CallFailed`."""
         method = select_method(self.stubs(endpoint))
         return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
 
@@ -323,7 +323,8 @@ class Client:
 
 
 def _cancel_slow(calls: list[Any], seconds: float, others_seconds: float) -> None:
-    """Wait `seconds` for the first call to end, `others_seconds` for the rest, then cancel all."""
+    """Wait for concurrent gRPC `calls` and cancel the slow ones. The first call may take `seconds`;
+    after it ends, the others get `others_seconds` more."""
     ended: SimpleQueue[Any] = SimpleQueue()
     for call in calls:
         call.add_done_callback(ended.put)

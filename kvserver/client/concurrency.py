@@ -25,7 +25,7 @@ class SessionExpired(Exception):
 
 
 class Session:
-    """A lease that a thread renews until `close`, or until it is lost."""
+    """A lease that a background thread keeps alive until `close` is called or the lease expires."""
 
     def __init__(self, client: Client, ttl_seconds: int) -> None:
         request = rpc_pb2.LeaseGrantRequest(TTL=ttl_seconds)
@@ -59,7 +59,8 @@ class Session:
 
 
 class Claim:
-    """A place in the queue for a lock or an election, until `withdraw`."""
+    """One client's attempt to acquire a lock or win an election. It lasts until `withdraw` is
+    called."""
 
     def __init__(self, session: Session, name: bytes, value: bytes = b"") -> None:
         self._session = session

@@ -36,9 +36,8 @@ class Endpoint:
 
     @classmethod
     def of_flag(cls, text: str, *, prefers_tls: bool) -> Endpoint:
-        """Parse any endpoint that etcd's tools accept, including Unix sockets, a port without a
-        host, and a path (ignored). `prefers_tls` applies if the scheme doesn't decide. Raises
-        ValueError."""
+        """Parse an endpoint in any form that etcd's tools accept, such as a URL, a Unix socket or
+        only a port. `prefers_tls` decides on TLS if the text doesn't. Raises ValueError."""
         scheme, _, path = text.partition(":")
         if scheme in ("unix", "unixs"):
             return cls(path.removeprefix("//"), 0, prefers_tls or scheme == "unixs", is_socket=True)

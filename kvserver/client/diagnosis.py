@@ -1,9 +1,9 @@
-"""Judges the health of a cluster for `kvctl doctor`, the console and the operator. No I/O.
+"""Diagnoses a cluster's health from observed member statuses. It does no I/O, and is used by `kvctl
+doctor`, the console and the Kubernetes operator.
 
-A failure to connect is no evidence against a member: it is down only if other members or its
-supervisor confirm that. Advice that can lose data needs such evidence, or a member that reports no
-leader; it then says what to check first.
-"""
+A member that this client can't reach may still be running. It counts as down only if other members
+or its supervisor confirm that. Advice that can lose data is given only after such a confirmation,
+or if a member reports that it has no leader."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ FREE_SHARE_MAX = 0.5
 FREE_BYTES_MIN = 100_000_000
 """The amount of free space in a database from which defragmentation is worthwhile."""
 SKEW_SECONDS_MAX = 2.0
-"""The tolerated clock skew; above one second because members report whole seconds."""
+"""The largest clock difference that isn't reported. It exceeds one second because members report
+their time in whole seconds."""
 CERTIFICATE_DAYS_MIN = 21
-"""The remaining validity below which a certificate is reported. Certificates that last 90 days are
-usually renewed 30 days before they expire."""
+"""A certificate is reported if it expires in fewer than this many days."""
 DAY_SECONDS = 86_400
 LATENCY_LIMITS = (
     ("fsync", 0.01, "Writing the log to disk", "Give it a faster, dedicated disk."),
@@ -143,7 +143,7 @@ class Health:
     revision: int
     voters: int
     survives: int
-    """How many more voters may fail before writes stop; -1 if the quorum or the size is unknown."""
+    """How many more voters can fail before writes stop; -1 if that can't be determined."""
     has_member_list: bool
     """Whether the member list is known. If not, `rows` has one entry per configured endpoint."""
 
@@ -224,7 +224,7 @@ def diagnose(observation: Observation) -> Health:
 
 
 def _find_leader(members: Sequence[Member], statuses: Sequence[MemberStatus]) -> Member | None:
-    """The member that most members of the newest term report as their leader."""
+    """Return the leader that most members report. Only members in the highest Raft term count."""
     votes = Counter((status.raft_term, status.leader_id) for status in statuses if status.leader_id)
     _, leader_id = max(votes, key=lambda vote: (vote[0], votes[vote]), default=(0, None))
     return next((member for member in members if member.id == leader_id), None)
@@ -432,7 +432,7 @@ SILENT_FINDINGS: dict[State | Cause, tuple[str, str, str, str]] = {
         "This is expected behind a tunnel. Otherwise check --advertise-client-urls and firewalls.",
     ),
 }
-"""ID, title, summary and advice for members without a status."""
+"""The ID, title, summary and advice that the diagnosis reports when members return no status."""
 
 
 def _check_silent_members(

@@ -1,8 +1,6 @@
-"""A long response in many messages, received at the speed of the reader.
+"""Receives a long server-streaming response in bounded memory.
 
-gRPC's flow control slows the sender down, so the memory use is one message and the flow-control
-window, whatever the size.
-"""
+gRPC's flow control makes the server send no faster than the caller reads."""
 
 from __future__ import annotations
 

@@ -9,8 +9,8 @@ from kvserver.errors import Code
 TRANSIENT_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
 )
-"""The codes of temporary errors: a read may succeed on retry; a sent write may have been
-applied."""
+"""The gRPC codes of temporary errors. After one of them, a read can be retried, but it is unknown
+whether a write was applied."""
 FAILOVER_CODES = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
 """The codes of errors caused by one member, so that another member may succeed."""
 LEADER_CHANGED = "etcdserver: leader changed"

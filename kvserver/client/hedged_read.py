@@ -1,13 +1,11 @@
 """Sends one read to several members until one answers.
 
-The first endpoint is asked at once; the next one when the previous ones have failed or haven't
-answered for `hedge_seconds`. Late calls continue, and the first response counts.
+The next endpoint is tried when the previous ones have failed or haven't answered within
+`hedge_seconds`. The first response wins.
 
-A silent member is also checked with a separate call. If it doesn't answer that either (a stopped
-process, a network that drops packets), its call is cancelled, so the caller doesn't wait for the
-whole deadline. If it does, the read is repeated after `retry_seconds`: in etcd 3.4, a follower
-never answers a read if its leader stopped during the read, but it answers the next one.
-"""
+A member that doesn't answer also gets a reachability check (a probe). If the probe fails, the read
+on that member is cancelled. If the probe succeeds, the read is resent after `retry_seconds`,
+because an etcd 3.4 follower never answers a read during which its leader stopped."""
 
 from __future__ import annotations
 
@@ -65,8 +63,8 @@ class HedgedRead:
         self._next_at = monotonic()
 
     def __iter__(self) -> Iterator[tuple[Endpoint, Any]]:
-        """Yield (endpoint, call) in the order in which the calls finish. If a member doesn't
-        respond to its probe, the failed probe is yielded instead of the call."""
+        """Yield (endpoint, finished call) as the calls finish. For a member that fails its
+        reachability check, the failed check is yielded in place of the read."""
         try:
             while self._waiting or self._running or self._retries:
                 self._start_due_calls()
@@ -134,7 +132,8 @@ class HedgedRead:
 
 
 def probe_succeeded(probe: Any) -> bool:
-    """Wait for a probe; return whether the member responded. An error response counts too."""
+    """Wait for the call `probe`, which checks that a member is reachable. Return True if the member
+    responded, even with an error."""
     try:
         probe.result()
     except grpc.RpcError as error:

@@ -1,9 +1,8 @@
-"""Reads and writes key exports in NDJSON or YAML, one entry per key, as a stream.
+"""Reads and writes the NDJSON and YAML files that the console and `kvctl` use to export keys.
 
-Bytes that are not UTF-8 are written in base64, as `key_base64` and `value_base64`. A lease is
-written as its hexadecimal ID. That is only valid in the original cluster, so an import attaches
-leases only on request. The console and `kvctl` use the same format.
-"""
+Bytes that aren't UTF-8 are written in base64, as `key_base64` and `value_base64`. Lease IDs are
+written in hexadecimal. They are valid only in the original cluster, so an import ignores them by
+default."""
 
 from __future__ import annotations
 

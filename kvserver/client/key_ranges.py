@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from kvserver.proto import kv_pb2, rpc_pb2
 
 FROM_NUL = b"\x00"
-"""A zero byte: as a key, the smallest possible key; as a range_end, no end (spec/kv.md §3)."""
+"""A single zero byte. As a key, it is the smallest possible key. As a range_end, it means that the
+range is unbounded (spec/kv.md §3)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,8 @@ def read_pages(
     *,
     keys_only: bool = False,
 ) -> Iterator[kv_pb2.KeyValue]:
-    """Yield all keys of a range at one revision; 0 stands for the revision of the first page."""
+    """Yield all keys of a range, reading `page_keys` keys per request. All requests read
+    `revision`, or if that is 0, the revision of the first response."""
     request = rpc_pb2.RangeRequest(
         key=keys.start, range_end=keys.end, limit=page_keys, revision=revision, keys_only=keys_only
     )

@@ -1,9 +1,7 @@
 """Finds the lines that differ between two texts, in limited time.
 
-`difflib` takes minutes for a few thousand lines that repeat. This is Myers' greedy algorithm
-(http://www.xmailserver.org/diff2.pdf), whose time grows with the number of differences, and those
-are bounded.
-"""
+It uses Myers' algorithm (http://www.xmailserver.org/diff2.pdf) with a limit on its work, because
+`difflib` takes minutes for a few thousand repeating lines."""
 
 from __future__ import annotations
 
@@ -17,7 +15,8 @@ CONTEXT_LINES = 3
 
 
 class Edit(NamedTuple):
-    """Lines `old_from` up to `old_to` are replaced by the new ones `new_from` up to `new_to`."""
+    """One change in a diff: the old lines `[old_from, old_to)` become the new lines `[new_from,
+    new_to)`."""
 
     old_from: int
     old_to: int

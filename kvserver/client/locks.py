@@ -23,7 +23,8 @@ PAGE_KEYS = 500
 
 
 class TooManyLeases(Exception):
-    """There are too many leases to request the keys of each; the caller has to name a prefix."""
+    """Raised when there are too many leases to search them all for locks. Pass a key prefix
+    instead."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,14 +45,15 @@ class Metrics:
         return sum(value for _, value in self.values(name))
 
     def p99_seconds(self, since: Metrics | None = None) -> dict[str, float]:
-        """Return the 99th percentile of each latency histogram in `LATENCIES` that has data. With
-        `since`, an earlier reading, only the observations after it count."""
+        """Return the 99th percentile of each latency histogram in `LATENCIES` that has data. If
+        earlier metrics are passed as `since`, only observations made after them are counted."""
         found = {name: self.quantile(metric, 0.99, since) for name, metric in LATENCIES.items()}
         return {name: seconds for name, seconds in found.items() if seconds is not None}
 
     def quantile(self, name: str, share: float, since: Metrics | None = None) -> float | None:
-        """The quantile of all series of a histogram, interpolated as by Prometheus. None without
-        observations, or if the member was restarted after `since`."""
+        """Return the quantile `share` of the histogram `name`, interpolated as Prometheus does. If
+        earlier metrics are passed as `since`, only newer observations count. Returns None if there
+        are no observations or the member has restarted in between."""
         counts: defaultdict[float, float] = defaultdict(float)
         for sign, metrics in ((1, self), (-1, since or Metrics(()))):
             for labels, value in metrics.values(f"{name}_bucket"):

@@ -1,4 +1,5 @@
-"""The input of `diagnose`: what a client saw of a cluster at one time, without any judgement."""
+"""Data types for the raw facts that a client observed about a cluster. `diagnose` interprets
+them."""
 
 from __future__ import annotations
 
@@ -39,7 +40,8 @@ class Cause(Enum):
     CERTIFICATE = auto()
     """The member rejected our certificate, or we rejected the member's."""
     NO_LEADER = auto()
-    """Status needs an auth token, which the member can't issue because it has no leader."""
+    """The Status call needs an auth token, and the member can't issue one because it has no
+    leader."""
     NOT_READY = auto()
     """The member doesn't respond, and its supervisor, such as Kubernetes, reports it as not
     ready."""
@@ -47,7 +49,8 @@ class Cause(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """An entry of the member list, or an endpoint if there is no list; its ID may then be 0."""
+    """What a client observed about one member. If the member list couldn't be read, it describes a
+    configured endpoint instead, and its ID may be 0."""
 
     id: int
     name: str
@@ -85,12 +88,13 @@ class Observation:
 
     members: tuple[Member, ...]
     has_quorum: bool = False
-    """Whether a linearizable read was confirmed. False doesn't mean that the quorum is lost."""
+    """True if a linearizable read proved that the cluster has a quorum. False only means
+    unproven."""
     unconfirmed_seconds: float = 0.0
     """For how long members have been responding while no linearizable read has succeeded."""
     peers: Mapping[int, bool] = field(default_factory=dict)
-    """For each member ID, whether a responding member's metrics show a connection to that member.
-    Empty if unknown."""
+    """Maps each member ID to whether another member reports a connection to it in its metrics.
+    Empty if that is unknown."""
     list_failure: str | None = None
     """Why the member list couldn't be read. `members` is then an earlier list or the endpoints."""
     cluster_id: int = 0

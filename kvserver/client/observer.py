@@ -1,9 +1,8 @@
-"""Collects an `Observation` of a cluster. It also works without a quorum and through one port.
+"""Polls a cluster's members and collects the facts that a health diagnosis needs.
 
-Status and a serializable MemberList are answered by each member alone, and Status has the alarms.
-The quorum is tested with a linearizable read without a token: members check permissions only after
-the quorum has confirmed the read, so a denial is as good as a result.
-"""
+It also works without a quorum, because each member answers Status and a serializable MemberList
+alone. The quorum is tested with an unauthenticated linearizable read. Even "permission denied"
+proves a quorum, because members check permissions only after confirming the read."""
 
 from __future__ import annotations
 
@@ -42,8 +41,8 @@ ACTIVE_PEERS, SERVER_ID = "etcd_network_active_peers", "etcd_server_id"
 
 
 class Observer:
-    """Observes one cluster repeatedly; can be shared by threads. It remembers the member list, the
-    endpoints that time out, and since when the quorum is unconfirmed."""
+    """Polls the members of one cluster; thread-safe. Between polls it remembers the member list,
+    which endpoints timed out, and how long the quorum has been unconfirmed."""
 
     def __init__(
         self,
@@ -161,8 +160,8 @@ class Observer:
     def _test_quorum(
         self, endpoints: Sequence[Endpoint], seconds: float
     ) -> tuple[Endpoint | None, set[Endpoint]]:
-        """Try a linearizable read. Return (an endpoint that served it or None, leaderless
-        endpoints)."""
+        """Test for a quorum by sending a linearizable read to `endpoints`. Return the endpoint that
+        served the read (or None), and the endpoints that reported having no leader."""
 
         def start_read(endpoint: Endpoint) -> Any:
             request = rpc_pb2.RangeRequest(key=b"health", count_only=True)
@@ -310,8 +309,8 @@ def certificate_end(endpoint: Endpoint, seconds: float) -> float | None:
 
 
 def _closes_after_handshake(endpoint: Endpoint, failure: CallFailed, seconds: float) -> bool:
-    """Whether a TLS server rejected the client certificate without sending an alert, as Keydeck
-    does. A tunnel without a server behind it also closes connections, but before the handshake."""
+    """Whether the server completes the TLS handshake and then closes the connection. That is how
+    Keydeck rejects a client certificate."""
     is_closed = re.search("^failed to connect.*(Socket closed|reset|Broken pipe)", failure.message)
     return endpoint.is_tls and bool(is_closed) and certificate_end(endpoint, seconds) is not None
 

@@ -1,18 +1,18 @@
-"""Reads the history of a key range up to a known revision by replaying a watch, with a timeout.
+"""Reads the past events of a key range up to a given revision, by opening a watch.
 
-A watch doesn't tell when all past events have been sent: for an unchanged range it sends nothing.
-Each of these proves that a replay is complete:
+A watch doesn't say when it has sent all past events. The replay counts as complete after one of
+these:
 
-- an event of the last revision wanted, or of the revision known to be the range's last;
-- an answer to a progress request (spec/watch.md W11, W12);
-- on members that answer progress too early (etcd before 3.4.25 and 3.5.8) the same answer after
-  two *sentinels*: watches of the newest revision, created one after the other on the same
-  stream. A member serves lagging watchers in passes, each of which sends all events or a thousand
-  revisions per watcher (spec/watch.md V5). The second sentinel proves that a whole pass has run.
+- an event at the last requested revision, or at the revision known to be the range's last;
+- a response to a progress request (spec/watch.md W11, W12).
 
-If the user may not watch the whole keyspace, there is no sentinel. Three progress responses without
-events between them are then taken as sufficient.
-"""
+etcd before 3.4.25 and 3.5.8 answers progress requests too early. There the replay first opens two
+helper watches ("sentinels") at the newest revision, one after the other. A member serves lagging
+watches in passes (spec/watch.md V5), so the second sentinel proves that a whole pass has run. Only
+then does a progress response count.
+
+Sentinels need permission to watch all keys. Without it, three consecutive progress responses count
+as proof."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ SERVER_DEADLINE = "context deadline exceeded"
 class Replay:
     """Reads the past events of a key range up to the revision `until`.
 
-    Iterate over `batches`. Afterwards `last_revision` is the last revision read, and `is_complete`
-    says whether that is `until`. `compact_revision` is nonzero if events were lost to a compaction;
-    `stops_at_compaction` ends the replay in that case."""
+    Iterate over `batches` to get the events. Afterwards, `last_revision` is the last revision read,
+    and `is_complete` says whether `until` was reached. `compact_revision` is nonzero if a
+    compaction removed requested events. With `stops_at_compaction`, the replay ends there instead
+    of skipping them."""
 
     def __init__(
         self,
@@ -157,8 +158,8 @@ class _Watchers:
         self._progress_responses_needed = 1
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        """Start or restart the replay's main watch, then a helper watch that detects catching
-        up."""
+        """Open the watch that replays the history. Also open a helper watch that detects when all
+        past events have arrived."""
         if self.main_id:
             # etcd 3.7 answers no progress request on a stream that has a compacted watcher.
             self._stream.cancel(self.main_id)

@@ -1,9 +1,8 @@
-"""A watch that continues after errors without missing events, and reports when it can't.
+"""A watch that reconnects after errors without missing events.
 
-It resumes after the last complete revision, on any member that answers. If that revision has been
-compacted meanwhile, it reports a `Gap` and continues after it. A permanent error ends it with
-`CallFailed`.
-"""
+It resumes after the last fully received revision, on any member that answers. If the next events
+were compacted meanwhile, it yields a `Gap` and continues after them. A permanent error raises
+`CallFailed`."""
 
 from __future__ import annotations
 
@@ -72,8 +71,8 @@ class ResumableWatch:
         self._stream: WatchStream | None = None
         self.next_revision = start
         self._seen = self._delivered = 0
-        """For a revision that arrives in fragments: how many of its events this stream has
-        received, and how many have been yielded."""
+        """Event counts for a revision that arrives in fragments: `_seen` were received on the
+        current stream, and `_delivered` were yielded. They prevent duplicates after a reconnect."""
 
     @property
     def endpoint(self) -> Endpoint | None:

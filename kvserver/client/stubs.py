@@ -1,4 +1,4 @@
-"""One channel to one endpoint and the generated stubs on it."""
+"""Opens a gRPC channel to one endpoint and creates the stubs of etcd's services on it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions as immutable values, and their requests."""
+"""Describes etcd transactions as immutable objects, and converts them to gRPC requests."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ COMPARE_FIELDS = {"mod": "mod_revision", "create": "create_revision"}
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """A comparison of a transaction: `target(key) sign given`. With an `end`, it must hold for
-    every key in `[key, end)` (spec/kv.md C4). `given` is bytes for a value and otherwise a
-    number."""
+    """One compare of an etcd transaction. It compares the field `target` of `key` with the value
+    `given`, using the operator `sign`. If `end` is set, the compare must hold for every key in
+    `[key, end)` (spec/kv.md C4)."""
 
     key: bytes
     target: str
@@ -65,7 +65,8 @@ class Txn:
 
 
 def unchanged(key: bytes, mod_revision: int) -> Guard:
-    """Return a guard that the key still has `mod_revision`; 0 means absent (spec/kv.md C3)."""
+    """Return a transaction compare that succeeds if the key still has `mod_revision`. A
+    `mod_revision` of 0 requires that the key doesn't exist (spec/kv.md C3)."""
     return Guard(key, "mod", "=", mod_revision)
 
 

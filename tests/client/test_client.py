@@ -155,7 +155,7 @@ def test_wrong_password_raises_the_servers_error(auth_server: ServerProcess) -> 
     client.close()
 
 
-def test_token_unknown_to_a_restarted_member_is_renewed(auth_server: ServerProcess) -> None:
+def test_client_gets_a_new_auth_token_after_a_member_restart(auth_server: ServerProcess) -> None:
     """Simple tokens exist only in memory, so a restart invalidates them (spec/auth.md)."""
     client = signed_in(auth_server, "root")
     request = rpc_pb2.RangeRequest(key=b"/other")
@@ -180,7 +180,7 @@ def jwt_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
         yield member
 
 
-def test_token_from_before_a_role_change_is_renewed(jwt_server: ServerProcess) -> None:
+def test_client_gets_a_new_auth_token_after_a_role_change(jwt_server: ServerProcess) -> None:
     """Every change of users or roles invalidates older JWTs (spec/auth.md §2)."""
     client, other = signed_in(jwt_server, "root"), signed_in(jwt_server, "root")
     read = rpc_pb2.RangeRequest(key=b"/other")

@@ -136,7 +136,7 @@ AVAILABILITY = {
 
 
 @pytest.mark.parametrize("case", AVAILABILITY)
-def test_diagnosis_gives_expected_findings_and_only_justified_advice(case: str) -> None:
+def test_diagnosis_reports_the_expected_findings_and_advice_for_each_scenario(case: str) -> None:
     observation, expected, may_be_destructive = AVAILABILITY[case]
     health = diagnose(observation)
     assert (problems(health), is_destructive(health)) == (expected, may_be_destructive)
@@ -151,7 +151,7 @@ def test_diagnosis_gives_expected_findings_and_only_justified_advice(case: str) 
         (unconfirmed(LEADERLESS, silent(2, Cause.NOT_READY), silent(3, Cause.NOT_READY)), False),
     ],
 )
-def test_quorum_counts_as_lost_only_if_the_unreachable_members_cannot_form_one(
+def test_lost_quorum_finding_says_when_the_reachable_members_may_only_be_cut_off(
     observation: Observation, may_be_cut_off: bool
 ) -> None:
     finding = diagnose(observation).quorum_finding
@@ -218,7 +218,9 @@ def test_member_far_behind_the_others_is_reported_as_lagging() -> None:
     assert [row.has_caught_up for row in health.rows] == [True, False]
 
 
-def test_alarm_is_counted_once_and_not_taken_from_an_outdated_member() -> None:
+def test_diagnosis_lists_each_alarm_once_and_ignores_alarms_that_only_lagging_members_report() -> (
+    None
+):
     errors = ("memberID:2 alarm:NOSPACE ",)
     full = [responding(1, errors=errors), responding(2, errors=errors)]
     assert [(alarm.kind, alarm.member) for alarm in health_of(full).alarms] == [("NOSPACE", "m2")]

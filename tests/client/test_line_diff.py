@@ -25,7 +25,9 @@ def test_diff_applied_to_the_old_text_gives_the_new_text(old: list[str], new: li
 
 
 @given(st.sets(st.integers(0, 39)), st.sets(st.integers(0, 39)))
-def test_hunks_of_unique_lines_equal_those_of_difflib(removed: set[int], added: set[int]) -> None:
+def test_diff_produces_the_same_hunks_as_difflib_when_all_lines_are_unique(
+    removed: set[int], added: set[int]
+) -> None:
     old = [str(number) for number in range(40) if number not in added]
     new = [str(number) for number in range(40) if number not in removed]
     lines = []
@@ -35,7 +37,7 @@ def test_hunks_of_unique_lines_equal_those_of_difflib(removed: set[int], added: 
 
 
 @pytest.mark.parametrize("limit", ["EDITS_MAX", "COMPARISONS_MAX"])
-def test_diff_beyond_its_work_limit_combines_changes_into_one(
+def test_diff_returns_one_large_change_when_it_exceeds_its_comparison_limit(
     limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = list("=a=====b="), list("=A=====B=")

@@ -39,7 +39,9 @@ def test_observer_waits_only_once_for_a_paused_member_and_notices_its_return(
         wait_until(lambda: observer.observe(SECONDS_MAX).has_quorum, SECONDS_MAX, "it is back")
 
 
-def test_wrong_password_is_reported_behind_a_tunnel_to_etcd_3_4(tmp_path: Path) -> None:
+def test_observer_reports_a_wrong_password_when_etcd_3_4_is_reached_through_a_tunnel(
+    tmp_path: Path,
+) -> None:
     """This release returns Status and MemberList without a token."""
     flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", "--bcrypt-cost=4"]
     with running_cluster("etcd-3.4", tmp_path, flags=flags) as [server]:

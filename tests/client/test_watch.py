@@ -132,7 +132,7 @@ def test_replay_of_a_new_store_is_empty_and_complete(client: Client) -> None:
     assert result.is_complete
 
 
-def test_fragmented_events_are_joined(client: Client) -> None:
+def test_replay_returns_all_events_when_the_server_fragments_its_responses(client: Client) -> None:
     wanted = [put(client, b"k%02d" % number, b"x" * 1_000_000) for number in range(40)]
     newest = put(client, b"other")
     result, revisions = replay(client, b"k", b"l", newest)

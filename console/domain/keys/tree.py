@@ -22,7 +22,7 @@ DEPTH_MAX = 12
 """The maximum number of parent folders that are shown with their key counts."""
 
 FEW_KEYS, MANY_KEYS = 4, 128
-"""Number of keys per call: few while there are folders, many while there are keys."""
+"""The Range limits for listing a folder: small while it yields subfolders, large for plain keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +39,8 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Branch:
-    """One page of a folder's keys and subfolders. The next page starts at `rest` (None: no
-    more)."""
+    """One page of a folder's keys and subfolders. `rest` is the key at which the next page starts,
+    or None if this is the last page."""
 
     prefix: bytes
     nodes: tuple[Node, ...]

@@ -1,4 +1,4 @@
-"""Computes the writes that restore a key range to an earlier revision (a "rewind").
+"""Computes the writes that restore a key range to an earlier revision (a rewind, or rollback).
 
 The range is listed at the earlier and the current revision. Values are read only for keys whose
 mod_revisions differ (spec/kv.md M4)."""

@@ -1,1 +1,1 @@
-"""Sign-in and the administration of the console's accounts."""
+"""The pages for signing in to the console and for managing its accounts."""

@@ -1,9 +1,8 @@
-"""Sign-in with OpenID Connect. authlib handles discovery, PKCE, state, nonce and the signature of
-the ID token.
+"""Signs users in to the console with OpenID Connect, using authlib.
 
-An account belongs to one identity (issuer and subject). Its roles are updated at each sign-in, so a
-user who has left a group loses its roles. An account with a password is never taken over.
-"""
+Each OpenID identity (issuer and subject) has its own account. The account's roles are updated from
+the user's groups at each sign-in. An existing account that has a password is never linked to an
+OpenID identity."""
 
 from __future__ import annotations
 

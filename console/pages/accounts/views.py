@@ -1,4 +1,4 @@
-"""Sign-in, sign-out, password change, theme."""
+"""Views for signing in and out, changing one's password, and choosing the colour theme."""
 
 from __future__ import annotations
 

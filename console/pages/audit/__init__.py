@@ -1,1 +1,1 @@
-"""The audit log."""
+"""The pages that show and export the audit log."""

@@ -1,1 +1,1 @@
-"""Snapshots: save, download, upload, browse, restore keys."""
+"""The pages that save, download, upload and browse snapshots, and restore keys from them."""

@@ -82,10 +82,8 @@ def _verified(request: ConsoleRequest) -> QuerySet[Snapshot]:
 def _other_files(
     request: ConsoleRequest, known: set[str]
 ) -> list[tuple[str, int, datetime | None]]:
-    """Return the name, size and expiry time of the snapshot files that are not in `known`.
-
-    These are uploads, or files that were copied into the cluster's directory. Only uploads expire.
-    """
+    """List the files in the cluster's snapshot directory that the console didn't save itself, such
+    as uploads. Return (name, size, expiry time or None) for each file not in `known`."""
     directory = settings.SNAPSHOT_DIR / request.cluster.snapshot_directory
     if not directory.is_dir():
         return []

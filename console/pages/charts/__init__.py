@@ -1,1 +1,1 @@
-"""Health over time."""
+"""The page with charts of a cluster's health over time."""

@@ -1,4 +1,5 @@
-"""Health over time: charts of the console's samples, with the actions on the cluster."""
+"""Views that chart a cluster's recorded health, with markers for audited actions and leader
+changes."""
 
 from __future__ import annotations
 
@@ -90,7 +91,8 @@ def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
 
 
 def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
-    """Return the worst values of each member in each time slot."""
+    """Aggregate the cluster's health samples for a chart: each member's worst values per time
+    slot."""
     rows = Sample.objects.filter(
         cluster=cluster,
         grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),  # lets the query use the index

@@ -1,1 +1,1 @@
-"""Connections to clusters."""
+"""The pages that list clusters and manage the console's connections to them."""

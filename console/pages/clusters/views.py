@@ -94,7 +94,8 @@ def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
-    """Remove a connection and the console roles on it. The cluster itself is not changed."""
+    """Remove a cluster connection from the console, along with the accounts' roles for it. The
+    cluster itself is not changed."""
     cluster = get_object_or_404(Cluster, slug=slug)
     if request.method == "POST":
         note(request, "remove connection", cluster.name, detail=_audit_detail(cluster))
@@ -114,8 +115,7 @@ def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
 def _test_connection(
     request: HttpRequest, form: ClusterForm, cluster: Cluster | None
 ) -> HttpResponse:
-    """Test the connection as entered. Nothing is stored, and the response doesn't contain an
-    entered secret."""
+    """Test the connection settings in `form` without saving them, and render the result."""
     result: dict[str, object] = {}
     is_fragment = bool(request.headers.get("HX-Request"))
     if form.is_valid():

@@ -1,1 +1,1 @@
-"""The history of keys and ranges."""
+"""The pages that show past versions of keys and restore them."""

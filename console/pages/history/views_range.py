@@ -123,10 +123,9 @@ class DeletedKey:
 
 
 def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
-    """Return the template context with the deleted keys in the retained history.
+    """Return the template context that lists the keys deleted since the last compaction.
 
-    `position` is the revision at which to continue a scan that ran out of time.
-    """
+    If an earlier request ran out of time, `position` is the revision at which to continue."""
     newest = request.reader.newest_revision(keys)
     scan = request.reader.scan(keys, start=max(1, position), until=newest)
     deleted: dict[bytes, DeletedKey] = {}

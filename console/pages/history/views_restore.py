@@ -1,4 +1,4 @@
-"""Restores an old version of a key in one guarded transaction, with a choice of lease."""
+"""Views that restore an old version of a key, unless the key was changed concurrently."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def restore_key(request: WriteRequest) -> HttpResponse:
 def _render_preview(
     request: ConsoleRequest, old: Key, page: dict[str, Any], conflict: int | None = None
 ) -> HttpResponse:
-    """Render the preview of a restore. After a conflict, `conflict` is the mod_revision that the
-    user had seen."""
+    """Render the page that previews restoring the key version `old`. `conflict` is set if an
+    attempt failed because the key had changed; it is the mod_revision that the attempt expected."""
     current, newest = request.reader.key(old.key)
     lease = lease_of(request, old)
     context = {
@@ -58,7 +58,8 @@ def _render_preview(
 
 
 def _may_attach(lease: LeaseTime | None, current: Key | None) -> bool:
-    """Whether an old version's `lease` can be restored: it exists and isn't the current one."""
+    """Whether to offer reattaching an old version's `lease` when a key is restored. The lease must
+    still exist and differ from the key's current lease."""
     return bool(
         lease and lease.remaining_seconds >= 0 and (not current or current.lease != lease.id)
     )

@@ -1,4 +1,4 @@
-"""Redirects to a page as it was at a given time."""
+"""Converts a time entered by the user to a revision, and redirects to a page at that revision."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from console.web.errors import plain
 from console.web.key_urls import query_url
 
 REVISION_FIELDS = {"keys": "rev", "key": "rev", "keys/search": "rev", "history": "at"}
-"""The query parameter for the revision, for each page that can show an earlier revision."""
+"""Maps each page that can show an earlier revision to the query parameter that selects it."""
 
 
 @allow(Role.VIEWER)

@@ -14,7 +14,7 @@ from console.web.key_urls import path_parts
 from console.web.layout import page_context
 
 SEPARATORS = ("/", ":", ".", "none")
-"""The separators that the menu offers. A URL may specify any other."""
+"""The folder separators that the key browser's menu offers. A URL may specify any other."""
 
 
 def view_options_context(view_options: ViewOptions) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Reads the tree pane: the folders above a prefix, and one level below it."""
+"""Reads the data for the key browser's folder tree: a prefix's parent folders and its children."""
 
 from __future__ import annotations
 
@@ -30,11 +30,10 @@ class Ancestor:
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """One level of the key tree and its parent folders.
+    """The key tree as displayed: the contents of one folder, and that folder's parents.
 
-    `above` lists the parents, outermost first. `left_out` counts those beyond the depth limit.
-    `failure` is set if the level could not be read.
-    """
+    `above` lists the parents, outermost first. `left_out` is the number of parents omitted because
+    there are too many. `failure` is the error if the folder couldn't be read."""
 
     above: tuple[Ancestor, ...]
     left_out: int
@@ -44,7 +43,7 @@ class Tree:
 
 
 def tree_url(cluster: Cluster, view_options: ViewOptions, folder: bytes, key: bytes = b"") -> str:
-    """Return the URL of the key tree's HTML fragment, which pages load after their content."""
+    """Return the URL from which a page lazily loads the key tree as an HTML fragment."""
     chosen = {"key": show(key)} if key else {}
     return page_url(cluster, "key_tree", prefix=show(folder), **chosen, **view_options.params())
 

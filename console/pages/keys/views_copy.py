@@ -1,4 +1,4 @@
-"""Renames or duplicates a key in one guarded transaction."""
+"""Views that rename or duplicate a key in one transaction, which fails on a concurrent change."""
 
 from __future__ import annotations
 

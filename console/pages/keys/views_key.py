@@ -1,4 +1,4 @@
-"""One key: its value at the newest or an older revision, and a download of the value."""
+"""Views that show one key at the newest or an older revision, and download its value."""
 
 from __future__ import annotations
 

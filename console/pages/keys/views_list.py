@@ -1,7 +1,6 @@
-"""The key browser: the tree on the left, the keys of a range on the right.
+"""The key browser page, which shows a folder tree next to a paginated list of keys.
 
-All pages of the listing and the tree show the same revision.
-"""
+The tree and all pages of the list show the same revision."""
 
 from __future__ import annotations
 
@@ -111,8 +110,8 @@ def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
 
 
 def _status(request: ConsoleRequest, status: int) -> int:
-    """Return `status`, or 200 for htmx requests, so that incomplete input shows a hint instead of
-    an error page."""
+    """Return the HTTP error `status`, but 200 for htmx requests. The browser then shows the error
+    as a hint while the user is still typing."""
     return 200 if request.htmx else status
 
 

@@ -14,8 +14,9 @@ from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
 
 @allow(Role.VIEWER)
 def tree(request: ConsoleRequest) -> HttpResponse:
-    """Render the key tree around a prefix or key as an htmx fragment. With the parameter `level`,
-    render only one folder's rows. Other requests are redirected to the key browser."""
+    """Render the key browser's folder tree as an HTML fragment for htmx. If the query has `level`,
+    render only the contents of one folder. Requests not made by htmx are redirected to the key
+    browser."""
     try:
         view_options = ViewOptions.from_query(request.GET)
         prefix = bytes_of(request.GET.get("prefix", ""))

@@ -1,8 +1,7 @@
-"""Writes to one key: create, edit, delete, undo. Each is one transaction guarded by mod_revision.
+"""Views that create, edit and delete one key, and undo such a change.
 
-An edit shows a form and a diff, writes the key, and offers Undo. If the key was changed meanwhile,
-nothing is written, and the conflict page shows the original, the other change and this one.
-"""
+Each write is a transaction that checks the key's mod_revision. If someone else has changed the key
+meanwhile, nothing is written and a conflict page shows both changes."""
 
 from __future__ import annotations
 
@@ -148,11 +147,9 @@ def _with_lease(request: WriteRequest, draft: Draft) -> Draft:
 def _failed(
     request: ConsoleRequest, draft: Draft, error: ClusterError, page: dict[str, Any]
 ) -> HttpResponse:
-    """Show the form again with the error and the user's input.
+    """Show the key's edit form again, with the user's input and the error of the failed write.
 
-    Resubmitting is safe even if the outcome is unknown, because the put is guarded by the original
-    mod_revision.
-    """
+    Resubmitting is always safe, because the put checks the key's original mod_revision."""
     return form_again(request, "keys/form.html", error, {**page, "draft": draft, "errors": {}})
 
 

@@ -1,4 +1,4 @@
-"""Guarded writes of one key, with their audit row and their undo message."""
+"""Puts or deletes one key if it is unchanged, records that in the audit log, and offers an undo."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from kvserver.client.txn import Put
 def put_key(
     request: WriteRequest, action: str, put: Put, *, base: int, target: str = ""
 ) -> Written:
-    """Put a key if its mod_revision is still `base`. `target` replaces the key in the audit log."""
+    """Put a key if its mod_revision is still `base`, and record that in the audit log. If `target`
+    is given, the audit log shows it instead of the key's name."""
     command, target = put_command(request, put, base), target or show(put.key)
     with recorded(request, action, target, command=command, revision_before=base or None) as row:
         written = request.writer.put(

@@ -1,1 +1,1 @@
-"""Leases and locks."""
+"""The pages that list and manage leases, and that list locks and elections."""

@@ -1,1 +1,1 @@
-"""Compaction, defragmentation, alarms and database sizes."""
+"""The pages for compacting, defragmenting, disarming alarms and analyzing database sizes."""

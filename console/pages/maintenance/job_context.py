@@ -1,4 +1,4 @@
-"""Data about a job for its page, for polling and for the WebSocket."""
+"""Prepares the status of a maintenance job for display and for live updates."""
 
 from __future__ import annotations
 

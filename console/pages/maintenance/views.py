@@ -1,4 +1,4 @@
-"""Maintenance: the databases of all members, and jobs. Actions are in other modules."""
+"""Views that show the members' database sizes and alarms, and the progress of maintenance jobs."""
 
 from __future__ import annotations
 
@@ -89,10 +89,9 @@ def job_live(request: ConsoleRequest, job: int) -> HttpResponse:
 
 @allow(Role.OPERATOR, "POST")
 def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Ask a job to stop after the current member, or at once if the job only reads.
+    """Ask a maintenance job to stop. A defragmentation first finishes its current member.
 
-    Read-only connections allow this, because it changes nothing on the cluster.
-    """
+    Aborting is also allowed on read-only connections."""
     found = job_of(request, job)
     was_running = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
     if was_running:

@@ -1,4 +1,4 @@
-"""Compaction with a plan page that shows what is freed and what is lost."""
+"""Views that preview a compaction (the space freed and the history lost) and then run it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ class Preview:
 
     @property
     def share_percent(self) -> int:
-        """Return the percentage of the revisions to be compacted that the preview has read."""
+        """Return how complete the compaction estimate is: the percentage of revisions that were
+        read."""
         span = self.covered.until - self.covered.first + 1
         return 100 * max(0, self.covered.read_to - self.covered.first + 1) // max(1, span)
 

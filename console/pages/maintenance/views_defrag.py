@@ -1,4 +1,5 @@
-"""Defragmentation, of one member or of all in turn: a plan page, then a job."""
+"""Views that preview the defragmentation of one or all members, and start it as a background
+job."""
 
 from __future__ import annotations
 

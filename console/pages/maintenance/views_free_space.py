@@ -1,4 +1,4 @@
-"""Frees the space of a full database: a plan, then a job that does all steps."""
+"""The page that previews and starts the job that frees space in a full database."""
 
 from __future__ import annotations
 
@@ -64,10 +64,8 @@ def free_space(request: WriteRequest) -> HttpResponse:
 
 
 def _choices(request: ConsoleRequest, newest: int, compacted: int) -> list[Choice]:
-    """Return the options for how much history to keep.
-
-    "The last hour" comes first, if its revision is known and older history exists.
-    """
+    """Return the choices that the user gets for how much history to keep when compacting a full
+    database."""
     last_hour = [
         Choice("hour", "Keep the last hour", revision)
         for words, revision in revisions_before(request.cluster)

@@ -1,4 +1,4 @@
-"""Compares the data of members: HashKV of all of them, or one key."""
+"""Views that check whether the members have the same data, by HashKV or by reading one key."""
 
 from __future__ import annotations
 

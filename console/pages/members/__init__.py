@@ -1,1 +1,1 @@
-"""Members, membership changes, clients and recovery."""
+"""The pages that list and change members, list connected clients, and guide quorum recovery."""

@@ -1,8 +1,7 @@
-"""Membership changes: each has a plan page that shows its effect on the quorum.
+"""Views that change the cluster's membership, after previewing the effect on the quorum.
 
-Adding, promoting, updating and moving the leadership need a confirmation; removing also requires
-all checks to pass and a reason for the audit.
-"""
+Every change needs a confirmation. Removing a member also requires that all checks pass and that the
+user gives a reason for the audit log."""
 
 from __future__ import annotations
 

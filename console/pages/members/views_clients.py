@@ -73,8 +73,8 @@ def _range_words(key: bytes, end: bytes) -> str:
 def busiest_keys(request: ConsoleRequest) -> HttpResponse:
     """Show the keys with the most requests.
 
-    Counting takes a few seconds, so the page loads first and then requests the result with `count`.
-    """
+    Counting takes a few seconds, so the page loads without the result and fetches it in a second
+    request with the parameter `count`."""
     command = _kvctl(request, "top", interval=str(COUNT_SECONDS))
     page = _page_context("Busiest keys", command) | {"seconds": COUNT_SECONDS}
     if "count" not in request.GET:

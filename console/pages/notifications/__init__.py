@@ -1,1 +1,1 @@
-"""Notification targets."""
+"""The pages that configure where notifications about cluster problems are sent."""

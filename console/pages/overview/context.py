@@ -1,4 +1,4 @@
-"""Data and HTML fragments of the overview, for the page, for polling and for the WebSocket."""
+"""Builds the template context and the live-updated HTML fragments of a cluster's overview page."""
 
 from __future__ import annotations
 

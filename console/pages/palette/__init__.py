@@ -1,1 +1,1 @@
-"""The command palette."""
+"""The command palette: a search box for jumping to pages, clusters and keys."""

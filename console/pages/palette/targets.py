@@ -1,5 +1,5 @@
-"""Targets of the command palette that need no request to a cluster: pages, clusters, a revision or
-a lease by its number."""
+"""Finds the command palette's results that need no call to a cluster: pages, clusters, and links to
+a typed revision or lease ID."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LEASE_DIGITS_MIN = 8
 """Minimum number of hex digits for input without the word "lease" to count as a lease ID."""
 
 VISITED_SHOWN = 8
-"""Maximum number of favourite and recent keys, so that the pages below them stay visible."""
+"""The maximum number of favourite and recent keys that the command palette lists."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,8 @@ class Group:
 def groups(
     account: Account, clusters: Iterable[Cluster], cluster: Cluster | None, query: str
 ) -> list[Group]:
-    """Return the targets that match every word of `query`, in groups. Empty groups are omitted."""
+    """Return the command palette's entries that match every word of `query`, in non-empty
+    groups."""
     words = query.lower().split()
     role = account.role_on(cluster) if cluster else None
     visited = () if words or cluster is None else visited_targets(account, cluster)[:VISITED_SHOWN]

@@ -1,1 +1,1 @@
-"""Import, export, copy and rewind of keys."""
+"""The pages that import, export and copy keys, and restore them to an earlier revision (rewind)."""

@@ -1,4 +1,4 @@
-"""The WebSocket of the page of an import or a rewind. Sends the status whenever it has changed."""
+"""The WebSocket that sends the progress of an import or rollback job to the job's page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data about an import or a rewind for its page, for polling and for the WebSocket."""
+"""Prepares the progress of an import or rollback job for display and for live updates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from console.web.key_urls import list_url, page_url
 
 DONE_SHOWN = 20
 FAILED_SHOWN = 100
-"""Maximum number of unwritten batches that the page lists."""
+"""The maximum number of failed write transactions listed on the page of an import or rollback."""
 ENDED = {"done": "done", "stopped": "stopped", "aborted": "stopped as asked"}
 
 
@@ -72,8 +72,8 @@ def _plan_url(job: Job) -> str:
 
 
 def _undo_url(job: Job) -> str | None:
-    """The page that undoes a rewind: it rewinds the same range to the revision at which the plan
-    was made."""
+    """Return the URL of the page that undoes a rollback job by restoring the keys to their state
+    before the job."""
     if job.kind != Job.Kind.REWIND:
         return None
     return page_url(job.cluster, "rewind", **job.result["fields"], to=job.result["base"])

@@ -1,4 +1,4 @@
-"""Starts and finds the jobs of imports and rewinds."""
+"""Starts and looks up the background jobs that import keys or roll them back to a revision."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def busy(request: ConsoleRequest) -> HttpResponse:
 
 
 def planned(request: ConsoleRequest, text: str) -> Job | None:
-    """Return the finished job with the ID `text` that planned an import or a rewind, or None."""
+    """Return the finished job that computed the preview of an import or a rollback, or None. `text`
+    is the job's ID as a string."""
     if not (text.isascii() and text.isdigit() and len(text) < 18):
         return None
     done = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.COMPARE, state=Job.State.DONE)

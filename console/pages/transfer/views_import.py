@@ -1,9 +1,9 @@
-"""Imports keys from a file, or copies them from another prefix, cluster, revision or backup.
+"""Views that import keys from a file, or copy them from another prefix, cluster, revision or
+backup.
 
-The changes are shown first, then written in guarded batches. Copied keys become a file too.
-A small file is compared at once, a large one by a job whose page leads to the plan. A job writes
-the changes in both cases (write_job.py). The user's session refers to the file.
-"""
+The keys are first stored in a file, which the user's session refers to. The user then sees a
+preview of the changes; for a large file, a background job computes it. After confirmation, a job
+writes the changes in batches (write_job.py)."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ from kvserver.client.key_ranges import one_key
 
 FILE_BYTES_MAX = 256 * 1024 * 1024
 AT_ONCE_BYTES_MAX = 512 * 1024
-"""Largest file that is compared during the request. A job compares larger files."""
+"""The largest import file that is previewed within the HTTP request instead of by a background
+job."""
 BACKUPS_SHOWN = 50
 DIFFS_SAMPLED = 5
 SESSION_KEY = "import"
@@ -164,7 +165,8 @@ def _show(
 
 
 def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]:
-    """Pair each example key of an import plan with its diff; None after the first few keys."""
+    """Pair each example key in an import's preview with the diff of its value. Only the first few
+    keys get a diff; the others get None."""
     detailed = [entry for entry in plan.sample[:DIFFS_SAMPLED] if entry.change]
     current_keys = (
         request.reader.keys_at([entry.key for entry in detailed], plan.base) if detailed else []
@@ -248,7 +250,8 @@ def _backups(request: ConsoleRequest) -> list[Snapshot]:
 
 
 def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
-    """Read the keys to copy into a file. `fields["source"]` is "cluster:SLUG" or "backup:ID"."""
+    """Read the keys that the user wants to copy, and write them to an import file.
+    `fields["source"]` says where they come from: "cluster:SLUG" or "backup:ID"."""
     prefix, target = bytes_of(fields["prefix"]), bytes_of(fields["target"])
     kind, _, name = fields["source"].partition(":")
     keys: Iterator[Key]

@@ -1,4 +1,4 @@
-"""The progress page of an import, a rewind, or the comparison that precedes them."""
+"""Views that show the progress of an import or rollback job, and stop it."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Restores all keys of a range to an earlier revision, with a plan, a review and an undo.
+"""Views that restore all keys of a range to an earlier revision (a "rewind").
 
-A small range is compared at once, a large one by a job whose page leads to the plan. A job writes
-the changes in both cases (write_job.py).
-"""
+The user first sees a preview of the changes; for a large range, a background job computes it. After
+confirmation, a job writes the changes (write_job.py)."""
 
 from __future__ import annotations
 
@@ -34,10 +33,9 @@ from kvserver.client.batches import OPS_MAX, Change
 DETAILS_SHOWN = 5
 """The number of keys whose changes the preview of a rewind shows in detail."""
 AT_ONCE_KEYS_MAX = 5_000
-"""Maximum number of keys that are compared during the request. A job compares larger ranges."""
+"""The most keys for which a rollback is previewed within the HTTP request instead of by a job."""
 KEYS_MAX = 1_000_000
-"""Maximum number of keys that are compared at each of the two revisions; for more, a narrower
-prefix is needed."""
+"""The maximum number of keys in a range that can be restored to an earlier revision."""
 
 CurrentAndOld = list[Key | None]
 
@@ -137,7 +135,8 @@ def _read_versions(
 def _command(
     request: ConsoleRequest, plan: Plan, versions: dict[bytes, CurrentAndOld]
 ) -> Command | None:
-    """Return the command for the first batch of changes, or None if there are no changes."""
+    """Return the etcdctl command for the first transaction of a rollback; None if nothing would
+    change."""
     changes = [
         Change(
             key,

@@ -1,1 +1,1 @@
-"""A cluster's users, roles and authentication."""
+"""The pages that manage a cluster's users, roles and authentication."""

@@ -39,8 +39,8 @@ USER = Kind("user", "It has no role yet.")
 ROLE = Kind("role", "It allows nothing yet.")
 
 Plan = Callable[[str, dict[str, str]], tuple[str, Callable[[], None]]]
-"""A function that validates a name, adds to the form's errors, and returns the equivalent command
-and a callback that creates the user or role."""
+"""The type of a callback that prepares the creation of a user or role. It adds any validation
+errors to the form, and returns the equivalent etcdctl command and a function that does it."""
 
 
 def create(

@@ -1,8 +1,7 @@
-"""Enables and disables authentication, after checks and with a reason for the audit log.
+"""Views that enable and disable etcd's authentication, after safety checks.
 
-A password can't be tested while authentication is off. The console therefore offers to set its
-stored password on the etcd user first, and tests its access after enabling.
-"""
+A password can't be tested while authentication is off. To avoid locking itself out, the console
+offers to first set its etcd user's password to the one it has stored."""
 
 from __future__ import annotations
 
@@ -152,7 +151,7 @@ def _switch(request: WriteRequest, verb: str, reason: str) -> HttpResponse:
 
 
 def _set_connection_password(request: WriteRequest) -> None:
-    """Set the etcd user's password to the connection's stored one, so that it is known to work."""
+    """Set the password of the console's etcd user to the password that the console has stored."""
     cluster = request.cluster
     name = cluster.user_name
     command = commands.change_password(ctl(request), name)
@@ -162,8 +161,8 @@ def _set_connection_password(request: WriteRequest) -> None:
 
 
 def _access_error(request: ConsoleRequest) -> ClusterError | None:
-    """The error that the connection gets after authentication has been enabled; None if it still
-    has access."""
+    """Test whether the console can still access the cluster after enabling authentication. Return
+    the error, or None on success."""
     try:
         auth.user_names(request.reader)
     except Denied as error:

@@ -33,8 +33,8 @@ def own_access(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.VIEWER)
 @with_error_pages
 def key_access(request: ConsoleRequest) -> HttpResponse:
-    """Show who can access a key: the current user and, for operators who may list them, all
-    users."""
+    """Show whether the current etcd user can access a key. Operators who may list etcd's users also
+    see which other users can."""
     key = key_of(request)
     span = span_of(key, b"")
     access = access_of(request.reader)

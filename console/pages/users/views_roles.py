@@ -66,7 +66,8 @@ def roles(request: ConsoleRequest) -> HttpResponse:
 
 
 def _holders(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """Return the template context with the loaded users who have the role (None if denied)."""
+    """Return the template context that lists the users who have `role`, among the users fetched so
+    far. The list is None if permission is denied."""
     try:
         directory = directory_of(request)
     except Denied:
@@ -75,7 +76,8 @@ def _holders(request: ConsoleRequest, role: str) -> dict[str, object]:
 
 
 def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """Return the template context with a role's users (`holders`); None unless all are known."""
+    """Return the template context whose `holders` lists all users who have `role`. It is None if
+    not all users could be fetched."""
     context = _holders(request, role)
     directory = context["directory"]
     is_complete = isinstance(directory, Directory) and not directory.users_left_out

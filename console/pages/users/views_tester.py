@@ -1,8 +1,5 @@
-"""The permission tester: whether a user may send a request, who can access a range, and problems in
-the configuration of users and roles.
-
-All queries are GET requests, so each result has a URL. Only the password test is a POST.
-"""
+"""Views that test whether a user may send a request, show who can access a key range, and list
+likely mistakes in users and roles."""
 
 from __future__ import annotations
 
@@ -107,8 +104,8 @@ def _requirements(
 
 
 def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
-    """Return the members' versions that check permission only for an open-ended watch's first
-    key."""
+    """If the tested request is an open-ended watch, return the versions of the members that have
+    the etcd bug of checking permission only on the watch's first key."""
     if verb != "watch" or span.end is not None:
         return []
     rows = sampler.snapshot(request.cluster).health.rows

@@ -175,7 +175,7 @@ def _store_password(request: ConsoleRequest, password: str) -> None:
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def user_role(request: WriteRequest) -> HttpResponse:
-    """Grant or revoke one role of one user, whichever changes the current state."""
+    """Toggle one role of an etcd user: revoke it if the user has it, otherwise grant it."""
     name, role = name_of(request, "user"), name_of(request, "role")
     etcd_user = auth.user(request.reader, name)
     verb = "revoke" if role in etcd_user.roles else "grant"

@@ -1,1 +1,1 @@
-"""Live changes of keys."""
+"""The watch page, which shows changes of keys as they happen."""

@@ -1,6 +1,8 @@
-"""The WebSocket of a watch. The browser first sends what it has already shown, so that no events
-are missing after it has connected again. It acknowledges each message, and the next one is only
-sent after that. Events that a slow browser can't show are counted."""
+"""The WebSocket that streams watch events to the watch page.
+
+The browser first reports which events it has already shown, so that a reconnect loses none. Each
+message must be acknowledged before the next is sent. If the browser is too slow, the oldest events
+are dropped and only their number is shown."""
 
 from __future__ import annotations
 
@@ -59,12 +61,11 @@ class WatchConsumer(LiveConsumer):
         await super().connect()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
-        """Handle a message from the browser.
+        """Handle a JSON message from the watch page.
 
-        The first is `{"page": ..., "had": ...}`: the position at which the page was rendered and,
-        after a reconnect, the last position received. `{"ack": 1}` acknowledges a frame, and
-        `{"pause": true}` pauses the list.
-        """
+        The first message says where to resume: `page` is the watch position when the page was
+        rendered, and `had` is the last position received before a reconnect. Later, `{"ack": 1}`
+        acknowledges a message and `{"pause": true}` pauses the event list."""
         if not text_data or len(text_data) > MESSAGE_BYTES_MAX:
             return
         try:

@@ -1,4 +1,4 @@
-"""Data and HTML of a watch, for the page and for the WebSocket."""
+"""Builds the template context and the HTML fragments of the watch page."""
 
 from __future__ import annotations
 
@@ -93,8 +93,8 @@ def chips_html(feed: Feed) -> str:
 
 
 def chips_of(parts: Sequence[tuple[Any, Connection]]) -> list[Chip]:
-    """Return status badges for the watched key ranges: one badge if all have the same state, else
-    one for the connected ranges and one for each other range."""
+    """Return the badges that show the connection state of the watched key ranges. Ranges share one
+    badge if all have the same state. Otherwise each range that isn't live gets its own."""
     states = {_chip_state(connection) for _, connection in parts}
     if len(states) == 1:
         return [Chip(*states.pop())]
@@ -121,8 +121,8 @@ def _chip_state(connection: Connection) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """The counters above the event list. `waiting` events arrived during a pause, and up to `kept`
-    of them are buffered."""
+    """The event counters on the watch page. `waiting` is the number of events that arrived while
+    the list was paused, and `kept` is the most that can be buffered."""
 
     rate: int
     waiting: int
@@ -166,8 +166,8 @@ def export_url(cluster: Cluster, scope: Scope, first: int, last: int) -> str | N
 
 
 def listed_ranges(cluster: Cluster, scope: Scope, refused: dict[Any, str]) -> list[ListedRange]:
-    """Return the watched ranges for display. `refused` has the error for each denied disjoint
-    range."""
+    """Prepare the watched key ranges for display. `refused` has the errors of ranges that were
+    denied."""
     page = reverse("watch", args=[cluster.slug])
     return [
         ListedRange(

@@ -1,9 +1,8 @@
-"""Parses the URL of a watch: ranges, filters, and the start revision.
+"""Parses the watch page's URL into key ranges, filters and a start revision.
 
-`prefix`, `key` and `end` can be repeated: each prefix is a range, and the n-th `key` and the n-th
-`end` are one. Without `end` it is one key; without `key` it starts at the first key. An invalid
-range is reported and left out.
-"""
+The parameters can be repeated. Each `prefix` is one range, and so is each pair of `key` and `end`.
+A `key` alone is a single key, and an `end` alone starts at the lowest key. An invalid range is
+reported and ignored."""
 
 from __future__ import annotations
 

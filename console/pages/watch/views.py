@@ -24,8 +24,7 @@ from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange
 
 PAGE_REVISIONS = 500
-"""Number of revisions that a page reads: the newest ones, or those from the requested revision
-on."""
+"""The number of past revisions whose events the watch page reads when it loads."""
 ROWS_AT_FIRST = 50
 
 

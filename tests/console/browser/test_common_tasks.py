@@ -19,7 +19,7 @@ from tests.console.support.store import Store
 pytestmark = pytest.mark.processes
 
 
-def test_key_list_is_filtered_and_a_key_is_opened(tab: Visit) -> None:
+def test_user_can_filter_the_key_list_and_open_a_key(tab: Visit) -> None:
     tab.open("/c/local/keys")
     page = tab.page
     tab.press("/")
@@ -39,7 +39,9 @@ def test_key_list_is_filtered_and_a_key_is_opened(tab: Visit) -> None:
     expect(page.locator("#prefix")).to_have_value("/app/")
 
 
-def test_key_is_created_edited_undone_and_deleted_by_mouse(tab: Visit, served_store: Store) -> None:
+def test_user_can_create_edit_and_delete_a_key_and_undo_with_the_mouse(
+    tab: Visit, served_store: Store
+) -> None:
     page = tab.page
     tab.open("/c/local/keys")
     page.get_by_role("link", name="New key").click()
@@ -162,7 +164,7 @@ def test_theme_changes_without_a_reload(tab: Visit) -> None:
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
 
 
-def test_incomplete_key_prefix_shows_a_hint(tab: Visit) -> None:
+def test_prefix_field_shows_a_hint_while_an_escape_sequence_is_incomplete(tab: Visit) -> None:
     page = tab.page
     tab.open("/c/local/keys")
     box = page.get_by_label("Prefix")
@@ -173,7 +175,7 @@ def test_incomplete_key_prefix_shows_a_hint(tab: Visit) -> None:
     expect(page.locator("table.keys tbody tr")).to_have_count(1)
 
 
-def test_shortcuts_skip_link_and_menus_respond_to_the_keyboard(tab: Visit) -> None:
+def test_keyboard_operates_the_shortcuts_the_menus_and_the_skip_to_content_link(tab: Visit) -> None:
     page = tab.page
     tab.open("/c/local")
     tab.chord("g", "k")
@@ -190,7 +192,7 @@ def test_shortcuts_skip_link_and_menus_respond_to_the_keyboard(tab: Visit) -> No
     expect(menu).not_to_have_attribute("open", "")
 
 
-def test_expired_session_leads_to_the_sign_in(tab: Visit) -> None:
+def test_expired_session_redirects_to_the_sign_in_page(tab: Visit) -> None:
     page = tab.page
     tab.open("/c/local/keys")
     page.context.clear_cookies()

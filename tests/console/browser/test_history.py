@@ -23,7 +23,7 @@ def versions(served_store: Store) -> list[int]:
     return revisions
 
 
-def test_two_versions_are_compared_by_mouse(tab: Visit, versions) -> None:
+def test_user_can_compare_two_versions_of_a_key_with_the_mouse(tab: Visit, versions) -> None:
     tab.open("/c/local/key?key=/history/<b>key")
     page = tab.page
     page.get_by_role("link", name="History h").click()
@@ -34,7 +34,9 @@ def test_two_versions_are_compared_by_mouse(tab: Visit, versions) -> None:
     tab.assert_accessible_in_all_layouts()
 
 
-def test_old_version_is_restored_by_keyboard_and_undone(tab: Visit, served_store, versions) -> None:
+def test_user_can_restore_an_old_version_by_keyboard_and_undo_the_restore(
+    tab: Visit, served_store, versions
+) -> None:
     tab.open("/c/local/key?key=/history/<b>key")
     page = tab.page
     tab.press("h")
@@ -50,7 +52,7 @@ def test_old_version_is_restored_by_keyboard_and_undone(tab: Visit, served_store
     assert served_store.get(KEY).value == b"line one\nline 2\n"
 
 
-def test_deleted_key_is_found_and_restored(tab: Visit, served_store, versions) -> None:
+def test_user_can_find_and_restore_a_deleted_key(tab: Visit, served_store, versions) -> None:
     tab.open("/c/local/keys")
     page = tab.page
     tab.chord("g", "h")

@@ -391,7 +391,7 @@ def test_accounts_are_managed_and_audited_by_keyboard(keys: Keyboard, served: Se
     assert "keyra" in download.value.path().read_text()
 
 
-def test_skip_link_palette_shortcuts_help_and_theme_work_by_keyboard(
+def test_navigation_aids_and_theme_switch_work_by_keyboard(
     keys: Keyboard, served_store: Store
 ) -> None:
     page = keys.page

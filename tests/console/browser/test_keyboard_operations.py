@@ -201,7 +201,9 @@ def wait_for_refresh(page: Page, milliseconds: int) -> None:
     expect(page.locator("[data-before]")).to_have_count(0)
 
 
-def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, base: Path) -> None:
+def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
+    keys, page, three, base: Path
+) -> None:
     peer = f"http://127.0.0.1:{free_port()}"
     keys.open("/c/local")
     keys.go("e", "Members")
@@ -265,7 +267,7 @@ def test_member_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
     expect(page.locator('#steps [aria-current="step"]')).to_contain_text("Remove m2")
 
 
-def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Page, three) -> None:
+def test_user_can_start_and_abort_defragmentations_by_keyboard(keys, page: Page, three) -> None:
     make_leader(three, three[0])  # the stopped member must not be the leader
     keys.open("/c/local")
     keys.go("m", "Maintenance")
@@ -300,7 +302,7 @@ def test_alarm_is_disarmed_by_keyboard(keys: MainContentKeyboard, page: Page, st
     expect_success(page, "NOSPACE")
 
 
-def test_member_comparison_size_scan_and_compaction_work_by_keyboard(
+def test_user_can_compare_members_analyze_sizes_and_compact_by_keyboard(
     keys, page: Page, store: Store, three
 ) -> None:
     for number in range(5):

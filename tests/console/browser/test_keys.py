@@ -93,7 +93,9 @@ def test_tree_works_with_the_keyboard(tab: Visit, keys: Store) -> None:
     expect(page.locator(".cm-content")).to_have_text("last")
 
 
-def test_more_link_loads_the_rest_of_a_long_tree_level(tab: Visit, keys: Store) -> None:
+def test_more_link_in_the_key_tree_loads_the_rest_of_a_large_folder(
+    tab: Visit, keys: Store
+) -> None:
     page = tab.page
     tab.open("/c/local/keys?prefix=/tree/wide/")
     more = page.get_by_role("treeitem", name="more…")
@@ -107,7 +109,9 @@ def test_more_link_loads_the_rest_of_a_long_tree_level(tab: Visit, keys: Store) 
     expect(page.locator("#tree .folder")).to_have_count(132)
 
 
-def test_earlier_revision_is_selected_in_the_display_options(tab: Visit, keys: Store) -> None:
+def test_user_can_select_an_earlier_revision_in_the_display_options(
+    tab: Visit, keys: Store
+) -> None:
     page = tab.page
     old = keys.put(b"/tree/moving", b"before")
     keys.put(b"/tree/moving", b"after")
@@ -186,7 +190,7 @@ def test_search_of_many_keys_continues_to_the_end_on_request(tab: Visit, keys: S
     expect(page.locator("#scan-run")).to_have_count(0)
 
 
-def test_key_is_renamed_and_duplicated(tab: Visit, keys: Store) -> None:
+def test_user_can_rename_and_duplicate_a_key(tab: Visit, keys: Store) -> None:
     page = tab.page
     keys.put(b"/named/one", b"v")
     tab.open("/c/local/key?key=/named/one")

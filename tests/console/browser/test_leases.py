@@ -54,7 +54,7 @@ def test_lease_is_granted_renewed_and_revoked_with_shortcuts(
     assert served_store.get(b"/leased/by-keyboard") is None
 
 
-def test_countdown_of_a_lease_updates(tab: Visit, lease) -> None:
+def test_remaining_ttl_of_a_lease_counts_down_on_the_page(tab: Visit, lease) -> None:
     tab.open("/c/local/lease/77")
     clock = tab.page.locator("dl.meta time")
     first = clock.text_content()

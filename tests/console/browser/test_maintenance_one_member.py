@@ -55,7 +55,7 @@ def test_defragmentation_by_mouse_shows_the_new_size(tab: Visit) -> None:
     expect(page.locator('#job [data-label="After"]')).to_contain_text(re.compile("[KM]iB"))
 
 
-def test_hash_comparison_of_one_member_reports_ok(tab: Visit) -> None:
+def test_hash_comparison_reports_ok_for_a_single_member_cluster(tab: Visit) -> None:
     tab.open("/c/local/maintenance")
     tab.page.get_by_role("link", name="Compare hashes").click()
     expect_state(tab.page, "ok")

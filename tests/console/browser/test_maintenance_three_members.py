@@ -195,7 +195,7 @@ def save_a_snapshot(tab: Visit) -> None:
     page.get_by_role("link", name="All snapshots").click()
 
 
-def test_saved_and_direct_snapshot_downloads_have_a_valid_digest(
+def test_downloads_of_stored_and_of_fresh_snapshots_have_a_valid_digest(
     tab: Visit, store, three, tmp_path: Path
 ) -> None:
     revision = store.put(b"/snapshot/key", b"x" * 1000)

@@ -70,7 +70,7 @@ def test_key_is_opened_by_keyboard_alone(tab: Visit) -> None:
     expect(page.locator("h1")).to_contain_text("Revision 3")
 
 
-def test_palette_uses_the_final_input_of_a_fast_typist(tab: Visit) -> None:
+def test_command_palette_acts_on_the_complete_query_when_the_user_types_fast(tab: Visit) -> None:
     """Enter doesn't open a result for a part of the text."""
     page = tab.page
     tab.open("/c/local")
@@ -92,7 +92,7 @@ def test_palette_uses_the_final_input_of_a_fast_typist(tab: Visit) -> None:
     expect(page.locator("h1")).to_have_text("/app/config")
 
 
-def test_palette_finds_and_opens_hostile_keys(tab: Visit) -> None:
+def test_command_palette_finds_and_opens_keys_with_malicious_names(tab: Visit) -> None:
     tab.open("/c/local")
     page = tab.page
     tab.press("Control+k")
@@ -182,7 +182,7 @@ def test_letter_and_bracket_shortcuts_navigate_between_pages_and_versions(
         expect(page.locator("h1")).to_have_text(title)
 
 
-def test_two_key_shortcut_requires_both_keys_in_time(tab: Visit) -> None:
+def test_two_key_shortcut_is_ignored_if_the_second_key_comes_too_late(tab: Visit) -> None:
     """The interval is measured between the key presses, even if a busy page handles them late."""
     page = tab.page
     tab.open("/c/local/leases")
@@ -228,7 +228,7 @@ def test_typing_in_a_field_triggers_no_shortcut(tab: Visit) -> None:
     expect(page.locator("#shortcuts")).not_to_be_visible()
 
 
-def test_expired_session_returns_to_the_page_after_sign_in(
+def test_sign_in_after_an_expired_session_returns_to_the_previous_page(
     chromium: Browser,
     served: ServeProcess,
     served_store,

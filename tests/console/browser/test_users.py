@@ -92,7 +92,7 @@ def create_user(page: Page, name: str) -> None:
     expect(page.get_by_role("status")).to_contain_text(f"Created user {name}")
 
 
-def test_role_is_created_tested_and_enforced_by_mouse(
+def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     tab: Visit,
     auth_admin: AuthAdmin,
     three: list[ServerProcess],

@@ -151,7 +151,7 @@ def test_watch_page_keeps_its_events_when_the_session_expires(
         tab.assert_no_errors()
 
 
-def test_watch_beyond_the_account_limit_shows_the_reason(
+def test_watch_page_explains_when_the_account_has_too_many_open_watches(
     chromium: Browser,
     served: ServeProcess,
     signed_in,

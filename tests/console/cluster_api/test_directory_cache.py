@@ -65,7 +65,9 @@ def test_change_of_a_user_invalidates_the_cached_user_list(fake: FakeAuth, revis
     assert len(fake.requested) == 60
 
 
-def test_incomplete_user_list_is_continued_without_an_auth_revision(fake: FakeAuth) -> None:
+def test_cache_keeps_fetching_missing_users_when_the_cluster_has_no_auth_revision(
+    fake: FakeAuth,
+) -> None:
     # Before 3.5 there is no auth revision (spec/auth.md §3).
     fake.revision = (None, 0)
     directories = DirectoryCache()
@@ -76,7 +78,9 @@ def test_incomplete_user_list_is_continued_without_an_auth_revision(fake: FakeAu
     assert len(fake.requested) == 60
 
 
-def test_expired_incomplete_user_list_is_read_again(fake: FakeAuth, monkeypatch) -> None:
+def test_cache_refetches_a_partly_loaded_user_list_after_it_expires(
+    fake: FakeAuth, monkeypatch
+) -> None:
     fake.revision = (None, 0)
     directories = DirectoryCache()
     directories.read(READER, calls_max=20)

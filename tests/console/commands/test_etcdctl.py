@@ -33,7 +33,7 @@ def tool(server: ServerProcess) -> Etcdctl:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("data", HOSTILE)
-def test_quoted_shell_word_is_parsed_to_the_same_bytes(data: bytes) -> None:
+def test_shell_parses_a_quoted_argument_back_to_the_original_bytes(data: bytes) -> None:
     done = subprocess.run(
         ["bash", "-c", f"printf %s {shell_word(data)}"], capture_output=True, check=True
     )
@@ -63,7 +63,9 @@ def test_get_and_list_commands_find_the_key(tool, store, prefix: bytes, data: by
     assert "here-it-is" in run(tool.list(key, limit=5))
 
 
-def test_shown_put_command_keeps_the_lease_if_the_edit_does(tool, store, prefix: bytes) -> None:
+def test_generated_put_command_keeps_the_lease_when_the_edit_keeps_it(
+    tool, store, prefix: bytes
+) -> None:
     lease = store.grant_lease(600)
     revision = store.put(prefix, b"one", lease)
     run(tool.put(prefix, b"two", base=revision, keeps_lease=True))

@@ -48,7 +48,7 @@ def tool(server: ServerProcess) -> Etcdctl:
 
 @pytest.mark.parametrize("execute", [by_curl, by_python])
 @pytest.mark.parametrize("name", HOSTILE)
-def test_equivalent_get_command_finds_the_key(tool, store: Store, prefix, execute, name) -> None:
+def test_generated_code_for_a_get_finds_the_key(tool, store: Store, prefix, execute, name) -> None:
     old = store.put(prefix + name, b"one")
     store.put(prefix + name, name)
     [found] = execute(tool.get(prefix + name))
@@ -72,7 +72,7 @@ def test_generated_code_for_a_conditional_write_succeeds_only_at_the_expected_re
 
 
 @pytest.mark.parametrize("execute", [by_curl, by_python])
-def test_all_operations_and_compares_have_equivalent_calls(
+def test_every_txn_operation_and_compare_translates_to_a_gateway_call(
     tool, store: Store, prefix, execute
 ) -> None:
     lease = store.grant_lease(3600)
@@ -109,7 +109,7 @@ def test_commands_without_operands_have_equivalent_gateway_calls(tool, name) -> 
     assert "header" in answer
 
 
-def test_operands_become_fields_of_the_gateway_call(tool) -> None:
+def test_etcdctl_arguments_become_fields_of_the_json_gateway_request(tool) -> None:
     assert by_curl(tool.line("lease grant", "60"))[0]["TTL"] == "60"
 
 
@@ -142,7 +142,7 @@ def test_lease_ids_are_decimal_in_json(tool, store: Store, prefix) -> None:
     assert by_curl(tool.line("lease timetolive", lease))[0]["TTL"] == "-1"
 
 
-def test_equivalent_command_contains_no_secret_or_long_value() -> None:
+def test_generated_commands_contain_no_secrets_or_long_values() -> None:
     tool = Etcdctl(("http://h:1",), "rita")
     command = tool.put(b"k", b"x" * 100_000, base=0)
     for text in (command, command.python, command.curl):

@@ -178,7 +178,7 @@ def test_aborted_defragmentation_skips_the_remaining_members(cluster, operator, 
     assert job.pk in numbers(toast(answer, "info"))
 
 
-def test_job_is_aborted_from_its_page(cluster, operator, fake) -> None:
+def test_user_can_abort_a_job_from_its_page(cluster, operator, fake) -> None:
     job = start(cluster, operator, fake)
     browser_of(operator).post(reverse("abort_job", args=["far", job.pk]))
     assert set(run(job, fake).values()) == {"not run"}

@@ -151,7 +151,7 @@ def test_aborted_import_stops_after_the_current_batch(
 
 
 @pytest.mark.parametrize("loss", ["role", "read-only"])
-def test_revoked_permission_ends_the_job(
+def test_job_stops_when_its_account_loses_permission(
     as_editor, cluster: Cluster, store: Store, prefix, monkeypatch, loss: str
 ) -> None:
     real = write_job.write_batch
@@ -230,7 +230,9 @@ def test_only_one_write_job_runs_at_a_time(
     assert is_complete(apply(as_editor, plan))  # the file was kept
 
 
-def test_import_job_page_shows_failed_and_newest_batches(as_editor, store: Store, prefix) -> None:
+def test_import_job_page_lists_the_failed_batches_and_the_most_recent_ones(
+    as_editor, store: Store, prefix
+) -> None:
     plan = upload(as_editor, lines(prefix, 2 * DONE_SHOWN + 6))
     store.put(prefix + b"000", b"theirs")
     done = apply(as_editor, plan)

@@ -42,7 +42,9 @@ class InlineExecutor(ThreadPoolExecutor):
         return map(work, *iterables)
 
 
-def test_every_member_has_a_sample_even_if_it_does_not_respond(offline_cluster: Cluster) -> None:
+def test_recorder_stores_a_sample_for_every_member_including_unresponsive_ones(
+    offline_cluster: Cluster,
+) -> None:
     record(offline_cluster, health(member(1), member(2, up=False)), NOW)
     record(
         offline_cluster, health(member(1), member(2, up=False)), NOW
@@ -144,7 +146,7 @@ def test_chart_page_needs_a_fixed_number_of_queries(
         ("", 600, ""),
     ],
 )
-def test_duration_of_the_leadership_is_computed(
+def test_console_reports_how_long_the_leader_has_been_leading(
     offline_cluster: Cluster, before: str, age: int, expected: str
 ) -> None:
     now = 1_700_000_000  # 22:13:20 in UTC

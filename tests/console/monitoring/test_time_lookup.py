@@ -56,7 +56,9 @@ def test_time_after_the_last_sample_maps_to_a_range_up_to_the_newest_revision(
     assert moment(cluster, 5000).latest == 900
 
 
-def test_revision_of_a_downsampled_interval_applies_only_from_its_end(cluster: Cluster) -> None:
+def test_time_lookup_uses_a_downsampled_sample_only_for_times_after_its_interval(
+    cluster: Cluster,
+) -> None:
     sample(cluster, 0, 5, grain=300)
     sample(cluster, 300, 60, grain=300)
     assert moment(cluster, 400).revision == 5
@@ -99,7 +101,9 @@ def stamp(moment: datetime) -> str:
     return moment.strftime("%Y-%m-%dT%H:%M:%S")
 
 
-def test_page_can_be_shown_as_of_a_time(as_viewer, cluster, store: Store, prefix) -> None:
+def test_entering_a_past_time_opens_the_page_at_the_revision_of_that_time(
+    as_viewer, cluster, store: Store, prefix
+) -> None:
     old = store.put(prefix + b"a", b"before")
     store.put(prefix + b"a", b"after")
     ago = datetime.now(UTC) - timedelta(minutes=5)
@@ -136,7 +140,7 @@ def test_time_picker_redirects_only_to_pages_of_the_same_cluster(as_viewer, page
 @pytest.mark.parametrize(
     "time", ["", "yesterday", "9999-12-31T23:59", "0001-01-01T00:00+23:59", "2999-01-01"]
 )
-def test_invalid_time_is_explained(as_viewer, store, time: str) -> None:
+def test_time_picker_shows_an_error_for_an_invalid_time(as_viewer, store, time: str) -> None:
     answer = ask(as_viewer, "/c/one/keys", time)
     assert answer.status_code == 404
     assert select(answer, "#error-page")

@@ -35,7 +35,9 @@ def test_renewed_certificate_files_update_the_connection(tmp_path: Path, setting
     assert Cluster.objects.get(pk=cluster.pk).changed_at == saved
 
 
-def test_without_files_a_connection_keeps_its_certificates(settings: Any) -> None:
+def test_connection_keeps_its_certificates_when_no_certificate_directory_is_set(
+    settings: Any,
+) -> None:
     settings.CLUSTER_CERTIFICATES = ""
     cluster = register_connection("local", ["https://127.0.0.1:2379"])
     cluster.tls_ca = "entered by hand"

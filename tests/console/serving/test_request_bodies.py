@@ -110,7 +110,7 @@ def test_too_large_body_is_rejected_and_not_kept(
 
 @pytest.mark.parametrize("is_chunked", [False, True])
 @pytest.mark.parametrize("path", [UPLOAD, "/x/maintenance/snapshots/upload", "/login"])
-def test_large_body_without_a_session_is_not_kept(
+def test_server_discards_a_large_request_body_from_a_visitor_who_is_not_signed_in(
     served: ServeProcess, path: str, is_chunked: bool
 ) -> None:
     with all_but_the_end(served, path, 4 * MIB, is_chunked=is_chunked) as client:

@@ -217,7 +217,9 @@ def test_port_in_use_is_reported(tmp_path: Path) -> None:
         (["--no-member", "--endpoints=ftp://h"], "use http:// or https://"),
     ],
 )
-def test_contradictory_options_are_explained(tmp_path: Path, flags, message: str) -> None:
+def test_serve_rejects_contradictory_options_with_an_explanation(
+    tmp_path: Path, flags, message: str
+) -> None:
     process = ServeProcess(tmp_path / "data", flags=flags)
     process.spawn()
     assert process.wait() == 1

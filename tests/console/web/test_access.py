@@ -169,7 +169,7 @@ def test_every_route_declares_the_expected_access_rule(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ROUTES)
-def test_view_has_the_write_request_type_only_if_its_access_rule_allows_writes(name: str) -> None:
+def test_only_views_that_may_write_annotate_their_request_as_write_request(name: str) -> None:
     # mypy then rejects a write in any other view.
     annotation = ROUTES[name].callback.__annotations__["request"]
     assert (annotation == "WriteRequest") == rule_of(name).writes

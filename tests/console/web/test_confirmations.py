@@ -254,7 +254,7 @@ def required_auth_state(request, name: str) -> None:
 
 @pytest.mark.parametrize("name", ON_THE_PAGE)
 @pytest.mark.usefixtures("required_auth_state")
-def test_page_requires_the_confirmation_that_matches_how_dangerous_its_action_is(
+def test_each_page_asks_for_the_confirmation_that_its_danger_level_requires(
     name: str, admin, objects, production
 ) -> None:
     level = DANGER_LEVELS[name].level
@@ -271,7 +271,7 @@ def test_page_requires_the_confirmation_that_matches_how_dangerous_its_action_is
 
 @pytest.mark.parametrize("name", PLANS)
 @pytest.mark.usefixtures("required_auth_state")
-def test_dangerous_action_in_production_requires_the_cluster_name(
+def test_dangerous_action_requires_typing_the_name_of_a_production_cluster(
     name: str, admin, objects
 ) -> None:
     text = shown(admin, name, objects)

@@ -65,7 +65,7 @@ async def test_read_error_during_a_download_closes_the_connection() -> None:
     assert reasons == ["the data do not have the digest"]
 
 
-async def test_full_socket_pauses_the_response() -> None:
+async def test_server_pauses_a_response_while_the_socket_buffer_is_full() -> None:
     from twisted.internet.interfaces import IPushProducer
 
     from console.serving.server import FlowControl
@@ -139,7 +139,7 @@ async def test_next_download_block_waits_for_a_slow_browser() -> None:
     assert reader.got == [b"1", b"2", b"3"]
 
 
-async def test_short_response_is_sent_at_once() -> None:
+async def test_server_sends_a_short_response_without_waiting_for_flow_control() -> None:
     from console.serving.server import ConsoleServer
 
     reader = Reader()

@@ -55,7 +55,7 @@ def test_learner_does_not_change_the_quorum() -> None:
     assert numbers(plan.points[-1]) == [4, 3]
 
 
-def test_adding_a_voter_directly_can_cost_the_quorum() -> None:
+def test_adding_a_member_as_voter_instead_of_learner_can_lose_the_quorum() -> None:
     alone = plan_add(health(member(1)), [], ["http://h2:2380"], as_voter=True)
     assert unmet(alone) == ["keeps-quorum"]
     three = plan_add(health(member(1), member(2), member(3)), [], ["http://h4:2380"], as_voter=True)

@@ -24,7 +24,7 @@ FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))
         ([responding(1, db_quota_bytes=1100)], Severity.WARN, "free_space"),
     ],
 )
-def test_most_serious_health_problem_links_to_its_page(
+def test_health_summary_links_to_the_page_for_fixing_the_most_serious_problem(
     members: list[Member], severity: Severity, page: str
 ) -> None:
     verdict = verdict_for(health_of(members), {})
@@ -36,6 +36,6 @@ def test_member_that_only_the_console_cannot_reach_is_not_offered_for_replacemen
     assert verdict_for(health, {}).page == "members"
 
 
-def test_member_that_is_down_shows_the_age_of_its_last_response() -> None:
+def test_health_summary_says_how_long_ago_a_down_member_last_responded() -> None:
     health = health_of([responding(1), responding(2), silent(3)])
     assert "10 min ago" in verdict_for(health, {3: 600.0}).text

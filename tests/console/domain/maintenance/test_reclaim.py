@@ -44,7 +44,7 @@ def test_estimate_of_freed_space_equals_what_a_compaction_removes(changes, first
     assert (counted.versions, counted.tombstones) == removed(events, at)
 
 
-def test_deleted_keys_are_listed_newest_first() -> None:
+def test_compaction_estimate_lists_deleted_keys_newest_first() -> None:
     events = history(
         [
             (b"/a", b"12345"),
@@ -63,7 +63,7 @@ def test_deleted_keys_are_listed_newest_first() -> None:
     assert [item.key for item in reclaim.lost(1)] == [b"/c"]
 
 
-def test_size_of_a_compacted_version_is_unknown() -> None:
+def test_compaction_estimate_has_no_size_for_a_deleted_value_that_is_already_compacted() -> None:
     # The first retained event may have no previous value (spec/watch.md). A deletion then frees
     # only its tombstone.
     reclaim = Reclaim()
@@ -86,7 +86,7 @@ def test_keys_are_grouped_by_prefixes_that_end_with_a_slash() -> None:
     assert group_of(b"/", 2) == b""
 
 
-def test_excess_key_prefix_groups_are_merged_without_changing_the_total_size() -> None:
+def test_size_statistics_merge_prefixes_and_keep_the_total_when_there_are_too_many() -> None:
     groups: Groups[Freed] = Groups(Freed, Freed.add, depth=2, groups_max=10)
     for i in range(100):
         groups.of(b"/%d/%d/x" % (i % 5, i)).versions += 1

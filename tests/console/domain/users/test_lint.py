@@ -48,7 +48,7 @@ def test_unusual_permission_ranges_are_reported(key: bytes, end: bytes, rule: st
     assert (found and found[0]) == rule
 
 
-def test_warning_about_a_prefix_without_a_separator_lists_what_else_it_covers() -> None:
+def test_lint_warns_that_a_prefix_without_a_trailing_separator_covers_other_keys() -> None:
     found = unusual_range(permission(b"/app", b"/apq"))
     assert found is not None
     assert "/app2, /app-old" in found[2]
@@ -70,7 +70,7 @@ def test_redundant_and_overlapping_permissions_are_reported() -> None:
     )
 
 
-def test_empty_unused_guest_and_all_access_roles_are_reported() -> None:
+def test_lint_reports_roles_that_are_empty_unused_named_guest_or_cover_all_keys() -> None:
     assert of_role() == {"no-permissions"}
     assert of_role(permission(b"/a/", b"/a0"), held=False) == {"unused"}
     assert of_role(permission(b"\x00", b"\x00")) == {"reads-everything"}
@@ -87,7 +87,7 @@ def test_permissions_of_the_root_role_are_reported_as_having_no_effect() -> None
     assert rules(Directory(users, (listed,))) == set()
 
 
-def test_missing_root_and_users_with_no_or_needless_roles_are_reported() -> None:
+def test_lint_reports_a_missing_root_user_and_users_with_no_roles_or_redundant_roles() -> None:
     reader = EtcdRole("r", (permission(b"/a/", b"/a0"),))
 
     def of(*users: EtcdUser) -> set[str]:
@@ -121,7 +121,7 @@ def met(checks) -> list[bool]:
     return [check.is_met for check in checks]
 
 
-def test_enabling_auth_requires_root_and_a_connection_with_the_root_role() -> None:
+def test_enabling_auth_requires_a_root_user_and_that_the_console_has_the_root_role() -> None:
     admin = Identity("root", "password", ROOT_USER)
     assert met(before_enabling(ROOT_USER, admin)) == [True] * 5
     assert met(before_enabling(None, Identity("", "nothing", None))) == [False] * 5

@@ -145,7 +145,7 @@ def test_readable_ranges_contain_exactly_the_readable_keys(held, wire) -> None:
 
 @NO_DEADLINE
 @given(st.lists(wires(), max_size=6), keys)
-def test_merged_ranges_contain_the_same_keys(several, key: bytes) -> None:
+def test_merging_key_ranges_neither_adds_nor_loses_keys(several, key: bytes) -> None:
     spans = [span_of(*wire) for wire in several]
     assert any(key in span for span in union(spans)) == any(key in span for span in spans)
 
@@ -210,7 +210,7 @@ def test_adjacent_ranges_of_two_roles_are_combined_and_a_gap_is_reported() -> No
     assert gap.nearest_missing == Span(b"c", b"d")
 
 
-def test_of_overlapping_permissions_the_one_that_reaches_farthest_is_cited() -> None:
+def test_decision_cites_the_permission_with_the_highest_range_end_when_several_overlap() -> None:
     held = [role("near", ("read", b"a", b"c")), role("far", ("read", b"a", b"e"))]
     decision = decide(held, READ, Span(b"b", b"d"))
     assert [(piece.span, piece.grant and piece.grant.role) for piece in decision.pieces] == [
@@ -218,7 +218,7 @@ def test_of_overlapping_permissions_the_one_that_reaches_farthest_is_cited() -> 
     ]
 
 
-def test_write_permission_does_not_allow_reading_and_is_shown_as_a_hint() -> None:
+def test_denied_read_mentions_a_write_only_permission_on_the_same_keys() -> None:
     held = [role("w", ("write", b"k", b""))]
     decision = decide(held, READ, span_of(b"k", b""))
     assert not decision.is_allowed
@@ -267,7 +267,7 @@ def test_txn_requires_permissions_for_its_compares_and_both_branches() -> None:
     "text",
     ["", "  \n", "frob a", "put", "put a b", "get a b c", "get b a", "get \\", "get a\n" * 65],
 )
-def test_invalid_transaction_is_explained(text: str) -> None:
+def test_permission_tester_says_why_a_transaction_text_is_invalid(text: str) -> None:
     with pytest.raises(NotATransaction, match=r"."):
         requirements_of_txn(text)
 
@@ -278,7 +278,7 @@ def test_roles_that_would_allow_a_denied_request_are_suggested() -> None:
     assert sufficient_roles(held, others, requirements_of("read", Span(b"a", b"e"))) == ("right",)
 
 
-def test_users_with_access_to_a_range_are_determined() -> None:
+def test_access_query_returns_the_users_who_can_access_a_key_range() -> None:
     directory = Directory(
         users=(
             EtcdUser("root", ("root",)),

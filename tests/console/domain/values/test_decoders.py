@@ -32,7 +32,9 @@ def test_editable_value_is_unchanged_after_a_round_trip(value: bytes) -> None:
     ("value", "why"),
     [(b"a\xff", "byte 1 is not UTF-8"), (b"a\0b", "NUL"), (b"a\r\nb", "carriage return")],
 )
-def test_value_that_is_not_editable_has_a_reason(value: bytes, why: str) -> None:
+def test_editor_gives_a_reason_when_a_value_cannot_be_edited_as_text(
+    value: bytes, why: str
+) -> None:
     assert editable_text(value) is None
     assert why in why_not_editable(value)
 
@@ -52,7 +54,7 @@ def test_most_specific_decoder_is_chosen_for_a_value(value: bytes, names: list[s
     assert [decoder.name for decoder in fitting(value)] == names
 
 
-def test_json_keeps_all_digits_and_duplicate_members() -> None:
+def test_json_formatting_keeps_all_digits_and_duplicate_object_keys() -> None:
     value = b'{"id":9223372036854775807123,"rate":1.50,"id":1e5}'
     assert decode_json(value).text == (
         '{\n  "id": 9223372036854775807123,\n  "rate": 1.50,\n  "id": 1e5\n}'

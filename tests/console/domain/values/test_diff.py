@@ -26,7 +26,7 @@ def test_missing_newline_at_the_end_is_a_difference() -> None:
     assert (diff.added, diff.removed) == (1, 1)
 
 
-def test_all_lines_of_a_new_value_are_added() -> None:
+def test_diff_of_a_new_value_marks_every_line_as_added() -> None:
     assert [(row.kind, row.text) for row in compare("", "a\n").rows] == [("add", "a")]
 
 

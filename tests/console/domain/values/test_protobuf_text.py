@@ -72,7 +72,7 @@ def test_text_and_truncated_data_are_not_decoded_as_messages() -> None:
 
 @settings(deadline=None, derandomize=True)
 @given(st.one_of(st.binary(max_size=200), st.binary(max_size=60).map(lambda b: b"k8s\x00" + b)))
-def test_matching_decoders_accept_arbitrary_bytes(value: bytes) -> None:
+def test_decoders_offered_for_random_bytes_never_raise(value: bytes) -> None:
     found = fitting(value)
     assert found[-1].name == "hex"
     for decoder in found:

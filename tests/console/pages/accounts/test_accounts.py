@@ -111,7 +111,9 @@ def fail_sign_in(browser: Browser, times: int, name: str = "ada") -> list[int]:
     return [response.status_code for response in answers]
 
 
-def test_previously_used_browser_bypasses_address_and_account_throttling(ada, long_waits) -> None:
+def test_browser_that_signed_in_before_is_not_throttled_by_failures_of_others(
+    ada, long_waits
+) -> None:
     known, unknown_browser = Browser(), Browser()
     sign_in(known)
     known.post("/logout")

@@ -64,7 +64,7 @@ def test_audit_rows_can_be_filtered_by_every_field(as_root) -> None:
 
 
 @pytest.mark.usefixtures("rows")
-def test_audit_export_has_exact_revisions_commands_and_times(as_root) -> None:
+def test_audit_export_contains_the_revision_command_and_time_of_each_row(as_root) -> None:
     response = as_root.get(reverse("audit_export"), {"account": "vera"})
     row = json.loads(b"".join(response.streaming_content))
     assert row["revision_before"] == str(2**60) and row["command"] == "etcdctl put a b"

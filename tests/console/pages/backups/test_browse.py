@@ -56,7 +56,9 @@ def listing(store: Store) -> dict[bytes, bytes]:
 
 
 @pytest.mark.also_on_etcd
-def test_backup_contains_the_records_of_the_store(cluster, store, prefix, directory) -> None:
+def test_reading_a_backup_returns_the_key_versions_that_were_written(
+    cluster, store, prefix, directory
+) -> None:
     """Uses enough keys for branch pages, and keys that were overwritten, deleted and recreated."""
     for i in range(300):
         store.put(prefix + b"%03d" % (i % 200), b"v%d" % i * 40)
@@ -85,7 +87,7 @@ def test_backup_contains_the_records_of_the_store(cluster, store, prefix, direct
     assert last == store.revision()
 
 
-def test_invalid_backup_is_reported(directory) -> None:
+def test_reading_an_invalid_backup_file_reports_an_error(directory) -> None:
     path = directory / "text.db"
     path.write_bytes(b"x" * 4096)
     with pytest.raises(BackupError):

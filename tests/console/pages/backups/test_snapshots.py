@@ -256,7 +256,9 @@ def test_snapshot_job_reports_missing_disk_space_before_writing(
     assert files(directory) == []
 
 
-def test_revoked_role_stops_manual_but_not_scheduled_snapshots(cluster, olga, directory) -> None:
+def test_revoking_an_accounts_role_stops_its_manual_snapshot_but_not_a_scheduled_one(
+    cluster, olga, directory
+) -> None:
     ClusterGrant.objects.update(role=Role.EDITOR)
     assert save(cluster, olga, FakeStream([b"a" * 132])).state == "stopped"
     assert save(cluster, olga, FakeStream([b"a" * 132]), is_scheduled=True).state == "done"
@@ -487,7 +489,7 @@ def test_snapshot_of_a_real_member_passes_the_integrity_check(
 
 
 @pytest.mark.also_on_etcd
-def test_snapshot_from_an_address_with_a_different_member_id_is_rejected(cluster) -> None:
+def test_snapshot_download_fails_when_another_member_answers_at_the_address(cluster) -> None:
     found = Reader(cluster).health().rows[0].member
     wrong = Member(77, "m", False, (), found.status, reached_at=found.reached_at)
     with pytest.raises(ClusterError, match="answers, not 4d"):

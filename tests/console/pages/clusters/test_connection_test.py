@@ -53,7 +53,7 @@ def test_successful_connection_test_is_reported_and_stores_nothing(
     assert not Cluster.objects.exists() and not AuditRow.objects.exists()
 
 
-def test_unreachable_endpoint_is_reported_next_to_a_good_one(
+def test_connection_test_reports_a_reachable_and_an_unreachable_endpoint_separately(
     as_root, server: ServerProcess
 ) -> None:
     dead = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -63,7 +63,7 @@ def test_unreachable_endpoint_is_reported_next_to_a_good_one(
 
 
 @pytest.mark.also_on_etcd
-def test_tls_connection_to_a_server_without_tls_is_explained(
+def test_connection_test_gives_a_hint_when_tls_is_used_with_a_plaintext_server(
     as_root, server: ServerProcess
 ) -> None:
     text = run_connection_test(as_root, server.client_url.replace("http://", "https://"))

@@ -358,7 +358,7 @@ def covered(*found: Event, left_out: int = 0) -> History:
     return History(found, 5, 4, 9, 9, left_out, True)
 
 
-def test_oldest_retained_version_is_not_compared_with_missing_ones() -> None:
+def test_version_links_to_no_previous_version_when_older_events_were_left_out() -> None:
     event = Event(9, b"k", False, key_at(9, 5), None)
     assert [row.older for row in versions(covered(event), key_at(3), is_newest_known=True)] == [
         3,

@@ -95,7 +95,9 @@ def test_key_list_at_a_fixed_revision_links_to_the_newest_revision(as_viewer, st
 
 
 @pytest.mark.also_on_etcd
-def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, prefix) -> None:
+def test_key_list_shows_an_explanation_when_its_revision_is_compacted(
+    as_viewer, store: Store, prefix
+) -> None:
     for number in range(3):
         store.put(prefix + b"%d" % number, b"v")
     old = store.revision() - 1
@@ -110,7 +112,9 @@ def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, pref
     assert "rev=" not in restart["href"]
 
 
-def test_prefix_shows_its_exact_range_and_count(as_viewer, store, prefix) -> None:
+def test_key_list_shows_the_range_bounds_and_key_count_of_a_prefix(
+    as_viewer, store, prefix
+) -> None:
     stem = prefix + b"app"
     for name in (stem, stem + b"/x", stem + b"le"):
         store.put(name, b"v")
@@ -148,7 +152,7 @@ def test_empty_key_list_offers_key_creation_only_to_editors(
     assert "create this key" in listed(as_editor, prefix)
 
 
-def test_invalid_prefix_is_explained(as_viewer) -> None:
+def test_key_list_shows_an_error_for_an_invalid_prefix(as_viewer) -> None:
     response = as_viewer.get(reverse("keys", args=["one"]), {"prefix": "\\"})
     assert response.status_code == 400
     assert errors(response) == {"prefix"}
@@ -227,7 +231,9 @@ def test_missing_key_page_suggests_a_next_step(as_viewer, prefix) -> None:
     )
 
 
-def test_downloads_are_attachments_in_a_sandbox(as_viewer, store, prefix) -> None:
+def test_value_download_is_sent_as_an_attachment_with_a_sandbox_csp(
+    as_viewer, store, prefix
+) -> None:
     store.put(prefix + b'a"b\r\n<x>.html', b"<script>alert(1)</script>")
     response = page_of(as_viewer, prefix + b'a"b\r\n<x>.html', "key_raw")
     assert response["Content-Disposition"] == 'attachment; filename="a_b___x_.html"'
@@ -400,7 +406,7 @@ def test_edit_keeps_the_lease(as_editor, store, prefix) -> None:
     assert (found.value, found.lease) == (b"two", lease)
 
 
-def test_lease_is_detached_only_if_selected(as_editor, store, prefix) -> None:
+def test_edit_detaches_the_lease_only_when_the_user_asks_for_it(as_editor, store, prefix) -> None:
     lease = store.grant_lease(3600)
     base = store.put(prefix, b"one", lease)
     assert "Detach it" in page_of(as_editor, prefix, "edit_key").text
@@ -425,7 +431,9 @@ def test_edit_conflict_shows_the_old_current_and_edited_value(as_editor, store, 
     assert (row.outcome, row.revision_before) == ("conflict", base)
 
 
-def test_overwrite_after_a_conflict_detects_another_conflict(as_editor, store, prefix) -> None:
+def test_overwriting_after_an_edit_conflict_fails_if_the_key_changed_again(
+    as_editor, store, prefix
+) -> None:
     base = store.put(prefix, b"base\n")
     store.put(prefix, b"theirs\n")
     text = edit(as_editor, prefix, "yours\n", base).text
@@ -503,7 +511,7 @@ def test_undo_reverts_the_creation_and_the_deletion_of_a_key(as_editor, store, p
     assert store.get(prefix).value == b"\xff binary"
 
 
-def test_undo_does_nothing_after_another_change(as_editor, store, prefix) -> None:
+def test_undo_writes_nothing_if_the_key_was_changed_again(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"one")
     edit(as_editor, prefix, "two", base)
     page = page_of(as_editor, prefix).text

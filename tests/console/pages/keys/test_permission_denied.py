@@ -58,7 +58,7 @@ def test_key_list_explains_a_denied_prefix_and_shows_a_permitted_one(browser) ->
     assert "/pub/a" in browser.get(reverse("keys", args=["g"]), {"prefix": "/pub/"}).text
 
 
-def test_denied_put_keeps_the_input(browser) -> None:
+def test_edit_form_keeps_its_input_when_the_put_is_denied(browser) -> None:
     response = browser.post(reverse("new_key", args=["g"]), {"key": "/pub/b", "value": "typed"})
     assert response.status_code == 403
     assert "PERMISSION_DENIED" in text_of(response, "#failure")
@@ -71,7 +71,9 @@ def test_overview_works_with_limited_permissions(browser) -> None:
     assert "m0" in response.text
 
 
-def test_lost_encryption_key_of_the_credentials_is_explained(browser, settings, tmp_path) -> None:
+def test_page_explains_when_stored_credentials_cannot_be_decrypted(
+    browser, settings, tmp_path
+) -> None:
     clients.close()
     settings.ENCRYPTION_KEY_FILE = tmp_path / "another"
     secrets._fernet.cache_clear()
@@ -82,7 +84,7 @@ def test_lost_encryption_key_of_the_credentials_is_explained(browser, settings, 
     assert str(lost.value) in text_of(response, "#error-page")
 
 
-def test_denied_watch_is_explained(browser) -> None:
+def test_watch_page_explains_that_permission_is_denied(browser) -> None:
     response = browser.get(reverse("watch", args=["g"]), {"prefix": "/secret/"})
     assert response.status_code == 403
     assert "denied" in states(response)

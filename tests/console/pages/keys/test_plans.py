@@ -150,7 +150,7 @@ LINES = st.lists(st.sampled_from(["a\n", "b\n", "c\n"]), max_size=6).map("".join
 
 @settings(deadline=None, derandomize=True)
 @given(LINES, LINES)
-def test_merge_with_one_changed_side_takes_that_side(base, edited) -> None:
+def test_three_way_merge_returns_the_edited_text_when_only_one_side_changed(base, edited) -> None:
     assert merge(base, edited, base) == merge(base, base, edited) == edited
     assert merge(base, edited, edited) == edited
 
@@ -173,7 +173,9 @@ def test_overlapping_edits_need_a_manual_merge(theirs, yours, merged) -> None:
 # --- delete a range -------------------------------------------------------------------------------
 
 
-def test_range_deletion_previews_bounds_count_and_sample(as_editor, store: Store, prefix) -> None:
+def test_range_deletion_preview_shows_the_bounds_the_key_count_and_example_keys(
+    as_editor, store: Store, prefix
+) -> None:
     for number in range(30):
         store.put(prefix + b"%02d" % number, b"v")
     outside = prefix[:-1] + b"0"  # the first key beyond the prefix
@@ -224,7 +226,7 @@ def test_range_changed_since_the_preview_is_not_deleted(as_editor, store, prefix
     assert store.get(prefix + b"c") is None
 
 
-def test_rewind_and_range_deletion_in_production_require_the_cluster_name(
+def test_rollback_and_range_deletion_require_typing_the_name_of_a_production_cluster(
     as_editor, store, prefix, cluster: Cluster
 ) -> None:
     cluster.environment = Cluster.Environment.PRODUCTION
@@ -306,7 +308,7 @@ def test_rewind_to_a_revision_restores_leases_only_on_request(as_editor, store, 
     assert store.get(prefix + b"a").lease == lease
 
 
-def test_rewind_to_a_revision_skips_and_reports_concurrently_changed_batches(
+def test_rollback_skips_and_reports_a_batch_whose_keys_changed_concurrently(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(batches, "OPS_MAX", 2)

@@ -65,7 +65,7 @@ def test_search_finds_every_match_once(pairs, data, case, values) -> None:
     assert search_all(pairs, needle) == expected
 
 
-def test_search_steps_are_bounded_by_calls_matches_bytes_and_time(monkeypatch) -> None:
+def test_each_search_step_stops_at_its_call_match_byte_or_time_limit(monkeypatch) -> None:
     pairs = {b"%06d" % n: b"x" * 1000 for n in range(30_000)}
     step = scan(fake_reader(pairs), EVERYTHING, Needle(b"nothing"))
     assert (step.scanned, step.calls) == (20_000, search.CALLS_PER_STEP)
@@ -149,7 +149,9 @@ def test_search_can_read_an_earlier_revision(as_viewer, store, prefix) -> None:
 
 
 @pytest.mark.also_on_etcd
-def test_search_of_a_compacted_revision_is_explained(as_viewer, store, prefix) -> None:
+def test_search_shows_an_explanation_when_its_revision_is_compacted(
+    as_viewer, store, prefix
+) -> None:
     old = store.put(prefix, b"v")
     store.put(prefix, b"w")
     store.compact(store.revision())

@@ -73,7 +73,9 @@ KEYS = st.lists(
 @given(
     KEYS, st.sampled_from([b"", b"/", b"a", b"/a/", b"\xff"]), st.sampled_from([b"/", b"a", b"//"])
 )
-def test_key_tree_level_lists_exactly_its_keys_and_folders(keys, prefix, separator) -> None:
+def test_folder_listing_contains_exactly_the_folders_direct_keys_and_subfolders(
+    keys, prefix, separator
+) -> None:
     model = Model(keys)
     pages = all_pages(model, prefix, separator)
     assert rows_of(pages) == expected(keys, prefix, separator)
@@ -98,13 +100,13 @@ def test_listing_large_folders_needs_one_etcd_call_per_folder() -> None:
     ],
     ids=["folders", "keys", "folders of one", "no separator"],
 )
-def test_pages_of_a_long_tree_level_are_bounded_and_complete(keys: list[bytes]) -> None:
+def test_large_folder_is_listed_completely_in_pages_of_limited_size(keys: list[bytes]) -> None:
     pages = all_pages(Model(keys), b"", b"/")
     rows = rows_of(pages)
     assert rows == expected(keys, b"", b"/")
 
 
-def test_tree_level_that_times_out_can_be_continued() -> None:
+def test_folder_listing_can_continue_after_a_timeout() -> None:
     model = Model([b"/f%02d/%d" % (f, n) for f in range(20) for n in range(50)])
     page = read_branch(model, b"", b"/", is_out_of_time=lambda: model.calls >= 3)
     assert page.calls == 3
@@ -154,7 +156,7 @@ def get_keys_page(browser, **params: object) -> str:
     return compact(response.text)
 
 
-def test_folder_url_shows_its_parents(as_viewer, store, prefix) -> None:
+def test_key_tree_shows_the_parents_of_the_folder_in_the_url(as_viewer, store, prefix) -> None:
     for name in (b"a/deep/x", b"a/deep/y", b"a/other", b"b"):
         store.put(prefix + name, b"v")
     stem = show(prefix)
@@ -309,7 +311,7 @@ def test_display_options_apply_to_every_read(as_viewer, store, prefix, calls) ->
                 assert ("serializable read</span>" in response.text) is is_serializable
 
 
-def test_earlier_revision_is_not_editable(as_editor, store, prefix) -> None:
+def test_key_browser_offers_no_editing_at_an_earlier_revision(as_editor, store, prefix) -> None:
     old = store.put(prefix + b"x", b"one")
     store.put(prefix + b"x", b"two")
     text = as_editor.get(reverse("keys", args=["one"]), {"prefix": show(prefix), "rev": old}).text

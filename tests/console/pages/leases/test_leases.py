@@ -69,7 +69,7 @@ def test_lease_page_escapes_its_keys(as_viewer, store, prefix) -> None:
 
 
 @pytest.mark.parametrize("lease", [0x7ABC, -3])
-def test_missing_lease_is_explained(as_viewer, lease) -> None:
+def test_lease_page_explains_that_the_lease_does_not_exist(as_viewer, lease) -> None:
     response = as_viewer.get(url("lease", lease))
     assert response.status_code == 404
     assert "not-found" in states(response)
@@ -97,7 +97,7 @@ def test_lease_is_granted_with_the_entered_ttl_and_audited(as_editor, store) -> 
 
 
 @pytest.mark.also_on_etcd
-def test_granted_ttl_above_the_requested_one_is_shown(as_editor) -> None:
+def test_page_shows_the_actual_ttl_when_the_server_grants_more_than_requested(as_editor) -> None:
     """The server raises a TTL that is below its minimum (spec/lease.md G4)."""
     page = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "1"}, follow=True)
     assert numbers(toast(page))[-2:] == [2, 1]
@@ -176,6 +176,6 @@ def test_lease_is_not_revoked_if_its_keys_changed_since_the_preview(
     assert not AuditRow.objects.filter(action="revoke lease").exists()
 
 
-def test_revocation_of_a_missing_lease_is_explained(as_editor) -> None:
+def test_revoking_a_nonexistent_lease_shows_an_explanation(as_editor) -> None:
     response = as_editor.post(url("revoke_lease", 0x5555), {"keys": "x"})
     assert response.status_code == 404

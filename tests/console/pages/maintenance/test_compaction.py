@@ -96,7 +96,7 @@ def test_compaction_at_a_revision_outside_the_history_is_rejected(as_operator, s
     assert not AuditRow.objects.exists()
 
 
-def test_compaction_in_production_requires_the_cluster_name(
+def test_compaction_requires_typing_the_name_of_a_production_cluster(
     as_operator, cluster, store, prefix, url
 ) -> None:
     cluster.environment = "production"
@@ -110,7 +110,7 @@ def test_compaction_in_production_requires_the_cluster_name(
     assert as_operator.post(url, form | {"confirm": "one"}).status_code == 302
 
 
-def test_nothing_to_compact_is_explained(as_operator, store, url) -> None:
+def test_compaction_page_says_when_there_is_nothing_to_compact(as_operator, store, url) -> None:
     revision = store.put(b"/t/last", b"x")
     store.compact(revision)
     text = plain(as_operator.get(url).text)

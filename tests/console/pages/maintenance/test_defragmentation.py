@@ -97,7 +97,7 @@ def test_member_is_defragmented_and_sizes_are_shown(as_operator, store) -> None:
     assert "1 of 1 member" in plain(text)
 
 
-def test_defragmentation_in_production_requires_the_cluster_name(
+def test_defragmentation_requires_typing_the_name_of_a_production_cluster(
     as_operator, cluster: Cluster, store
 ) -> None:
     cluster.environment = "production"

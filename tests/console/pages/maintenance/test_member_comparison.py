@@ -123,7 +123,7 @@ def test_space_check_compares_the_database_size_of_each_member_with_its_quota() 
     assert [check.level for check in data_checks(hashes)] == ["danger"]
 
 
-def test_members_are_compared_at_their_lowest_revision() -> None:
+def test_key_comparison_reads_at_the_newest_revision_that_all_members_have() -> None:
     requests: list[rpc_pb2.RangeRequest] = []
 
     class FakeClient:

@@ -281,7 +281,9 @@ def test_size_analysis_reads_the_history_in_several_requests_without_gaps(cluste
     assert job.result["read_to"] == 9
 
 
-def test_limits_of_a_size_analysis_are_enforced_and_shown(cluster, olga, monkeypatch) -> None:
+def test_size_analysis_stays_within_its_limits_and_says_when_it_reached_them(
+    cluster, olga, monkeypatch
+) -> None:
     monkeypatch.setattr(sizes_job, "KEYS_MAX", 100)
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     job = scan(cluster, olga, dependencies(EVENTS, pages))
@@ -385,7 +387,9 @@ def sample(cluster, at, revision: int, in_use: int, member: str = "1") -> None:
     )
 
 
-def test_monitoring_samples_give_the_database_growth_and_revisions_to_compact(cluster) -> None:
+def test_growth_forecast_and_compaction_suggestions_use_the_recorded_health_samples(
+    cluster,
+) -> None:
     assert revisions_before(cluster) == []
     assert sizes_in_use(cluster) == []
     for hours_ago, revision, in_use in ((30, 100, 10), (25, 200, 20), (2, 900, 40), (0.5, 950, 70)):

@@ -251,7 +251,7 @@ def test_membership_change_rejected_by_the_server_shows_its_error(
     assert member_id not in ids(three).values()
 
 
-def test_membership_change_with_an_unknown_outcome_is_explained(
+def test_page_says_when_the_outcome_of_a_membership_change_is_unknown(
     as_operator, three, monkeypatch
 ) -> None:
     """The request times out, so the change may or may not have been applied."""
@@ -280,7 +280,7 @@ def test_invalid_peer_urls_and_member_ids_are_rejected(as_operator, three) -> No
     assert audit() == []
 
 
-def test_member_removal_in_production_requires_the_cluster_name(
+def test_member_removal_requires_typing_the_name_of_a_production_cluster(
     as_operator, cluster, three
 ) -> None:
     cluster.environment = Cluster.Environment.PRODUCTION

@@ -65,7 +65,9 @@ def target(db: None) -> NotificationTarget:
     )
 
 
-def test_persistent_problem_and_its_resolution_are_each_notified_once(target, monkeypatch) -> None:
+def test_notifier_sends_one_message_for_a_lasting_problem_and_one_when_it_ends(
+    target, monkeypatch
+) -> None:
     driver = NotifierDriver(monkeypatch)
     assert driver.run(HEALTHY) == []
     assert driver.run(FULL, CHECKS_MIN - 1) == []

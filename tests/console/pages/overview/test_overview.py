@@ -38,7 +38,7 @@ from tests.support.servers import ServerProcess, kinds, wait_until
 pytestmark = pytest.mark.also_on_etcd
 
 
-def test_sole_healthy_member_is_shown(as_viewer, store) -> None:
+def test_overview_shows_a_healthy_single_member_cluster(as_viewer, store) -> None:
     text = as_viewer.get(reverse("overview", args=["one"])).text
     assert "1 of 1 healthy" in plain(text)
     assert "Leader m0, term" in plain(text)
@@ -52,7 +52,7 @@ def test_revision_is_read_from_status_and_not_from_the_member_list(as_viewer, st
     assert cell(text, "Revision") == [str(revision)]
 
 
-def test_member_id_is_complete_and_hexadecimal(as_viewer, store) -> None:
+def test_overview_shows_the_full_member_id_in_hexadecimal(as_viewer, store) -> None:
     from kvserver.proto import rpc_pb2
 
     response = store.client.read(
@@ -91,7 +91,7 @@ def dead_cluster(db) -> Cluster:
     return Cluster.objects.create(slug="dead", name="dead", endpoints=endpoints)
 
 
-def test_unreachable_cluster_is_explained(dead_cluster: Cluster) -> None:
+def test_overview_explains_that_the_cluster_is_unreachable(dead_cluster: Cluster) -> None:
     browser = browser_of(make_account("eddie", dead_cluster, Role.EDITOR))
     overview = browser.get(reverse("overview", args=["dead"]))
     assert overview.status_code == 200
@@ -265,7 +265,7 @@ def operations_page(browser: Browser, name: str, slug: str):
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("production_timeouts")
-def test_operations_pages_wait_only_once_for_a_stopped_member(
+def test_only_the_first_page_load_waits_for_a_stopped_member_to_time_out(
     db, three: list[ServerProcess], monkeypatch
 ) -> None:
     """Only the first page waits for the timeout. Later pages show the last known status."""

@@ -69,7 +69,9 @@ async def test_socket_without_a_role_is_closed_with_4403(server: ServerProcess) 
 
 
 @pytest.mark.parametrize("path", ["/ws/c/other/overview", "/ws/nothing"])
-async def test_unknown_socket_is_closed_with_4403(server: ServerProcess, path: str) -> None:
+async def test_unknown_websocket_url_is_closed_with_code_4403(
+    server: ServerProcess, path: str
+) -> None:
     assert await closed_with(socket(await viewer(server), path)) == 4403
 
 

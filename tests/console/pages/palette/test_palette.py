@@ -63,7 +63,7 @@ def test_palette_entry_must_match_every_word_of_the_query(as_admin) -> None:
         ("9223372036854775807", "Revision 9223372036854775807", "revision", 2**63 - 1),
     ],
 )
-def test_palette_links_numbers_to_revisions_and_leases(
+def test_palette_offers_revision_and_lease_links_for_a_typed_number(
     as_viewer, query, label, route, number
 ) -> None:
     assert options(as_viewer, query)[label] == reverse(route, args=["one", number])

@@ -42,7 +42,7 @@ def values(prefix: bytes) -> dict[bytes, bytes | None]:
     return {key.key.removeprefix(prefix): key.value for key in part.keys}
 
 
-def test_copy_with_deletions_makes_the_target_equal_to_the_source(
+def test_copy_with_the_delete_option_makes_the_target_prefix_equal_to_the_source(
     as_editor, store: Store, prefix: bytes
 ) -> None:
     source, target = prefix + b"staging/", prefix + b"production/"

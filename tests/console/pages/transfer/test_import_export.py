@@ -209,7 +209,7 @@ def test_import_of_a_key_changed_since_the_plan_is_a_conflict(
     assert store.get(prefix + b"3").value == b"v"
 
 
-def test_production_import_requires_the_clusters_name(
+def test_import_requires_typing_the_name_of_a_production_cluster(
     as_editor, store, prefix, cluster: Cluster
 ) -> None:
     cluster.environment = Cluster.Environment.PRODUCTION
@@ -239,14 +239,18 @@ def test_rejected_import_file_is_deleted(as_editor, prefix, tmp_path, monkeypatc
     assert list((tmp_path / "imports").iterdir()) == []
 
 
-def test_upload_of_another_session_is_not_found(as_editor, as_admin, store, prefix) -> None:
+def test_session_cannot_import_a_file_that_another_session_uploaded(
+    as_editor, as_admin, store, prefix
+) -> None:
     plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
     assert apply(as_admin, plan).status_code == 422
     assert store.get(prefix) is None
 
 
 @pytest.mark.parametrize("base", ["", "0", "x", "²", "9" * 30])
-def test_import_without_its_preview_revision_writes_nothing(as_editor, store, prefix, base) -> None:
+def test_import_writes_nothing_when_the_forms_base_revision_is_missing_or_invalid(
+    as_editor, store, prefix, base
+) -> None:
     plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
     assert apply(as_editor, plan, base=base).status_code == 422
     assert store.get(prefix) is None

@@ -240,7 +240,7 @@ def test_write_buttons_are_disabled_with_a_reason_without_write_permission(as_ri
     assert not select(as_rita.get(url("keys")), disabled)
 
 
-def test_key_browser_lists_no_readable_ranges_for_a_user_with_full_access(
+def test_key_browser_omits_the_list_of_permitted_ranges_for_a_user_with_full_access(
     admin, auth_admin
 ) -> None:
     auth_admin.enable()
@@ -355,7 +355,9 @@ def test_personal_password_is_encrypted_and_deleted_at_sign_out(
     ]
 
 
-def test_changed_connection_requires_a_new_login(vera: Browser, personal_cluster: Cluster) -> None:
+def test_user_must_log_in_to_etcd_again_after_the_endpoints_change(
+    vera: Browser, personal_cluster: Cluster
+) -> None:
     """A password that was entered for one endpoint must not be sent to another."""
     sign_in(vera, "rita", "rita's own")
     assert vera.get(url("own_access")).status_code == 200

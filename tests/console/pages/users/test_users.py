@@ -240,7 +240,7 @@ def test_existing_and_invalid_user_and_role_names_are_rejected(admin, auth_admin
 
 
 @pytest.mark.parametrize("page", ["etcd_user", "delete_user", "user_password"])
-def test_missing_user_is_explained(admin, auth_admin, page: str) -> None:
+def test_user_page_explains_that_the_user_does_not_exist(admin, auth_admin, page: str) -> None:
     response = admin.get(url(page, name="ghost"))
     assert response.status_code == 404
     assert "user name not found" in plain(response.text)
@@ -248,7 +248,7 @@ def test_missing_user_is_explained(admin, auth_admin, page: str) -> None:
     assert admin.get(url(page, name=r"\xff")).status_code == 400
 
 
-def test_deletion_on_production_requires_the_clusters_name(
+def test_deletion_requires_typing_the_name_of_a_production_cluster(
     admin, auth_admin, cluster: Cluster
 ) -> None:
     cluster.environment = "production"
@@ -337,7 +337,9 @@ def test_permission_with_an_invalid_range_is_rejected(admin, auth_admin, query) 
     assert not AuditRow.objects.exists()
 
 
-def test_permission_for_the_same_range_is_replaced_with_a_note(admin, auth_admin) -> None:
+def test_granting_a_permission_on_the_same_range_replaces_the_old_one_and_says_so(
+    admin, auth_admin
+) -> None:
     auth_admin.role("r", (0, b"/app", b"/apq"))
     query = {"name": "r", "shape": "prefix", "key": "/app"}
     shown = admin.get(url("grant_permission", kind="write", **query))
@@ -347,7 +349,7 @@ def test_permission_for_the_same_range_is_replaced_with_a_note(admin, auth_admin
     assert "unchanged" in states(admin.get(url("grant_permission", kind="read", **query)))
 
 
-def test_permission_tester_shows_the_deciding_and_the_missing_permissions(
+def test_permission_tester_shows_which_permissions_allow_a_request_and_which_are_missing(
     admin, auth_admin
 ) -> None:
     auth_admin.role("one", (0, b"a", b"c"))

@@ -70,7 +70,9 @@ def test_watch_page_shows_the_newest_events_without_scripts(
 
 
 @pytest.mark.also_on_etcd
-def test_events_of_several_ranges_are_one_list(as_viewer, store: Store, prefix) -> None:
+def test_watch_page_merges_the_events_of_several_ranges_into_one_list(
+    as_viewer, store: Store, prefix
+) -> None:
     written = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"c/1", b"a/2")]
     ranges = [("prefix", show(prefix + part)) for part in (b"a/", b"c/", b"a/1")]
     text = page(as_viewer, *ranges).text
@@ -105,7 +107,9 @@ def test_watch_starts_at_the_given_revision_and_reports_a_compacted_one(
 
 
 @pytest.mark.also_on_etcd
-def test_watch_page_reports_events_beyond_its_limits(as_viewer, store, prefix, monkeypatch) -> None:
+def test_watch_page_says_when_it_omits_events_because_of_its_limits(
+    as_viewer, store, prefix, monkeypatch
+) -> None:
     monkeypatch.setattr(views, "ROWS_AT_FIRST", 2)
     monkeypatch.setattr(views, "PAGE_REVISIONS", 3)
     written = [store.put(prefix, b"%d" % number) for number in range(6)]
@@ -164,7 +168,9 @@ def exported(browser, **query: object) -> list[dict]:
 
 
 @pytest.mark.also_on_etcd
-def test_watch_export_has_exact_numbers_and_bytes(as_viewer, store, prefix) -> None:
+def test_watch_export_writes_revisions_as_strings_and_keys_and_values_as_base64(
+    as_viewer, store, prefix
+) -> None:
     first = store.put(prefix, b"\xff\x00")
     last = store.put(prefix, b"new")
     store.put(prefix, b"later")
@@ -426,7 +432,9 @@ async def test_invalid_range_closes_the_socket_with_a_dedicated_code(server: Ser
     assert await closed_with(socket(session, "/ws/c/one/watch?key=b&end=a")) == 4400
 
 
-async def test_watch_beyond_the_limit_of_the_console_is_closed(server, monkeypatch) -> None:
+async def test_console_closes_a_new_watch_socket_when_too_many_ranges_are_watched(
+    server, monkeypatch
+) -> None:
     session = await viewer(server)
     monkeypatch.setattr(consumer, "RANGES_OPEN_MAX", 0)
     assert await closed_with(socket(session, "/ws/c/one/watch")) == 4513
@@ -555,7 +563,7 @@ def test_event_buffer_is_limited_in_bytes(monkeypatch) -> None:
     assert batch.left_out.events == 3
 
 
-def test_event_that_arrives_after_a_batch_was_taken_is_in_the_next_batch() -> None:
+def test_event_buffer_returns_a_late_event_in_the_next_batch() -> None:
     """An event that arrives after `take()` belongs to the next batch, so none is lost or
     repeated."""
     feed = feed_with(event(2))
