@@ -1,4 +1,4 @@
-"""Builds a `Config` from the values that were set: adds defaults and derived values, checks all."""
+"""Builds a validated `Config` from the user's options, adding defaults and derived values."""
 
 from __future__ import annotations
 
@@ -83,7 +83,8 @@ def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
 
 
 def _compaction(mode: str, retention: str) -> tuple[float, int]:
-    """Parse the auto-compaction flags into (seconds, revisions) to keep (spec/config.md §2.7)."""
+    """Parse the auto-compaction flags. Return how much history to keep, as (seconds, number of
+    revisions) (spec/config.md §2.7)."""
     if mode not in ("periodic", "revision"):
         raise ConfigError(
             f'unknown auto-compaction-mode "{mode}"' if mode else "undefined auto-compaction-mode"

@@ -156,7 +156,7 @@ class Config(NamedTuple):
     """Names of the flags that the user set, by command line, environment or config file."""
 
     def __repr__(self) -> str:
-        """Hide the values, because some are secret."""
+        """Return a text without the configuration values, because some of them are secret."""
         return f"Config({self.name!r})"
 
     @property

@@ -10,4 +10,4 @@ class ConfigError(KeydeckError):
 
 
 class UsageError(KeydeckError):
-    """An invalid command line: usage on stderr, exit code 2."""
+    """An invalid command line. The process prints its usage and exits with code 2."""

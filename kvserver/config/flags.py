@@ -1,4 +1,5 @@
-"""The table of all flags. Parsing, variable names, keys of the config file and `--help` use it.
+"""Defines all flags of the server. Environment variables, config file keys and `--help` are derived
+from these definitions.
 
 Names, defaults and meanings are etcd's (spec/config.md §2, §8).
 """
@@ -356,7 +357,8 @@ enables a removed feature (spec/config.md §1)."""
 
 
 def lookup(name: str) -> Flag | None:
-    """Find a flag by its current name or an older alias. The result's name is `name`."""
+    """Return the definition of the flag called `name`, or None. If `name` is an older alias of a
+    flag, the returned definition carries the alias as its name."""
     if name in FLAGS:
         return FLAGS[name]
     if name in ALIASES:

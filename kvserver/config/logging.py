@@ -79,7 +79,7 @@ def _rotation(config: Config) -> Rotation:
 
 
 def _reject_json(value: object, location: str) -> NoReturn:
-    """Raise Go's error for a value of the wrong type in `--log-rotation-config-json`."""
+    """Raise etcd's error for a value of the wrong type in `--log-rotation-config-json`."""
     kinds = {str: "string", bool: "bool", list: "array", dict: "object", int: "number"}
     kind = kinds.get(type(value), f"number {value}")
     raise ConfigError(

@@ -26,7 +26,7 @@ from kvserver.config.flags import (
 from kvserver.config.values import BOOL, DURATION, INT, STRING, STRINGS
 
 NO_OPTIONS = ("ETCD_CONFIG_FILE", "ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH")
-"""`ETCD_*` environment variables that don't set the flag of the same name."""
+"""The `ETCD_*` environment variables that are not read as flag values."""
 
 
 @dataclass(slots=True)
@@ -35,22 +35,24 @@ class Options:
 
     values: dict[str, Any] = field(default_factory=dict)
     log_lines: list[tuple[str, str, dict[str, Any]]] = field(default_factory=list)
-    """Pending (level, message, fields) lines. The logger is created after the options are read."""
+    """Log lines as (level, message, fields). They are kept until the logger has been created."""
     wants_help: bool = False
 
     def log(self, level: str, message: str, **fields: Any) -> None:
         self.log_lines.append((level, message, fields))
 
     def reject_value(self, name: str, reason: str) -> None:
-        """Raise `ConfigError` for an invalid value from the environment or a config file. If `name`
-        is an outdated flag name, only warn, because etcd 3.7 ignores those."""
+        """Raise `ConfigError` because the flag `name` has an invalid value in the environment or a
+        config file. For an outdated flag name, only log a warning, because etcd 3.7 ignores such
+        names."""
         if name in FLAGS:
             raise ConfigError(reason)
         self.log("warn", f"ignored an outdated setting: {reason}")
 
 
 def read_arguments(arguments: Sequence[str]) -> Options:
-    """Read `--flag=value`, `--flag value` and `-flag value`. The last of repeated flags counts."""
+    """Parse command-line flags in the forms `--flag=value`, `--flag value` and `-flag value`. If a
+    flag is repeated, its last value is used."""
     options = Options()
     rest = list(arguments)
     while rest:
@@ -231,7 +233,8 @@ def _message(flag: Flag, text: str, error: ValueError) -> str:
 
 
 def resolve_older_names(options: Options) -> dict[str, Any]:
-    """Return the values by current flag name, converting aliases and flags that became gates."""
+    """Return the option values by current flag name. Old flag names are translated to their new
+    names or to feature gates."""
     values = {name: value for name, value in options.values.items() if name in FLAGS}
     gates = dict(values.get("feature-gates", {}))
     for name, value in options.values.items():

@@ -108,14 +108,14 @@ def check_url(text: str, *, is_port_optional: bool = False) -> str:
 
 
 def _go_message(text: str, error: ValueError) -> str:
-    """Return the message for a URL that can't be parsed: Go's for a bad port, else Python's."""
+    """Return the error message for the invalid URL `text`."""
     _, colon, port = urlsplit(text).netloc.rpartition(":") if "[" not in text else ("", "", "")
     return f'invalid port ":{port}" after host' if colon else str(error)
 
 
 def _origins(text: str) -> tuple[str, ...]:
-    """Parse `*` or a list of origins. Unlike in etcd, the port is optional, because browsers leave
-    out the default port."""
+    """Parse `*` or a list of web origins for CORS. Unlike in etcd, an origin's port is optional,
+    because browsers omit default ports."""
     if text == "*":
         return ("*",)
     return tuple(check_url(part.strip(), is_port_optional=True) for part in text.split(","))
@@ -171,7 +171,8 @@ def list_of(*choices: str) -> Kind:
 
 
 def removed(disabled: str, reason: str, *, is_switch: bool = False) -> Kind:
-    """Build the type of a removed feature's flag, which accepts only the value `disabled`."""
+    """Build the value type for the flag of a removed feature. The type accepts only `disabled`, the
+    value that turns the feature off."""
 
     def parse(text: str) -> str:
         value = str(_bool(text)).lower() if is_switch else text

@@ -25,15 +25,15 @@ from kvserver.proto import kv_pb2, rpc_pb2
 ROOT = "/_etcd/registry"
 RETRY_DOUBLINGS_MAX = 8
 KEEPALIVE_SECONDS_MIN = 10.0
-"""The shortest keepalive interval. The server closes the connection of a client that pings more
-often (spec/wire-api.md §3.3)."""
+"""The shortest interval between gRPC keepalive pings. The server disconnects a client that pings
+more often (spec/wire-api.md §3.3)."""
 LogFunction = Callable[..., None]
 T = TypeVar("T")
 
 
 class Registry:
-    """Reads and writes the keys of one discovery token. Calls block, and retry until the discovery
-    cluster responds."""
+    """A client of the discovery cluster, in which the members of a new cluster register under a
+    shared token. Its methods block, and retry until the discovery cluster responds."""
 
     def __init__(
         self,
@@ -68,8 +68,7 @@ class Registry:
         return size
 
     def members(self) -> tuple[list[Any], int]:
-        """Return the members' key-values in the order of registration, and the revision of the
-        read."""
+        """Return the members' registrations, oldest first, and the revision of the read."""
         request = rpc_pb2.RangeRequest(
             key=self._members_prefix,
             range_end=prefix_end(self._members_prefix),
@@ -131,8 +130,9 @@ class Registry:
 def register_and_wait(
     registry: Registry, name: str, urls: Iterable[str], token: str, info: LogFunction
 ) -> Mapping[str, tuple[str, ...]]:
-    """Register this member, and wait until the cluster has its configured size. Return the peer
-    URLs by member name. Raises `FatalError` if the cluster is full without this member."""
+    """Register this member in the discovery cluster, and wait until enough members have registered.
+    Return their peer URLs by name. Raises `FatalError` if other members have already taken all
+    places."""
     urls = tuple(urls)
     local_id = member_id(urls, token)
     local_key, size = registry.key_of(local_id), registry.size()

@@ -89,9 +89,10 @@ def cluster_from_srv(
     resolve: Resolve,
     warn: Callable[..., None],
 ) -> Mapping[str, tuple[str, ...]]:
-    """Return peer URLs by member name, from DNS SRV records. The record that matches an
-    `advertised` URL is named `local_name`, the others "0", "1", ... Raises `FatalError` if none
-    exist."""
+    """Look up the cluster's members in DNS SRV records, and return their peer URLs by name.
+
+    The member whose record matches an `advertised` URL gets the name `local_name`. The others are
+    named "0", "1" and so on. Raises `FatalError` if there are no records."""
     local_urls = {_address(url, resolve): url for url in advertised}
     found: dict[str, list[str]] = {}
     failures: list[str] = []

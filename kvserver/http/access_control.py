@@ -46,8 +46,9 @@ class HttpAccessControl:
         return {"Vary": "Origin"}
 
     def refuse_caller(self, request: HttpRequest) -> HttpResponse | None:
-        """Return an error response for a JSON gateway request from a disallowed web origin, or with
-        a client certificate that names a user (the gateway can't use that name). Else None."""
+        """Return an error response if a JSON gateway request must be rejected, otherwise None. A
+        request is rejected if its web origin isn't allowed, or if its client certificate contains a
+        user name."""
         text = self._access.gateway_refusal(request.remote.common_name)
         if text is not None:
             return text_response(400, text)

@@ -1,6 +1,4 @@
-"""Redirects to canonical paths, as Go's HTTP server sends them: a base URL that ends with a slash
-gives clients paths such as `//v3/kv/range`.
-"""
+"""Redirects HTTP requests for paths such as `//v3/kv/range` to the normalized path."""
 
 from __future__ import annotations
 

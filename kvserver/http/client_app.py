@@ -1,4 +1,4 @@
-"""HTTP on the client port: access control, then the JSON gateway or the plain endpoints."""
+"""Routes the client port's HTTP requests to the JSON gateway or to endpoints such as /health."""
 
 from __future__ import annotations
 
@@ -30,15 +30,16 @@ class ClientApp:
         self._plain = plain
 
     def wants_body_stream(self, method: str, path: str) -> bool:
-        """Whether to handle the request before its body is complete: streaming RPCs, redirects."""
+        """Whether the request is handled before its whole body has arrived. That is so for
+        streaming RPCs and for redirects."""
         gateway = self._gateway
         if gateway is None or method != "POST":
             return False
         return gateway.wants_body_stream(_path(canonical_path(path)))
 
     def websocket_refusal(self, request: HttpRequest) -> HttpResponse | None:
-        """Return the response that rejects a WebSocket handshake, or None. Only gateway paths
-        accept WebSockets, with the access control of the equivalent POST."""
+        """Return an error response if a WebSocket handshake must be rejected, otherwise None. Only
+        paths of the JSON gateway accept WebSockets, with the same access checks as for a POST."""
         path = _path(request.path)
         if self._gateway is None or not path.startswith(PREFIX):
             return HttpResponse(404, body=b"404 page not found\n")

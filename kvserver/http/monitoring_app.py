@@ -43,7 +43,7 @@ Handler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 
 class HealthCounters:
-    """Results of the health endpoints, for the metrics."""
+    """Counts the successes and failures of HTTP health checks, for the metrics."""
 
     def __init__(self) -> None:
         self.success = 0
@@ -92,7 +92,8 @@ class MonitoringApp:
         return await handler(request)
 
     async def serve_metrics_port(self, request: HttpRequest) -> HttpResponse:
-        """Serve only the paths of `--listen-metrics-urls` (spec/observability.md §1)."""
+        """Answer a request on a `--listen-metrics-urls` listener, which serves only metrics and
+        health checks (spec/observability.md §1)."""
         redirect = redirect_to_canonical_path(request)
         if redirect is not None:
             return redirect

@@ -1,4 +1,5 @@
-"""HTTP on the peer port: raft, the member list, promotions, leases, hashes (spec/peer.md §5)."""
+"""Serves the HTTP requests of other members: Raft messages, the member list, learner promotions,
+lease requests and KV hashes (spec/peer.md §5)."""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ Handler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 
 class PeerApp:
-    """Routes the requests of the peer port. Owner: the event loop."""
+    """Routes the requests of the peer port. Used only on the event loop."""
 
     def __init__(
         self,

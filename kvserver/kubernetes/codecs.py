@@ -35,7 +35,7 @@ class Codec(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Simple:
-    """A codec made of two functions."""
+    """A codec that is defined by two functions, for protobuf to JSON and for JSON to protobuf."""
 
     wire_type: int
     read: Callable[..., Json]
@@ -44,7 +44,7 @@ class Simple:
 
 @dataclass(frozen=True, slots=True)
 class Scalar(Simple):
-    """The codec of a scalar type, whose zero value `omitempty` omits."""
+    """Converts a scalar type, such as a string or an integer, between protobuf and JSON."""
 
 
 # Scalars

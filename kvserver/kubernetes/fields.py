@@ -1,8 +1,7 @@
-"""Fields of a Go struct: when JSON shows them, and when protobuf writes them.
+"""Converts the fields of Kubernetes' Go structs between protobuf and JSON, following Go's rules.
 
-JSON leaves a field out for `omitempty` when it is nil or a zero scalar, never when it is a struct.
-Protobuf writes every field that is not nil, zero or not.
-"""
+With `omitempty`, JSON omits a field that is nil or a zero scalar, but never a struct. Protobuf
+contains every field that isn't nil, even if it is zero."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ class Field:
         return (self.codec.wire_type,)
 
     def read(self, values: Sequence[Value]) -> Json:
-        """Convert the field's occurrences in a message to a JSON value, or to ABSENT."""
+        """Convert the field's protobuf `values` to JSON. Return ABSENT if JSON omits the field."""
         value = self.codec.read(values[-1] if values else self._zero())
         return value if value or not self.omits_empty else ABSENT
 
@@ -56,7 +55,7 @@ class Field:
 
 
 class Struct(Field):
-    """A field whose type is a struct, not a pointer to one."""
+    """A Go struct field that holds another struct by value, not by pointer."""
 
     def read(self, values: Sequence[Value]) -> Json:
         value = self.codec.read(values[-1] if values else b"")
@@ -67,7 +66,7 @@ class Struct(Field):
 
 
 class Pointer(Field):
-    """A pointer to a scalar or a struct."""
+    """A Go struct field whose type is a pointer to a scalar or to a struct."""
 
     def read(self, values: Sequence[Value]) -> Json:
         return self.codec.read(values[-1]) if values else self._nothing()
@@ -77,7 +76,7 @@ class Pointer(Field):
 
 
 class Bytes(Pointer):
-    """A `[]byte`, which can be nil like a pointer and empty like a string."""
+    """A Go struct field of type `[]byte`. A nil value is different from an empty one."""
 
     def read(self, values: Sequence[Value]) -> Json:
         value = super().read(values)

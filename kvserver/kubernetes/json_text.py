@@ -22,8 +22,8 @@ UNDECODED: Final = re.compile("[\ud800-\udfff]")
 
 
 class Embedded(dict[str, Json]):
-    """A parsed JSON object that remembers its source text, to be written back as is if
-    unchanged."""
+    """A parsed JSON object that remembers its source text. If the object isn't modified, it is
+    written back as that exact text."""
 
     def __init__(self, content: dict[str, Json], source: str) -> None:
         super().__init__(content)
@@ -63,7 +63,8 @@ def pretty(value: Json) -> str:
 
 
 def _pieces(value: Json, line: str, indent: str, is_sorted: bool) -> Iterator[str]:
-    """Yield the pieces of a value's JSON text. `line` starts each new line; empty for one line."""
+    """Yield the JSON text of `value` in pieces. `line` is the newline and indentation to put before
+    each line; if it is empty, the text has only one line."""
     if isinstance(value, dict) and value:
         names: Sequence[str] = sorted(value) if is_sorted else list(value)
         colon = ": " if line else ":"

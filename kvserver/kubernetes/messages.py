@@ -25,9 +25,9 @@ class Message:
     def __init__(
         self, find_fields: Callable[[], Iterable[Field]], type_meta: Mapping[str, str]
     ) -> None:
-        """Create a codec whose fields are resolved on first use, because types refer to each other.
-        `type_meta` is the kind and version, which only the JSON form has; empty for nested
-        structs."""
+        """Create the codec of a struct. `find_fields` returns the struct's fields; it is called on
+        first use, because structs refer to each other. `type_meta` holds the kind and API version
+        to add to the JSON, and is empty for nested structs."""
         self._find_fields = find_fields
         self._type_meta = type_meta
 

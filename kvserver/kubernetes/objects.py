@@ -1,4 +1,5 @@
-"""Values that an apiserver stores: protobuf for built-in kinds, JSON for all others.
+"""Decodes and encodes the Kubernetes objects that an apiserver stores in etcd. Built-in kinds are
+stored as protobuf, all others as JSON.
 
 The protobuf form is four magic bytes and the message `runtime.Unknown`: its field 1 has the version
 and the kind, field 2 the object, and fields 3 and 4 are empty.

@@ -17,7 +17,6 @@ FORM: Final = re.compile(
     r"([+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+))(?:([KMGTPE]i)|([numkMGTPE]?)|[eE]([+-]?[0-9]{1,4}))"
 )
 BINARY: Final = {"": 0, "Ki": 1, "Mi": 2, "Gi": 3, "Ti": 4, "Pi": 5, "Ei": 6}
-"""The binary suffixes and their powers of 1024."""
 DECIMAL: Final = {
     "n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18
 }  # fmt: skip
@@ -30,7 +29,7 @@ _TOO_LONG: Final = f"a quantity has at most {DIGITS_MAX} digits"
 
 
 def canonical(text: str) -> str:
-    """The form in which an apiserver stores the quantity `text`."""
+    """Convert a Kubernetes quantity to the form that an apiserver stores: `0.5` becomes `500m`."""
     amount, binary, exponent = _parsed(text)
     amount = amount.quantize(LEAST, context=EXACT)
     if not amount:
@@ -45,13 +44,13 @@ def canonical(text: str) -> str:
 
 
 def to_integer(text: str) -> int:
-    """The number that a quantity such as a volume's size stands for, rounded down."""
+    """Convert a Kubernetes quantity such as `4Gi` to an integer, rounding down."""
     return int(_parsed(text)[0])
 
 
 def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
-    """Parse a quantity into its amount and the binary suffix or exponent that it was written
-    with."""
+    """Parse a Kubernetes quantity into (amount, binary suffix, exponent). The last two are None if
+    the text doesn't have them."""
     if len(text) > DIGITS_MAX:
         raise ObjectError(_TOO_LONG)
     match = FORM.fullmatch(text)

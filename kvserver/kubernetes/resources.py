@@ -44,8 +44,9 @@ def custom_resource(definition: Mapping[str, Json]) -> Resource:
 
 
 def object_key(resource: Resource, prefix: str, namespace: str, name: str) -> str:
-    """Return an object's key. If `name` is empty, return the key prefix of the namespace; if
-    `namespace` is empty too, that of the whole resource."""
+    """Return the etcd key of a Kubernetes object. If `name` is empty, return the key prefix of all
+    such objects in `namespace`. If `namespace` is empty too, return the prefix for all
+    namespaces."""
     folder = f"{prefix}/{resource.folder}/"
     if resource.is_namespaced and namespace:
         folder += f"{namespace}/"

@@ -17,7 +17,8 @@ from kvserver.wire.fields import BYTES, VARINT, Value, write_field
 
 @dataclass(frozen=True, slots=True)
 class SchemaOrBool:
-    """The codec of a union of a boolean (`allows`, field 1) and a schema (field 2)."""
+    """Converts a CustomResourceDefinition field that holds either a boolean or a JSON schema
+    between protobuf and JSON."""
 
     schema: Message
     wire_type: int = BYTES
@@ -35,7 +36,8 @@ class SchemaOrBool:
 
 @dataclass(frozen=True, slots=True)
 class SchemaOrList:
-    """The codec of a union of a schema (field 1) and a list of schemas or names (field 2)."""
+    """Converts a CustomResourceDefinition field that holds either one JSON schema or a list (of
+    schemas or names) between protobuf and JSON."""
 
     schema: Message
     has_names: bool

@@ -38,7 +38,7 @@ FIELD: Final = re.compile(r"([^\s:]*):(\d+):(\*|\[\]|\{\})?([\w.|]+)(\??)(!?)")
 SHAPES: Final[dict[str, type[Field]]] = {"*": Pointer, "[]": List, "{}": Map}
 OBJECT: Final = "TypeMeta "
 UNKNOWN_KIND: Final = OBJECT + "metadata:1:meta.v1.ObjectMeta?"
-"""The fields assumed for an unknown kind: nearly every object has its metadata in field 1."""
+"""The protobuf fields that are assumed for an unknown Kubernetes kind: only the metadata."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Resource:
 
 
 class Table:
-    """The types of one Kubernetes release."""
+    """The definitions of the built-in object types and resources of one Kubernetes release."""
 
     def __init__(self, text: str) -> None:
         lines: defaultdict[str, list[str]] = defaultdict(list)
@@ -72,8 +72,8 @@ class Table:
         self.resources = tuple(map(_resource, lines["resource"]))
 
     def kind(self, api_version: str, kind: str) -> Message:
-        """Return the protobuf codec of a Kubernetes kind. For an unknown kind, it knows only
-        metadata."""
+        """Return the protobuf codec of a Kubernetes kind. The codec of an unknown kind recognizes
+        only the object's metadata."""
         name = f"{self._packages.get(api_version)}.{kind}"
         if self._types.get(name, "").startswith(OBJECT):
             return self._message(name)

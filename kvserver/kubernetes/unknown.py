@@ -26,8 +26,7 @@ from kvserver.wire.fields import BYTES, FIXED32, FIXED64, VARINT, WireField, sig
 NAME: Final = re.compile(r"field([1-9][0-9]{0,8})(?:\.(.+))?")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 DEPTH_MAX: Final = 32
-"""The nesting depth beyond which messages are shown as bytes; each level re-encodes all below
-it."""
+"""Unknown protobuf messages that are nested deeper than this are shown as raw bytes."""
 
 
 def read_unknown(fields: Iterable[WireField], depth: int = 0) -> dict[str, Json]:
@@ -61,7 +60,6 @@ def _read_bytes(value: bytes, depth: int) -> Json:
 
 
 def write_unknown(name: str, value: Json) -> bytes:
-    """Encode the unknown field `name`, with its tag."""
     match = NAME.fullmatch(name)
     if match is None or match[2]:
         raise ObjectError("unknown field", name)

@@ -16,7 +16,7 @@ VALUES_MAX: Final = 2_000_000
 
 
 class _Dumper(yaml.SafeDumper):
-    """Puts text into double quotes if YAML could interpret it as something else."""
+    """A YAML writer that double-quotes strings which would otherwise be read as another type."""
 
 
 def _text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:

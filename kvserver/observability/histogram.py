@@ -1,4 +1,4 @@
-"""A histogram that costs one bisection and two additions per observation."""
+"""Histograms for Prometheus metrics, with very cheap recording of values."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
 
 
 class Histogram:
-    """Counts per bucket, and the sum of all values. Owner: the loop."""
+    """A histogram with a count per bucket and the sum of all values. Not thread-safe."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -45,7 +45,7 @@ def merged(bounds: Sequence[float], histograms: Iterable[Histogram]) -> Histogra
 
 
 class LabelledHistograms:
-    """Histograms with common bounds, one for each combination of label values. Owner: the loop."""
+    """A set of histograms, one for each combination of metric label values. Not thread-safe."""
 
     __slots__ = ("_bounds", "_histograms", "_names")
 

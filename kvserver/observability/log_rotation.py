@@ -34,12 +34,11 @@ class Rotation(NamedTuple):
 
 
 class FileSink:
-    """A thread-safe log file that only its owner can read."""
+    """Writes log lines to a file that only the file's owner can read. Thread-safe."""
 
     def __init__(
         self, path: str, rotation: Rotation | None = None, clock: Clock | None = None
     ) -> None:
-        """Open the file. Raises OSError."""
         self._clock = clock or SystemClock()
         self._path = path
         self._rotation = rotation or Rotation()
@@ -120,8 +119,7 @@ class FileSink:
                 os.unlink(backup[1])
 
     def _compress(self) -> None:
-        """Compress rotated files. Runs in a thread, because 100 MB take seconds. An interrupted
-        file is compressed again after the next rotation."""
+        """Compress the rotated log files. Runs in a thread, because it can take seconds."""
         for _, path in self._backups():
             if path.endswith(GZIP_SUFFIX):
                 continue

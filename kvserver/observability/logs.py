@@ -28,7 +28,8 @@ from kvserver.platform.clock import Clock, SystemClock, utc
 
 PACKAGE_DIRECTORY = os.path.dirname(os.path.abspath(__file__)) + os.sep
 LINES_PER_SECOND_FIRST = 100
-"""How often a message is logged per second before only every hundredth line is kept."""
+"""The same message is logged up to this many times per second. After that, only every hundredth
+occurrence is logged."""
 LINES_PER_SECOND_THEN = 100
 
 
@@ -78,7 +79,7 @@ def _plain(value: object) -> object:
 
 
 class Logger:
-    """Writes log lines of at least `level` to its sinks."""
+    """Writes log lines to its outputs (sinks), dropping lines below the configured `level`."""
 
     def __init__(
         self,
@@ -106,7 +107,7 @@ class Logger:
         self._emit(Level.ERROR, msg, fields)
 
     def fatal(self, msg: str, **fields: Any) -> None:
-        """Log the last line before the process ends. The caller ends the process."""
+        """Log a message at level fatal. This doesn't exit; the caller must end the process."""
         self._emit(Level.FATAL, msg, fields)
 
     def close(self) -> None:
@@ -154,7 +155,7 @@ def timestamp(wall_seconds: float) -> str:
 
 
 def seconds_of(text: str) -> float:
-    """Parse a log timestamp, also in Go's form with nanoseconds and offset. Raises ValueError."""
+    """Parse the timestamp of a Keydeck or etcd log line into Unix seconds. Raises ValueError."""
     return datetime.fromisoformat(text).timestamp()
 
 
@@ -202,7 +203,7 @@ class StreamSink:
 
 
 class JournalSink:
-    """A sink that writes to systemd's journal, and does nothing if there is none."""
+    """Writes log lines to systemd's journal. If there is no journal, the lines are dropped."""
 
     ADDRESS = "/run/systemd/journal/socket"
 

@@ -1,4 +1,4 @@
-"""Families of metrics and their text form (Prometheus 0.0.4)."""
+"""The registry of metrics, which renders them in the Prometheus text format 0.0.4."""
 
 from __future__ import annotations
 

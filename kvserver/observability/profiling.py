@@ -29,7 +29,6 @@ Stack = tuple[Location, ...]
 """A call stack, innermost call first."""
 Cost = tuple[int, ...]
 Unit = tuple[str, str]
-"""The measured quantity and its unit: ("cpu", "nanoseconds")."""
 CPU_UNITS: tuple[Unit, ...] = (("samples", "count"), ("cpu", "nanoseconds"))
 THREAD_UNITS: tuple[Unit, ...] = (("threads", "count"),)
 
@@ -51,8 +50,8 @@ def thread_stacks() -> Iterable[tuple[threading.Thread, Stack]]:
 
 
 class Sampler:
-    """Samples the CPU time of all threads. Owner: the loop in the main thread, where Python runs
-    signal handlers."""
+    """A profiler that samples the CPU time of all threads. Used only in the main thread, where
+    Python runs signal handlers."""
 
     _current: Sampler | None = None
     """The active profiler, which receives SIGPROF. The signal handler is never removed, because a
@@ -67,7 +66,7 @@ class Sampler:
             if thread.native_id is not None
         }
         self.costs: dict[tuple[str, Stack], list[int]] = {}
-        """[samples, nanoseconds] by (thread name, stack)."""
+        """Maps (thread name, call stack) to [number of samples, CPU nanoseconds]."""
 
     def start(self) -> None:
         """Start sampling. Raises ValueError outside the main thread."""
@@ -82,8 +81,8 @@ class Sampler:
         Sampler._current = None
 
     def sample(self, frame: FrameType | None) -> None:
-        """Charge each thread with its processor time since the last call. `frame` is the position
-        at which the calling thread was interrupted."""
+        """Take one profiling sample: add each thread's CPU time since the last sample to the
+        thread's current call stack. `frame` is where the calling thread was interrupted."""
         current_id = threading.get_ident()
         frames = sys._current_frames()
         for thread in threading.enumerate():

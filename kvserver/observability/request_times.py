@@ -11,11 +11,11 @@ REQUEST_BOUNDS: Final = exponential(0.001, 2, 14)
 QUICK_SECONDS: Final = min(APPLY_BOUNDS[0], REQUEST_BOUNDS[0])
 """The upper bound of the lowest bucket in the histograms of request durations."""
 SUCCESS: Final = ("false", "true")
-"""The values of the metric label `success`, indexed by a bool."""
+"""The texts of the metric label `success` for False and for True."""
 
 
 class RequestTimes:
-    """Histograms of request, apply and range durations. Owner: the loop."""
+    """Histograms of request, apply and range durations. Used only on the event loop."""
 
     def __init__(self) -> None:
         self.applies = LabelledHistograms(APPLY_BOUNDS, "version", "op", "success")
@@ -29,7 +29,8 @@ class RequestTimes:
         self.quick_read_seconds = 0.0
 
     def settle(self) -> None:
-        """Add the fast reads, so far only counted, to the histograms. Call before reading those."""
+        """Add the fast reads to the duration histograms. For speed, such reads only increment a
+        counter, so this must be called before the histograms are read."""
         count, self.quick_reads = self.quick_reads, 0
         seconds, self.quick_read_seconds = self.quick_read_seconds, 0.0
         if count:

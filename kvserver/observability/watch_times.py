@@ -10,7 +10,7 @@ SEND_BOUNDS = exponential(0.001, 2, 14)
 
 
 class WatchTimes:
-    """Histograms of the time to send watch responses. Owner: the loop."""
+    """Histograms of the time to send watch responses. Used only on the event loop."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self.now = monotonic

@@ -1,1 +1,2 @@
-"""The operating system and the event loop: clock, scheduler, failpoints, resource limits."""
+"""Helpers for using the operating system and the event loop, such as the clock, the scheduler of
+background work, failpoints and resource limits."""

@@ -22,8 +22,9 @@ class SystemClock:
 
 
 def thread_cpu_seconds(native_id: int) -> float:
-    """Return the CPU time that a thread of this process has used, or 0 if it has ended. On Linux, a
-    thread's clock ID is derived from its ID (CPUCLOCK_SCHED | CPUCLOCK_PERTHREAD_MASK)."""
+    """Return the CPU time that a thread of this process has used, or 0 if the thread has ended. On
+    Linux, the thread's clock ID is computed from `native_id` (CPUCLOCK_SCHED |
+    CPUCLOCK_PERTHREAD_MASK)."""
     try:
         return time.clock_gettime(~native_id << 3 | 0b110)
     except OSError:

@@ -1,4 +1,4 @@
-"""Compiled copies of the modules that requests pass through.
+"""Finds and imports the mypyc-compiled versions of the server's performance-critical modules.
 
 mypyc turns them into C extensions that do the same in about half the processor time. Wheels
 contain the extensions next to the sources. In a checkout, `python -m kvserver.tools.compile` writes
@@ -25,7 +25,7 @@ SWITCH = "KEYDECK_COMPILED"
 QUICK = "-quick"
 """The name suffix of a directory of modules that were compiled without optimization, for tests."""
 SHARED_LIBRARY = "keydeck__mypyc"
-"""The library with the code of all compiled modules. The modules are only entry points to it."""
+"""The name of the shared library that contains the machine code of all mypyc-compiled modules."""
 
 MODULES = {
     "apply": "alarms applier auth command quota",
@@ -71,8 +71,9 @@ MODULES = {
         wal_frame watch_response
     """,
 }
-"""Names of the modules to compile, by package. Exceptions are not defined in them: a compiled class
-doesn't inherit class attributes of one that isn't compiled."""
+"""The names of the modules that mypyc compiles, by package. These modules must not define
+exceptions, because a compiled class doesn't inherit the class attributes of an uncompiled base
+class."""
 
 
 def source_files() -> list[Path]:

@@ -65,7 +65,7 @@ NAMES: Final = (
     "walAfterSync",
     "walBeforeSync",
 )
-"""The names of etcd's failpoints, including a misspelled one."""
+"""The names of etcd's failpoints. One of them is misspelled in etcd, and therefore here too."""
 
 _TERM: Final = re.compile(
     r"""\s*(?:(?P<count>\d+)\*)?
@@ -111,7 +111,8 @@ _armed: Final[dict[str, _Term]] = {}
 
 
 def hit(name: str) -> str | None:
-    """Run the action that a test set for this failpoint. Return the text of `return("text")`."""
+    """Run the action that a test has set for the failpoint `name`, if any. If the action is
+    `return("text")`, return that text."""
     if not _armed:
         return None
     return _act(name)
@@ -123,8 +124,8 @@ def is_armed(name: str) -> bool:
 
 
 def pause(name: str) -> float:
-    """Evaluate a failpoint on the event loop. Returns the seconds of an active `sleep`; the caller
-    delays its next step by this time, without blocking the event loop."""
+    """Trigger the failpoint `name` without blocking the event loop. If its action is `sleep`,
+    return the duration in seconds; the caller must delay its work by that time."""
     if not _armed:
         return 0.0
     seconds: list[float] = []
@@ -139,7 +140,7 @@ async def wait(name: str) -> None:
 
 
 def fires(name: str) -> bool:
-    """Whether to simulate this failpoint's fault now: a test set it to anything but `off`."""
+    """Whether a test has activated the failpoint `name`, so that a fault must be simulated."""
     term = _take(name)
     if term is None:
         return False
@@ -176,7 +177,8 @@ def _seconds(argument: str) -> float:
 
 
 def arm(name: str, text: str) -> None:
-    """Activate a failpoint. ValueError for an unknown name or an invalid term."""
+    """Activate the failpoint `name` with the action `text`, such as `sleep(100)`. Raises ValueError
+    for an unknown name or an invalid action."""
     if name not in NAMES:
         raise ValueError(f"failpoint: unknown failpoint {name!r}")
     match = _TERM.match(text)
@@ -193,7 +195,7 @@ def arm(name: str, text: str) -> None:
 
 
 def arm_call(name: str, call: Callable[[], None]) -> None:
-    """Let a failpoint call `call`, which may raise an exception. ValueError for an unknown name."""
+    """Make the failpoint `name` run the function `call`. Raises ValueError for an unknown name."""
     if name not in NAMES:
         raise ValueError(f"failpoint: unknown failpoint {name!r}")
     _armed[name] = _Term("call", "call", "", call=call)

@@ -1,8 +1,7 @@
-"""The limit for open files, and its division among the listeners.
+"""Derives the listeners' connection limits from the process's limit on open files.
 
-A rejected connection affects one client, but a log segment that can't be opened stops the member.
-So some file descriptors are reserved, as many as in etcd.
-"""
+Some file descriptors are reserved, as in etcd, because the member would have to stop if it couldn't
+open a WAL file."""
 
 from __future__ import annotations
 
@@ -16,8 +15,7 @@ RESERVED = 150
 
 
 def raise_limit() -> int:
-    """Raise the soft limit to the hard one if the system allows it, as Go's runtime does. Returns
-    the soft limit."""
+    """Try to raise the soft limit on open files to the hard limit. Return the new soft limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

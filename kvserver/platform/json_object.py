@@ -17,7 +17,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class JsonObject:
-    """A parsed JSON object whose fields are read as in Go: any case, zero values if missing."""
+    """A parsed JSON object that is read as Go would read it. Field names are case-insensitive, and
+    a missing field has the zero value of its type."""
 
     def __init__(self, value: Any) -> None:
         self._fields: dict[str, Any] = _typed(value, dict)

@@ -4,7 +4,8 @@ Such work is split into steps of at most 2 ms, which wait in a `WorkQueue`. In e
 every queue gets one turn: its steps run in order until its time budget is used up. So no queue
 starves another, however many jobs it has. Sockets and timers are served between iterations.
 
-Callback code uses a `Job`; a coroutine awaits `WorkQueue.next_turn`. Owner: the event loop."""
+Callback code uses a `Job`; a coroutine awaits `WorkQueue.next_turn`. Used only on the event
+loop."""
 
 from __future__ import annotations
 
@@ -16,7 +17,8 @@ from typing import Final
 SLICE_SECONDS_MAX: Final = 0.004
 """The longest time for which one kind of work may occupy the event loop."""
 STEP_SECONDS: Final = SLICE_SECONDS_MAX / 2
-"""The time charged to a work queue for resuming a coroutine, whose real time can't be measured."""
+"""The estimated run time of a resumed coroutine. It is deducted from the work queue's time budget,
+because the real time can't be measured."""
 
 
 def do_nothing() -> None:
@@ -39,19 +41,20 @@ class Scheduler:
         self.yield_gil = yield_gil
         self.is_stopped = False
         self.applying = WorkQueue(self, SLICE_SECONDS_MAX)
-        """The work queue for committed Raft entries that there was no time to apply at once."""
+        """The work queue that applies a backlog of committed Raft entries."""
         self.maintenance = WorkQueue(self, SLICE_SECONDS_MAX)
-        """The queue for the few jobs that must keep up with writes, such as compaction and unsynced
-        watchers."""
+        """The work queue for background jobs that must keep up with writes, such as compaction and
+        sending past events to watchers."""
         self.requests = WorkQueue(self, SLICE_SECONDS_MAX)
-        """The queue for long client requests, of which there may be any number."""
+        """The work queue for long-running client requests."""
 
     def slice_end(self, now: float) -> float:
         """Return the time at which work that starts at `now` must yield to the event loop."""
         return now + SLICE_SECONDS_MAX
 
     def stop(self) -> None:
-        """Stop all background jobs. Waiting connections and coroutines still run, to finish."""
+        """Stop all background jobs. Connections and coroutines that wait in a work queue can still
+        finish."""
         self.is_stopped = True
 
 
@@ -80,7 +83,7 @@ class WorkQueue:
         self._deferred: list[Callable[[], None]] = []
 
     def add(self, step: Callable[[], None]) -> None:
-        """Call `step` once, after the steps that wait already."""
+        """Queue the callback `step`. It runs once, after the callbacks that are already queued."""
         self._waiting.append(step)
         self._schedule()
 
@@ -96,14 +99,15 @@ class WorkQueue:
         await turn
 
     def resume(self, turn: asyncio.Future[None], seconds: float) -> None:
-        """Wake the coroutine that awaits `turn`, and deduct `seconds` from the time budget."""
+        """Wake the coroutine that awaits the future `turn`. Deduct its estimated run time,
+        `seconds`, from the queue's time budget."""
         if not turn.done():  # its task may have been cancelled
             self.charge(seconds)
             turn.set_result(None)
 
     def check_clock(self) -> bool:
-        """Return whether the queue's time budget for this loop iteration is used up. If no budget
-        is running, start one."""
+        """Return whether the queue has used up its time budget for this event loop iteration. The
+        first call in an iteration starts the budget."""
         now = self.clock()
         if self._end is None:
             self._end = now + self._budget_seconds
@@ -155,7 +159,7 @@ class Job:
         self._is_scheduled = False
 
     def wake(self, delay_seconds: float = 0.0) -> None:
-        """Schedule a step, unless one is scheduled already."""
+        """Schedule the job to run after `delay_seconds`, unless it is already scheduled."""
         if self._is_scheduled:
             return
         self._is_scheduled = True

@@ -1,7 +1,6 @@
-"""Resolves the host names in URLs, because two spellings may stand for the same address.
+"""Resolves the host names in URLs, to find out whether two URLs refer to the same address.
 
-This blocks, so it is only done at the first start.
-"""
+The lookups block, so they are only done when a member starts for the first time."""
 
 from __future__ import annotations
 

@@ -28,16 +28,18 @@ from kvserver.transport import Method
 
 BEARER: Final = "Bearer "
 UNKNOWN_CALLER_BYTES_MAX: Final = 64 * 1024
-"""Maximum request size for anonymous callers while auth is enabled. Longer ones aren't parsed."""
+"""The maximum size of a request from an anonymous caller while authentication is enabled."""
 CHECKED_BY_HANDLER: Final = frozenset(
     {MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER}
 )
-"""Kinds of access rule that are enforced while a request is handled or applied, not before."""
+"""The permission requirements of RPC methods that `Access.admit` doesn't check. They are checked
+later, when the request is handled or applied."""
 GATEWAY_REFUSAL: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as "
     "expected"
 )
-"""The error for a gateway request whose TLS certificate has a user name (spec/auth.md §6)."""
+"""The error message for a JSON gateway request whose client certificate contains a user name
+(spec/auth.md §6)."""
 
 
 class AppliedState(Protocol):
@@ -49,7 +51,7 @@ class AppliedState(Protocol):
 
 
 class Access:
-    """Identifies callers and checks their permissions. Owner: the loop."""
+    """Identifies callers and checks their permissions. Used only on the event loop."""
 
     def __init__(
         self, checker: Checker, member: AppliedState, client_cert_auth: bool, log: Logger | None
@@ -64,7 +66,8 @@ class Access:
     # -- identity
 
     def identity(self, call: AnyCall | AnyStream) -> Identity:
-        """Identify the caller. A bad token raises `InvalidAuthToken`, even with a certificate."""
+        """Identify the user who makes `call`. An invalid auth token raises `InvalidAuthToken`, even
+        if the client also has a valid certificate."""
         if not self.store.is_enabled:
             return NOBODY
         metadata = call.metadata
@@ -112,8 +115,7 @@ class Access:
             raise errors.FatalError(f"methods without an auth rule: {', '.join(missing)}")
 
     def admit(self, call: AnyCall | AnyStream) -> None:
-        """Reject the call if its RPC method requires a known user or an admin and the caller isn't
-        one. In-process calls that have no RPC method are checked by their handler."""
+        """Reject the call if its RPC method requires a login or role that the caller lacks."""
         method = call.method
         if method is None:
             return
@@ -128,9 +130,11 @@ class Access:
             raise errors.PermissionDenied
 
     def run(self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes) -> Any:
-        """Run a unary handler while authentication is enabled. If this member hasn't yet applied
-        the Raft entry that created the call's auth token, wait for it and run the handler again.
-        That is safe because handlers check the user before they change anything."""
+        """Run a unary RPC handler while authentication is enabled.
+
+        The call's auth token may be so new that this member doesn't know it yet. In that case, wait
+        until the token is known and run the handler again. That is safe because handlers check the
+        user before they change anything."""
         try:
             return self._run_now(handler, call, body)
         except TokenAhead:
@@ -187,10 +191,12 @@ class Access:
     def permit_lease_keys(
         self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]
     ) -> None:
-        """Check that the caller is a known user who may access a lease's sorted `keys`."""
+        """Check that the caller may read or write (`access`) all `keys` that are attached to a
+        lease. `keys` must be sorted."""
         if self.store.is_enabled:
             self.checker.permit_keys(self.identity(call), access == "write", keys)
 
     def gateway_refusal(self, common_name: str | None) -> str | None:
-        """Why a gateway request over TLS must be refused, or None."""
+        """Return the reason to reject a JSON gateway request whose client certificate has this
+        common name, or None if the request is allowed."""
         return GATEWAY_REFUSAL if self.store.is_enabled and common_name else None

@@ -1,4 +1,4 @@
-"""Answers unary calls from tasks, for handlers that only sometimes have to wait."""
+"""Runs asyncio tasks that answer unary gRPC calls, for handlers that can't answer at once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Work = Callable[..., Awaitable[Any]]
 
 
 class CallTasks:
-    """The asyncio tasks that are answering calls of one gRPC service. Owner: the event loop."""
+    """Tracks the asyncio tasks that are answering the calls of one gRPC service."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()

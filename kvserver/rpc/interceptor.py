@@ -1,4 +1,4 @@
-"""Wraps every handler: checks the metadata, and converts exceptions to gRPC statuses
+"""Wraps every gRPC handler to check the call's metadata and to convert exceptions to gRPC statuses
 (spec/wire-api.md §3.1, §5; spec/kv.md §4 step 2)."""
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class MemberState(Protocol):
 
 API_VERSIONS: Final = frozenset(f"3.{minor}" for minor in range(10))
 UNKNOWN: Final = "unknown"
-"""The metrics label for a missing or unknown client version; it limits the number of series."""
+"""The metrics label for calls whose client API version is missing or unknown."""
 
 
 class RequestMetadata:
@@ -64,7 +64,8 @@ class Interceptor:
             yield Method(prefix + name, "unary", wrapped, request_bytes_max)
 
     def unary(self, handler: UnaryHandler, *, learner_ok: bool = False) -> UnaryHandler:
-        """Wrap a handler with checks of the metadata and of this member's state."""
+        """Wrap a unary handler so that the call's metadata is checked first. If this member is a
+        learner, the call is rejected unless `learner_ok` is set."""
         member = self._member
         access = self._access
 

@@ -1,9 +1,9 @@
-"""Ends streams opened with `hasleader: true` when the leader is lost for long (spec/watch.md M2).
+"""Ends gRPC streams that require a leader when this member has had no leader for too long
+(spec/watch.md M2).
 
-The state of the member is checked once per election timeout, and only while such streams are open.
-After three checks in a row without a leader, all of them end with the error that a new stream would
-get.
-"""
+Clients require a leader with the metadata `hasleader: true`. While such streams are open, the
+member is checked once per election timeout. After three checks in a row without a leader, the
+streams end with an error."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ class LeaderGuard:
             self._timer = None
 
     def check(self) -> None:
-        """End all registered streams if this is the third check in a row without a Raft leader."""
+        """Check whether this member has a Raft leader. After three failed checks in a row, end all
+        streams that require a leader."""
         self._leaderless = 0 if self._member.has_leader else self._leaderless + 1
         if self._leaderless < LEADERLESS_CHECKS_MAX:
             return

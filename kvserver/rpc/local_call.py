@@ -1,9 +1,8 @@
-"""Internal calls to handlers that expect the transport's `UnaryCall` and `StreamingCall`.
+"""Lets code in this process call gRPC handlers without a socket.
 
-The JSON gateway and the Lock and Election services call the same handlers as gRPC clients do,
-without a socket, so validation, authentication and metrics are the same. These classes have the
-part of the transport's interface that handlers use. Owner: the event loop.
-"""
+The JSON gateway and the Lock and Election services use it, so their calls get the same validation,
+authentication and metrics as those of gRPC clients. The classes imitate the transport's `UnaryCall`
+and `StreamingCall`. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -22,13 +21,13 @@ Log = Callable[[str, str, dict[str, Any]], None]
 """A log function: (level, message, fields)."""
 
 HIGH_WATER_BYTES = 256 * 1024
-"""Size of unread responses at which `LocalStream.writable` becomes False."""
+"""An in-process stream's handler must stop sending when this many response bytes are unread."""
 DEADLINE_TEXT = "context deadline exceeded"
 LOW_WATER_BYTES = HIGH_WATER_BYTES // 2
 
 
 class FutureWaiter:
-    """Receives the result of a proposal or call in a future."""
+    """Stores the result of a Raft proposal or an RPC in an asyncio future."""
 
     __slots__ = ("future",)
 
@@ -99,7 +98,8 @@ class LocalCall(FutureWaiter):
                 on_handled(loop.time() - started_at)
 
     async def call_handler(self, handler: Handler, body: bytes) -> bytes:
-        """Run `handler` and return its reply. If it fails the call, raise `RequestError`."""
+        """Run an RPC handler with the request `body` and return the encoded reply. Raises
+        `RequestError` if the handler reports an error."""
         reply = handler(self, body)
         if asyncio.iscoroutine(reply):
             return bytes(await reply)
@@ -207,7 +207,8 @@ class LocalStream:
         self._task.add_done_callback(self._handler_done)
 
     async def take(self) -> bytes | None:
-        """Return the next reply, or None at the end. Raises the error that ended the stream."""
+        """Wait for the handler's next response and return it, or None if the stream has ended
+        normally. If the stream has failed, raise its error."""
         while not self._replies:
             if self.done:
                 if self.failure is not None:
@@ -274,7 +275,8 @@ def code_of(error: BaseException) -> int:
 
 
 def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
-    """Return an exception's gRPC status. An unexpected one is logged, and its text isn't sent."""
+    """Convert an exception to a gRPC status (code, message). An unexpected exception is logged, and
+    the client gets only a generic message."""
     if isinstance(error, (RequestError, RpcError)):
         return int(error.code), error.message
     log("error", "handler failed", {"method": path, "error": repr(error), "exc": error})
@@ -283,5 +285,5 @@ def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
 
 AnyCall = UnaryCall | LocalCall
 AnyStream = StreamingCall | LocalStream
-"""A stream from the network or from this process. Handlers must be annotated with this union,
-because compiled modules check argument types at run time."""
+"""A streaming gRPC call, either from the network or from this process. Handlers must use this type
+in annotations, because mypyc checks argument types at run time."""

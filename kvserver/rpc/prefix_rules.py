@@ -50,20 +50,21 @@ if TYPE_CHECKING:
 RELOAD_SECONDS: Final = 1.0
 """How often a member reloads the prefix rules, to see changes made through other members."""
 COMPARISONS_MAX: Final = 100_000
-"""Limit on the work of matching one request against the prefix rules: its operations times the
-number of rules. A transaction of etcd's default maximum size always fits."""
+"""The maximum of a request's number of operations multiplied by the number of prefix rules. It
+limits the time for finding the rules that apply to the request."""
 INLINE_BYTES_MAX: Final = 2048
 """Values up to this total size are format-checked on the event loop, not in a child process."""
 
 Branches = list[list[KeyAccess]]
 Concerned = list[tuple[RuleLimits, Branches]]
-"""The prefix rules that apply to a request, each with the request's operations that it covers."""
+"""Pairs of a prefix rule and those operations of a request to which the rule applies."""
 ValueCheck = tuple[RuleLimits | None, bytes, bytes]
-"""A value to validate: (prefix rule, key, value). None means that the value is itself a rule."""
+"""A value that must be validated: (prefix rule, key, value). The rule is None if the value is the
+definition of a new rule."""
 
 
 class PrefixRules:
-    """Enforces the limits that admins have set on key prefixes. Owner: the event loop."""
+    """Enforces the limits that admins have set on key prefixes. Used only on the event loop."""
 
     def __init__(self, member: MemberLoop, log: Logger) -> None:
         self.limits_reads = False
@@ -76,9 +77,10 @@ class PrefixRules:
         self._log = log
         self._rules: dict[bytes, RuleLimits] = {}
         self._revisions: dict[bytes, bytes] = {}
-        """The revision at which each rule's key was loaded."""
+        """The revision of each loaded prefix rule, by the key that stores the rule."""
         self._changing_until = 0.0
-        """Until this time, every request reloads the rules: a pending write may change them."""
+        """Until this time, the prefix rules are reloaded for every request, because a pending write
+        may change a rule."""
         self._reloading = Job(member.scheduler.maintenance, self._reload)
         self._tasks: set[asyncio.Task[None]] = set()
         self._checker: RuleChecker | None = None
@@ -104,7 +106,8 @@ class PrefixRules:
         return not is_complete
 
     def _load(self) -> bool:
-        """Load changed prefix rules for a few milliseconds. Return whether all are now loaded."""
+        """Load changed prefix rules from the store, stopping after a few milliseconds. Return
+        whether all changed rules were loaded."""
         now, index = self._now(), self._member.store.index
         limit = RULES_MAX + index.pending_count(RULES_PREFIX, RULES_END)
         revisions, next_key = index.page(RULES_PREFIX, RULES_END, limit)
@@ -127,7 +130,8 @@ class PrefixRules:
         return self._revisions == found
 
     def _load_rule(self, key: bytes, revision: bytes) -> None:
-        """Load the prefix rule stored at `key`. It may be invalid, if etcd accepted the write."""
+        """Load the prefix rule that is stored at `key`. The rule may be invalid, because etcd
+        members store rules without validating them."""
         from kvserver.rules.rule import parse_rule
 
         self._rules.pop(key, None)
@@ -160,7 +164,8 @@ class PrefixRules:
     # -- requests
 
     def check_read(self, request: Any, user: str) -> None:
-        """Count a read against the rate limits of its keys. Raises `RequestError` over a limit."""
+        """Count a read request against the rate limits of the key prefixes that it reads. Raises
+        `RequestError` if a limit is exceeded."""
         self._take_rates(self._concerned(self._branches(request), user))
 
     def propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
@@ -189,7 +194,8 @@ class PrefixRules:
         identity: Identity,
         checks: list[ValueCheck] | None,
     ) -> None:
-        """Validate a write's values, then propose it. If `checks` is None, authorize it first."""
+        """Run the slow validations (`checks`) of a write's values, then propose the write to Raft.
+        If `checks` is None, the write's permissions and limits are checked first."""
         user = identity.username
         try:
             if checks is None:
@@ -209,7 +215,7 @@ class PrefixRules:
     def _propose_checked(
         self, kind: Kind, request: Any, call: AnyCall, identity: Identity, concerned: Concerned
     ) -> None:
-        """Check the rules' `max_keys` and propose the write, with no other proposal in between."""
+        """Propose a write to Raft, unless it would create too many keys under a limited prefix."""
         index, queue = self._member.store.index, self._proposals
         for limits, branches in concerned:
             limits.check_deletes(branches, index)
@@ -224,8 +230,8 @@ class PrefixRules:
     # -- authorization
 
     def _is_authorized(self, request: Any, identity: Identity) -> bool:
-        """Whether the request is authorized by this member's state, which may lag behind. A
-        permission that was revoked meanwhile is checked again when the entry is applied."""
+        """Whether the user may make this request, according to this member's possibly outdated auth
+        data. Permissions are checked again when the request's Raft entry is applied."""
         if not self._auth.is_enabled:
             return True
         try:
@@ -237,7 +243,7 @@ class PrefixRules:
         )
 
     def _authorize(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Check permissions as applying the request would. Only root may change rules."""
+        """Check the user's permissions for a write. Only root may change prefix rules."""
         self._member.applier.check_allowed(kind, request, identity)
         if self._auth.is_enabled and not self._auth.is_admin(identity.username):
             index = self._member.store.index

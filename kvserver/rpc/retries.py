@@ -1,10 +1,9 @@
-"""The errors after which clients retry a request, and how writes avoid them
-(spec/wire-api.md §5.5).
+"""Prevents clients from retrying a write that may already have taken effect (spec/wire-api.md
+§5.5).
 
-etcd's Go client repeats every call, writes included, that ends with DEADLINE_EXCEEDED or CANCELLED
-while its own context is alive, or with one of `REPEATED_TEXTS`. Such an answer may only be given to
-a request that can never take effect.
-"""
+etcd's Go client retries any call that the server ends with DEADLINE_EXCEEDED, CANCELLED or one of
+`REPEATED_TEXTS`. So the server may send these errors only for a request that can never take
+effect."""
 
 from __future__ import annotations
 

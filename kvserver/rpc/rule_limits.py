@@ -1,4 +1,4 @@
-"""Enforces one prefix rule's limits on value sizes, key counts and request rates."""
+"""Enforces the limits on value size, key count and request rate that are set for a key prefix."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class KeyAccess(NamedTuple):
     value: bytes | None = None
     """The value of a put; None if the put keeps the old value."""
     lease_keys: Sequence[bytes] | None = None
-    """The sorted keys of a revoked lease. Only these keys of the interval are deleted."""
+    """For a lease revocation: the keys that are attached to the lease, sorted."""
 
     def concerns(self, interval: Interval) -> bool:
         start, end = interval
@@ -59,8 +59,8 @@ def _count_in(keys: Sequence[bytes], interval: Interval) -> int:
 
 
 def branches_of(request: Any, lease_keys: LeaseKeys) -> list[list[KeyAccess]]:
-    """Return the key accesses of each branch of a request. A nested transaction counts with both of
-    its branches."""
+    """Return a request's operations on keys, as one list per transaction branch. Both branches of a
+    nested transaction are included in the list of the enclosing branch."""
     if isinstance(request, PlainTxn):
         request = request.message()
     if isinstance(request, rpc_pb2.TxnRequest):
@@ -107,7 +107,7 @@ class Budget:
 
 
 class RuleLimits:
-    """Enforces the size, key count and rate limits of one prefix rule. Owner: the event loop.
+    """Enforces the size, key count and rate limits of one prefix rule. Used only on the event loop.
 
     The checks take a request's operations, grouped by transaction branch and filtered by `select`.
     They raise `RequestError` if any branch would exceed a limit."""
@@ -119,15 +119,18 @@ class RuleLimits:
         rates = {"reads": rule.max_reads_per_second, "writes": rule.max_writes_per_second}
         self._budgets = {name: Budget(n, now) for name, n in rates.items() if n is not None}
         self._unapplied_max = rule.max_keys or 0
-        """Upper bound on the keys that proposed but unapplied puts may create. Starts high."""
+        """An upper bound on the number of new keys in proposed but not yet applied writes."""
 
     def select(self, branches: list[list[KeyAccess]]) -> list[list[KeyAccess]]:
-        """Filter each transaction branch to the operations under this rule; drop empty branches."""
+        """Return `branches` with only the operations on keys under this rule's prefix. Branches
+        without such operations are dropped."""
         selected = ([a for a in item if any(map(a.concerns, self._intervals))] for item in branches)
         return [item for item in selected if item]
 
     def check_rates(self, branches: list[list[KeyAccess]], now: float) -> list[tuple[Budget, int]]:
-        """Raise `RequestError` over a rate limit; else return (token bucket, tokens to take)."""
+        """Check a request against the prefix's rate limits; raise `RequestError` if one is
+        exceeded. Return each token bucket with the number of tokens that the caller must take from
+        it."""
         costs = []
         for name, budget in self._budgets.items():
             is_read = name == "reads"
@@ -187,7 +190,7 @@ class RuleLimits:
 
 
 def _intervals_of(prefix: bytes) -> list[Interval]:
-    """Return the key ranges under `prefix`, without the range where the rules are stored."""
+    """Return the key ranges that `prefix` covers, excluding the keys under `keydeck/rules/`."""
     end = prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
     if prefix.startswith(RULES_PREFIX):
         return []

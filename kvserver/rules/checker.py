@@ -1,4 +1,4 @@
-"""Runs the checks of `rule.py` in a child process, which is started when it is first needed.
+"""Validates values against prefix rules in a child process, which is started on first use.
 
 A thread would not do: the JSON parser and the schema validator hold the GIL, for seconds if the
 value is large. The child also limits the processor time of each check, and a crash of a library
@@ -23,7 +23,7 @@ from kvserver import errors
 
 CHECK_SECONDS_BASE: Final = 2.0
 CHECK_SECONDS_PER_BYTE: Final = 5e-6
-"""The CPU time limit per byte of input; several times the cost of parsing YAML."""
+"""The CPU time that the validation of a value may take, per byte of the value."""
 WAIT_SECONDS_MAX: Final = 60.0
 
 _ABORTS: Final = {
@@ -38,20 +38,22 @@ class CheckAborted(Exception):
 
 
 class RuleChecker:
-    """Runs rule checks in a child process. Owner: the event loop, except for `_child`, which
-    belongs to the thread that waits for its results."""
+    """Validates values against prefix rules in a child process. Used only on the event loop, except
+    that a helper thread communicates with the child."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "rules")
         self._child: subprocess.Popen[bytes] | None = None
         self._is_stopped = False
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """One lock per user. A user has at most one job in the thread's queue, so users take
-        turns."""
+        """One lock per user, so that each user can queue only one validation at a time."""
 
     async def run(self, user: str, size: int, check: Callable[..., Any], *arguments: Any) -> None:
-        """Call `check` in the child process; `size` is its input in bytes. Raises its exception,
-        `CheckAborted`, or `RequestError` if too many checks are waiting."""
+        """Run the validation function `check` in the child process, and re-raise any exception from
+        it. `size` is the size of the validated data in bytes.
+
+        Raises `CheckAborted` if the child dies, and `RequestError` if too many checks are
+        waiting."""
         seconds = CHECK_SECONDS_BASE + CHECK_SECONDS_PER_BYTE * size
         loop = asyncio.get_running_loop()
         try:

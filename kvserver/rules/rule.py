@@ -19,22 +19,20 @@ RULE_NODES_MAX: Final = 5000
 """Maximum number of YAML nodes in a prefix rule, because rules are parsed on the event loop."""
 NUMBER_MAX: Final = 2**53
 MESSAGE_CHARACTERS_MAX: Final = 500
-"""The length limit of error messages. They quote keys and values, and clients limit status
-sizes."""
+"""The maximum length of a validation error message. Clients limit the size of a gRPC status."""
 EXPLAINED_BYTES_MAX: Final = 64 * 1024
 EXPLAINED_DEPTH_MAX: Final = 16
-"""For a value beyond this depth or `EXPLAINED_BYTES_MAX`, a schema error doesn't say where the
-violation is, because the validator's detailed report would be too large."""
+"""If an invalid value is nested deeper than this, the error message doesn't say which part violates
+the JSON Schema. The validator's detailed report would be too large."""
 
 
 class BadRule(ValueError):
-    """The value of a rule's key is not a valid rule; the message gives the reason."""
+    """Raised if the definition of a prefix rule is invalid. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """The restrictions on the keys with a prefix, as stored in a rule's key. None means no
-    limit."""
+    """The limits that an admin has set for the keys under one prefix. None means no limit."""
 
     name: str
     prefix: str = ""
@@ -43,7 +41,7 @@ class Rule:
     format: str | None = None
     """The required format of values: "json" or "yaml"."""
     schema: dict[str, Any] | None = None
-    """A JSON Schema for values. Without a `format`, they must be JSON."""
+    """The JSON Schema that values must match. If `format` isn't set, values are parsed as JSON."""
     max_value_bytes: int | None = None
     max_keys: int | None = None
     max_deletes: int | None = None
@@ -81,8 +79,8 @@ KIND_NAMES: Final[dict[type, str]] = {
 
 
 def parse_rule(name: str, value: bytes) -> Rule:
-    """Parse a stored rule. Raises `BadRule`. Its schema is checked separately, by
-    `check_schema`."""
+    """Parse the YAML or JSON definition of a prefix rule. Raises `BadRule` if it is invalid. A JSON
+    Schema in the rule isn't checked; `check_schema` does that."""
     if len(value) > RULE_BYTES_MAX:
         raise BadRule(f"a rule has at most {RULE_BYTES_MAX} bytes")
     try:
@@ -154,8 +152,8 @@ def check_value(rule: Rule, key: str, value: bytes) -> None:
 
 
 def check_rule(name: str, value: bytes, *, skips_schema: bool = False) -> Rule:
-    """Validate a value that is about to be stored as a rule, and return it. Raises
-    `RequestError`."""
+    """Validate the definition of a prefix rule before it is stored, and return the parsed rule.
+    Raises `RequestError` if it is invalid."""
     try:
         rule = parse_rule(name, value)
         if rule.schema is not None and not skips_schema:

@@ -1,8 +1,7 @@
-"""Compiles the JSON Schema of a rule, if values can be validated in time linear in their size.
+"""Compiles the JSON Schema of a prefix rule. Schemas that could make validation slow are rejected.
 
-That needs three things: patterns without backtracking, `uniqueItems` by a hash that a client can't
-predict, and a limit on the number of subschemas that apply to any one part of a value.
-"""
+Validation must take time linear in the value's size. So patterns can't backtrack, `uniqueItems`
+uses a hash that clients can't predict, and the number of subschemas per element is limited."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from kvserver.rules.values import children
 APPLIED_MAX: Final = 1000
 """Maximum number of JSON subschemas that may apply to the same element of a validated value."""
 APPLIED_DEPTH_MAX: Final = 32
-"""Maximum nesting of JSON subschemas that apply to the same element; the validator recurses."""
+"""How deeply JSON Schemas may include each other (by `$ref`, `allOf` and so on) for one element."""
 ANALYSIS_STEPS_MAX: Final = 200_000
 
 UNSUPPORTED: Final = ("unevaluatedProperties", "unevaluatedItems", "$dynamicRef", "$recursiveRef")
@@ -62,7 +61,7 @@ def _whole_as_int(text: str) -> float:
 
 
 def _refuse_other_resources(root: Schema) -> None:
-    """Reject nested schema identifiers, which would change the targets of references."""
+    """Reject a JSON Schema that has `$id` or `$schema` anywhere but at the top level."""
     names = ["$id", "$schema"] + (["id"] if "draft-04" in str(root.get("$schema")) else [])
     level = list(children(root))
     while level:
@@ -95,7 +94,7 @@ def _limit_subschemas(root: Schema) -> None:
 
 
 def _add_applied(root: Schema, schema: Any, applied: list[Schema], depth: int) -> None:
-    """Add to `applied` a JSON Schema and those it includes through `$ref`, `allOf` and the like."""
+    """Add to `applied` a JSON Schema and the schemas that it includes, for example by `$ref`."""
     if not isinstance(schema, dict):
         return
     applied.append(schema)
@@ -127,8 +126,11 @@ def _target(root: Schema, reference: Any) -> Any:
 
 
 def _for_each_part(applied: list[Schema]) -> Iterator[list[Any]]:
-    """Given the JSON Schemas that apply to a value, yield the list of subschemas for each kind of
-    child: each named property, other properties, each leading item, later items, property names."""
+    """Yield lists of subschemas, one list for each kind of child that a JSON value can have.
+    `applied` holds the JSON Schemas of the value itself.
+
+    The kinds are: each named property, all other properties, each leading array item, all later
+    items, and property names."""
     objects = [(_field(s, "properties", dict), s.get("additionalProperties")) for s in applied]
     patterns = [pattern for s in applied for pattern in children(s.get("patternProperties"))]
     for name in {None, *(name for named, _ in objects for name in named)}:

@@ -1,8 +1,7 @@
-"""Parses JSON and YAML of clients into JSON's types, in time linear in their size.
+"""Parses JSON and YAML values from clients, in time linear in their size.
 
-Both functions raise ValueError. Without `is_read` they only check the syntax, and accept numbers of
-any size and aliases.
-"""
+The parsers raise ValueError for invalid input. If `is_read` is False, they only check the syntax,
+and they accept YAML aliases and numbers of any size."""
 
 from __future__ import annotations
 
@@ -46,7 +45,7 @@ def load_json(value: bytes, *, is_read: bool = True) -> Any:
 
 
 def depth_of(content: Any) -> int:
-    """The number of levels of mappings and lists."""
+    """Return the nesting depth of a parsed JSON or YAML value."""
     depth, level = 0, [content]
     while level := [node for node in level if isinstance(node, (dict, list))]:
         depth += 1
@@ -75,13 +74,15 @@ def _number(convert: Any, text: str) -> Any:
 
 
 def load_yaml(value: bytes, *, is_read: bool = True, nodes_max: int = sys.maxsize) -> Any:
-    """Parse one YAML document; keys and dates become strings. It is built from parser events,
-    because PyYAML's loader recurses, expands merge keys, and hashes numbers chosen by a client."""
+    """Parse one YAML document into JSON types. Mapping keys and dates become strings.
+
+    PyYAML's loader isn't used, because a malicious document could make it very slow or overflow the
+    stack."""
     text = value.decode()
     if _TAG_DIRECTIVE.search(text):
         raise ValueError("%TAG is not supported here")
     levels: list[list[Any]] = [[]]
-    """A stack with the items of each unfinished list or mapping (keys and values alternate)."""
+    """A stack with the items parsed so far of each YAML list or mapping that is still open."""
     is_mapping = [False]
     anchors = set()
     nodes = 0

@@ -33,7 +33,8 @@ def addresses(leaf: Leaf) -> list[str]:
 
 
 def is_for(leaf: Leaf, host: str) -> bool:
-    """Whether the certificate is valid for this name or address; the common name isn't used."""
+    """Whether the certificate `leaf` is valid for `host`, a DNS name or an IP address. The
+    certificate's common name is ignored."""
     host_address = parse_address(host)
     if host_address is not None:
         return any(parse_address(found) == host_address for found in addresses(leaf))
@@ -116,7 +117,8 @@ def revoked_serials(path: str) -> frozenset[int]:
 
 
 def name_is_allowed(leaf: Leaf, names: Iterable[str], hosts: Iterable[str]) -> bool:
-    """Whether the certificate has an allowed common name or host. Empty lists allow all."""
+    """Whether the certificate `leaf` has a common name in `names`, or is valid for one of `hosts`.
+    If both lists are empty, every certificate is allowed."""
     names, hosts = tuple(names), tuple(hosts)
     if not names and not hosts:
         return True

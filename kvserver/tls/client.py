@@ -11,11 +11,12 @@ from kvserver.tls.settings import TlsSettings, Warn
 
 class ClientTls:
     """TLS for outgoing connections to other members: provides the `SSLContext`, and checks the
-    peer's certificate after the handshake. Owner: the event loop."""
+    peer's certificate after the handshake. Used only on the event loop."""
 
     def __init__(self, settings: TlsSettings, warn: Warn, server_name: str = "") -> None:
-        """Load the settings; raise `TlsError`. If given, `server_name` replaces the URL's host when
-        the peer's certificate is verified (spec/cluster.md §8.1)."""
+        """Load the certificate files. Raises `TlsError` if they are invalid. If `server_name` is
+        given, the peer's certificate must match that name instead of the URL's host
+        (spec/cluster.md §8.1)."""
         self.server_name = server_name
         self._settings = settings
         self._warn = warn

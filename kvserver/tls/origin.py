@@ -1,8 +1,7 @@
-"""Checks that a member's address matches its certificate (spec/config.md §5 rule 5).
+"""Checks that a connecting member's IP address matches its certificate (spec/config.md §5 rule 5).
 
-An IP name must be the remote address, or a DNS name must resolve to it; a wildcard is compared with
-the reverse lookup of the remote address. A certificate without names is accepted.
-"""
+The certificate must contain that IP address, or a DNS name that resolves to it. A wildcard name is
+compared with the reverse lookup of the address. A certificate without any names is accepted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A value that is created from files, and created again when one of them has changed."""
+"""Reloads a value, such as a TLS context, when one of the files that it was built from changes."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ Signature = tuple[tuple[int, int, int, int] | None, ...]
 
 
 class Reloading(Generic[T]):
-    """A value, such as a TLS context, that is reloaded when its files change. Each access costs one
-    `stat` per file. If the files are invalid, a warning is logged once and the previous value
-    stays: a new certificate often arrives just before its key."""
+    """A value, such as a TLS context, that is reloaded when its files change. If the changed files
+    are invalid, a warning is logged once and the previous value stays in use. That happens when a
+    new certificate is written before its key."""
 
     def __init__(self, paths: Iterable[str], load: Callable[[], T], warn: Warn) -> None:
         self._paths = tuple(path for path in paths if path)

@@ -27,8 +27,9 @@ def self_signed_pair(
     *,
     is_for_clients_too: bool = False,
 ) -> tuple[str, str]:
-    """Return the paths of certificate and key, creating both if one is missing. `hosts` have no
-    ports. `is_for_clients_too` also allows client authentication."""
+    """Return the paths of a self-signed certificate and its key in `directory`. Both are created if
+    either is missing. With `is_for_clients_too`, the certificate is also valid as a client
+    certificate."""
     if validity_years <= 0:
         raise TlsError("selfSignedCertValidity is invalid,it should be greater than 0")
     cert_path, key_path = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")
@@ -98,7 +99,6 @@ def general_name(host: str) -> x509.GeneralName:
 
 
 def _write(path: str, data: bytes, mode: int) -> None:
-    """Write a file atomically."""
     temporary = path + ".tmp"
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
     descriptor = os.open(temporary, flags, mode)

@@ -1,4 +1,4 @@
-"""TLS for the client or peer listeners. Owner: the loop."""
+"""TLS for the client or peer listeners. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class ServerTls:
         checks_origin: bool = False,
         resolver: Resolver | None = None,
     ) -> None:
-        """Load the files; raise `TlsError`. With `checks_origin`, a member's address must match its
-        certificate."""
+        """Load the certificate files. Raises `TlsError` if they are invalid. With `checks_origin`,
+        the IP address of a connecting member must match that member's certificate."""
         settings.require_pair()
         files = (
             settings.cert_file,

@@ -43,7 +43,7 @@ class TlsSettings(NamedTuple):
 
     @property
     def demands_certificates(self) -> bool:
-        """Whether clients must present a certificate. As in etcd, a trusted CA file implies it."""
+        """Whether clients must present a certificate. A trusted CA file implies that they must."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
     def require_pair(self) -> None:
@@ -60,7 +60,7 @@ class TlsSettings(NamedTuple):
             )
 
     def describe(self) -> str:
-        """The settings as etcd logs them at the start."""
+        """Format the TLS settings for the startup log, as etcd does."""
         return (
             f"cert = {self.cert_file}, key = {self.key_file}, "
             f"client-cert={self.client_cert_file}, client-key={self.client_key_file}, "
@@ -172,7 +172,7 @@ def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
 
 
 def read_file(path: str) -> bytes:
-    """Read a file. Raises `TlsError` with Go's message."""
+    """Read a certificate or key file. On failure, raise `TlsError` with etcd's message."""
     try:
         return Path(path).read_bytes()
     except OSError as error:

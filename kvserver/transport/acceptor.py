@@ -8,7 +8,7 @@ event loop.
 
 TLS starts after the first bytes have arrived, and they are then passed to the loop's TLS layer:
 uvloop can't pause reading in `connection_made`, so bytes of the handshake may arrive before
-`start_tls`. Owner: the event loop.
+`start_tls`. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ class Acceptor:
         self.handshakes = Evictable()
         """TLS handshakes in progress."""
         self.starts = Turns(context.turns.scheduler)
-        """The queue of TLS handshakes that haven't begun. Their timeout isn't running yet."""
+        """The queue of connections that wait to begin their TLS handshake."""
         self.steps = Turns(context.turns.scheduler)
-        """The queue for the input of TLS handshakes in progress, separate from new handshakes."""
+        """The queue of received data that TLS handshakes in progress still have to process."""
 
     def __call__(self) -> ProtocolDetector:
         return ProtocolDetector(self)
@@ -169,7 +169,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._sniff()
 
     async def _check(self, tls: TlsSource, tls_transport: asyncio.Transport) -> None:
-        """Check the client's certificate. The socket isn't read while the check waits for DNS."""
+        """Check the client's certificate after the TLS handshake."""
         assert self._tls is not None
         tls_transport.pause_reading()
         async with asyncio.timeout(self._context.limits.handshake_seconds):

@@ -1,7 +1,8 @@
-"""Chooses the connection that is closed when a limit is reached.
+"""Chooses which connection to close when the server has too many connections.
 
 Rejecting the newest connection would let a client that stalls its connections block all others. So
-the oldest connection of the address with the most connections is closed. Owner: the event loop.
+the oldest connection of the address with the most connections is closed. Used only on the event
+loop.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ from collections.abc import Callable
 from itertools import islice
 
 HOSTS_COMPARED_MAX = 64
-"""How many client addresses are compared to choose a connection to close; bounds the time."""
+"""The maximum number of client addresses that are compared when choosing a connection to close."""
 
 Close = Callable[[str], None]
-"""Closes a connection; the argument is the reason, for the log."""
+"""A function that closes a connection. Its argument is the reason, which is logged."""
 
 
 class Evictable:
-    """Connections that may be closed to make room, by remote address and age."""
+    """The connections that the server may close to make room for new ones."""
 
     def __init__(self) -> None:
         self._by_host: OrderedDict[str, OrderedDict[object, Close]] = OrderedDict()
@@ -39,7 +40,8 @@ class Evictable:
                 del self._by_host[host]
 
     def evict(self, reason: str) -> None:
-        """Close the oldest connection of the address that has the most. There must be one."""
+        """Close the oldest connection of the client address that has the most connections. Must not
+        be called if there are no connections."""
         connections = max(islice(self._by_host.values(), HOSTS_COMPARED_MAX), key=len)
         connection, close = next(iter(connections.items()))
         self.discard(connection)

@@ -1,4 +1,4 @@
-"""A request body that a handler reads while it arrives."""
+"""Lets a handler read an HTTP request body while the body is still arriving."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 
 class BodyStream:
-    """An async iterator over the parts of a body. Calls `on_read(n)` after n bytes were read."""
+    """An async iterator over the chunks of an HTTP request body. It calls `on_read` with the number
+    of bytes that the handler has read."""
 
     def __init__(self, on_read: Callable[[int], None]) -> None:
         self._on_read = on_read

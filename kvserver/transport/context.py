@@ -23,9 +23,10 @@ ErrorStatus = Callable[[BaseException], tuple[int, str] | None]
 """A function that maps a handler's exception to (gRPC code, message), or None if unexpected."""
 HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 WantsBodyStream = Callable[[str, str], bool]
-"""A function of (HTTP method, path): whether the handler starts before the body has arrived."""
+"""A function that takes an HTTP method and a path, and returns whether the request's handler should
+start before the whole body has arrived."""
 WebSocketRefusal = Callable[[HttpRequest], HttpResponse | None]
-"""Returns the response that rejects a WebSocket handshake, or None to accept it."""
+"""A function that returns an error response for a WebSocket handshake, or None to accept it."""
 
 
 class Connection(Protocol):
@@ -39,7 +40,7 @@ class Connection(Protocol):
 
 @dataclass
 class ServerContext:
-    """The handlers, limits and connections of one server. Owner: the event loop."""
+    """The handlers, limits and connections of one server. Used only on the event loop."""
 
     loop: asyncio.AbstractEventLoop
     limits: TransportLimits
@@ -76,8 +77,8 @@ class ServerContext:
         self.connection_closed.set()
 
     def status_of(self, error: BaseException, path: str) -> tuple[int, str]:
-        """Return the gRPC status for a handler's exception. An unexpected one is logged, and its
-        text isn't sent."""
+        """Convert a handler's exception to a gRPC status (code, message). An unexpected exception
+        is logged, and the client gets only a generic message."""
         if isinstance(error, RpcError):
             return error.code, error.message
         status = self.error_status(error)

@@ -1,17 +1,15 @@
-"""Limits control frames, which cause work but don't advance a request.
+"""Protects the server from floods of HTTP/2 frames that carry no request data.
 
 Empty DATA, PRIORITY, SETTINGS, PING, RST_STREAM, WINDOW_UPDATE and unknown frames are cheap to
-send, but have to be parsed or answered. Each adds to a debt. Completed calls, messages and sent
-bytes reduce it, because normal clients send such frames along with them; the rest is reduced over
-time. Nothing is computed until the debt reaches a threshold.
-"""
+send, but must be parsed or answered. A client's allowance of such frames grows with time and with
+its useful traffic: completed calls, messages and response bytes."""
 
 from __future__ import annotations
 
 from typing import Final
 
 BYTES_PER_FRAME: Final = 64
-"""For each time the server sends this many bytes, the client may send one more control frame."""
+"""A client may send one additional HTTP/2 control frame per this many bytes of responses."""
 
 FRAMES_PER_MESSAGE: Final = 2
 """Control frames allowed per stream message: clients send a WINDOW_UPDATE for the stream and one
@@ -27,10 +25,11 @@ class ControlFrameLimiter:
         self._debt = 0.0
         self._checked_at = now
         self._spent = 0.0
-        """How many of the control frames that useful traffic has earned are already used up."""
+        """How much the client has used of its allowance of HTTP/2 control frames."""
 
     def add(self, cost: int = 1) -> bool:
-        """Count a control frame with weight `cost`. Return whether to call `exceeded` now."""
+        """Count an HTTP/2 control frame with the weight `cost`. Return True if the count is so high
+        that the caller must check the limit with `exceeded`."""
         self._debt += cost
         return self._debt > self._burst
 

@@ -9,8 +9,8 @@ from kvserver.transport.turns import TASK_SECONDS, Turns
 
 
 class HandlerTurns:
-    """Resumes a connection's handler tasks one at a time, so that a connection with many tasks gets
-    no more of the event loop than others. Owner: the loop."""
+    """Resumes the handler tasks of one connection one at a time. This keeps a connection with many
+    tasks from taking more than its share of the event loop."""
 
     __slots__ = ("_loop", "_turns", "_waiting")
 
@@ -20,7 +20,8 @@ class HandlerTurns:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def begin(self) -> None:
-        """Pause the calling handler if connections have used up this loop iteration's time."""
+        """Pause the calling RPC handler if request processing has used up its time budget for this
+        event loop iteration."""
         if self._turns.check_clock():
             await self.next_turn()
 

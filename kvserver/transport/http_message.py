@@ -45,9 +45,9 @@ class HttpResponse:
     body: bytes | AsyncIterator[bytes] = b""
     """The body. An iterator is streamed, and is closed when the client disconnects."""
     on_streaming: Callable[[WritePiece], None] | None = None
-    """Optional fast path for a streamed HTTP/1.1 body: a callback that is given a function which
-    writes a chunk directly to the socket. If that function returns False, the chunk must go through
-    the `body` iterator."""
+    """An optional callback that speeds up streamed HTTP/1.1 responses. The server passes it a
+    function that writes a chunk directly to the socket. If that function returns False, the chunk
+    wasn't written and must be yielded by `body`."""
 
 
 def text_response(status: int, line: str, **headers: str) -> HttpResponse:

@@ -1,4 +1,4 @@
-"""The limits of the transport. Their consistency is checked at creation.
+"""The size, count and time limits of the gRPC and HTTP server.
 
 The server's setup code fills in the values that flags can change (spec/wire-api.md §3.2-§3.3).
 """
@@ -26,25 +26,24 @@ class TransportLimits:
     target_bytes_max: int = 32 * 1024
     """Maximum length of a request's path and query string."""
     uncounted_head_bytes: int = 16 * 1024
-    """Header bytes that each request may use freely. The excess, summed over a connection's open
-    streams, is limited to `received_bytes_max`."""
+    """How many header bytes per request don't count against the connection's memory limit."""
 
     # Sending
     stream_high_water_bytes: int = 256 * 1024
-    """Queued bytes at which `StreamingCall.writable` turns false."""
+    """When a stream has this many bytes of queued output, its handler must stop sending."""
     stream_low_water_bytes: int = 64 * 1024
     unsent_bytes_max: int = 64 * 1024 * 1024
-    """Maximum output per connection that waits for flow control. Then new streams are refused."""
+    """A connection refuses new streams while it has this many bytes of unsent responses."""
     flush_bytes: int = 256 * 1024
-    """Output size at which the socket is written before more input is parsed."""
+    """When this much output is pending, it is written to the socket before more input is parsed."""
     socket_high_water_bytes: int = 1024 * 1024
     """Unsent output above which reading from the connection pauses."""
     sending_threads: int = 2
-    """Threads that send large output; 0 sends everything on the event loop."""
+    """The number of threads that write large responses to sockets. 0 disables them."""
     thread_bytes_min: int = 512 * 1024
-    """Minimum output size for a sending thread. Less isn't worth waking it."""
+    """Output of at least this size is written by a thread instead of the event loop."""
     thread_bytes_max: int = 2 * 1024 * 1024
-    """Maximum output that a thread sends at a time, while the connection's other output waits."""
+    """The maximum number of bytes that a background thread writes to a socket in one job."""
 
     connections_max: int = 2**31 - 1
     """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
@@ -54,7 +53,8 @@ class TransportLimits:
     preface_seconds: float = 10.0
     handshake_seconds: float = 10.0
     handshakes_max: int = 4096
-    """Maximum concurrent TLS handshakes per listener (50 kB each); then older ones are evicted."""
+    """The maximum number of concurrent TLS handshakes per listener. At the limit, an older
+    handshake is aborted to make room for a new one."""
     ping_interval_seconds_min: float = 5.0
     ping_without_stream: bool = False
     keepalive_seconds: float = 7200.0
@@ -69,7 +69,7 @@ class TransportLimits:
     http_idle_seconds: float = 300.0
     http_pipelined_max: int = 16
     http_half_closed_seconds: float = 2.0
-    """Time limit for a response after the client has half-closed, as it may have disconnected."""
+    """How long an HTTP response may take after the client has half-closed the connection."""
 
     def __post_init__(self) -> None:
         assert 65_535 <= self.connection_window_bytes < 2**31

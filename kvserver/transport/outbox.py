@@ -1,4 +1,4 @@
-"""Collects the connections that have something to send."""
+"""Batches socket writes, so that each connection writes once per event loop iteration."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class Sender(Protocol):
 
 class Outbox:
     """Batches socket writes: each connection with pending output is written once per iteration of
-    the event loop, or earlier when `flush` is called. Owner: the event loop."""
+    the event loop, or earlier when `flush` is called. Used only on the event loop."""
 
     __slots__ = ("_loop", "_waiting")
 

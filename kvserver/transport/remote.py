@@ -21,7 +21,8 @@ class Remote:
     certificate: Any = None
     """The verified certificate as `SSLSocket.getpeercert` gives it, or None."""
     author: Any = field(default=None, compare=False, repr=False)
-    """The client's identity as stored in the log of who wrote each revision (author_log.py)."""
+    """A cached description of this client, which is recorded as the author of the revisions that it
+    writes (author_log.py)."""
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
@@ -33,7 +34,7 @@ def address_of(transport: asyncio.BaseTransport) -> str:
 
 
 def host_of(transport: asyncio.BaseTransport) -> str:
-    """The address without its port; empty for a Unix socket."""
+    """Return the client's IP address without the port, or "" for a Unix socket."""
     name = transport.get_extra_info("peername")
     return _host(name) if isinstance(name, tuple) and len(name) >= 2 else ""
 

@@ -19,11 +19,11 @@ Done = Callable[[list[Part]], None]
 
 PARTS_MAX: Final = os.sysconf("SC_IOV_MAX")
 QUEUED_MAX: Final = 16
-"""Maximum number of queued sends. Each holds one of the server's reserved file descriptors."""
+"""The maximum number of socket writes that may wait for a thread. Each uses a file descriptor."""
 
 
 class SendingThreads:
-    """A pool of threads that write large responses to sockets. Owner: the event loop."""
+    """A pool of threads that write large responses to sockets. Used only on the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads_max: int) -> None:
         self._loop = loop
@@ -32,9 +32,10 @@ class SendingThreads:
         self._queue: SimpleQueue[tuple[int, list[Part], Done] | None] = SimpleQueue()
 
     def send(self, transport: asyncio.Transport, parts: list[Part], done: Done) -> bool:
-        """Send up to PARTS_MAX `parts` in a thread, then call `done` with the unsent rest. Send
-        nothing else until then. Returns False, without sending, if no thread or descriptor is
-        available."""
+        """Write `parts` (at most PARTS_MAX) to a socket in a thread, then call `done` with the data
+        that the socket didn't accept. The caller must not write to the socket until then.
+
+        Returns False and sends nothing if no thread or file descriptor is available."""
         if self._queue.qsize() >= QUEUED_MAX:
             return False
         try:

@@ -1,4 +1,4 @@
-"""Starts and stops the listeners. Owner: the loop."""
+"""The gRPC and HTTP server, which starts and stops listeners. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ class Server:
         *,
         accept_plain: bool = False,
     ) -> str:
-        """Start a listener (see `Acceptor`) at a socket file, which is removed with it."""
+        """Start listening on the Unix socket `path`. The file is removed at shutdown."""
         loop = asyncio.get_running_loop()
         accept = Acceptor(self.context, tls, serve_grpc, serve_http, accept_plain)
         self._listeners.append(await loop.create_unix_server(accept, path, backlog=BACKLOG))
@@ -114,7 +114,8 @@ class Server:
         return path
 
     async def drain(self, grace_seconds: float) -> None:
-        """Stop accepting connections, let open calls end, then close the rest."""
+        """Shut down gracefully: stop accepting connections, give open calls `grace_seconds` to
+        finish, then close all connections."""
         context = self.context
         if self._slow_calls is not None:
             self._slow_calls.stop()

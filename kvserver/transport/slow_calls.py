@@ -1,9 +1,8 @@
-"""Reports slow unary calls without cost for fast ones.
+"""Detects and reports slow unary gRPC calls, without adding work to fast calls.
 
-Open calls are checked a few times per threshold. One that has been open for as long as the
-threshold is reported when it ends. So the reported time may be too short by one interval, and a
-call that ends less than an interval after the threshold may be missed.
-"""
+The open calls are polled at a fixed interval. A call that stays open longer than a threshold is
+reported when it ends. The reported duration may be too short by one interval, so a call that barely
+exceeds the threshold may be missed."""
 
 from __future__ import annotations
 
@@ -19,15 +18,13 @@ from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.http2.unary_call import UnaryCall
 
 CHECKS_PER_THRESHOLD = 2
-"""How often open calls are checked within the duration after which a call counts as slow."""
+"""Open calls are polled at an interval of the slow-call threshold divided by this number."""
 INTERVAL_SECONDS_MIN = 0.01
 STREAMS_CHECKED_MAX = 10_000
-"""Maximum streams examined per search for slow calls (about 1 ms). Others may be missed."""
+"""The maximum number of HTTP/2 streams that one periodic search for slow calls examines."""
 
 
 class CompletedCall(NamedTuple):
-    """A unary call that has ended."""
-
     path: str
     remote: str
     took_seconds: float
@@ -44,7 +41,7 @@ class CompletedCall(NamedTuple):
 
     @property
     def abridged_response(self) -> bytes:
-        """Return a multi-part response without its middle parts (the items), for cheap decoding."""
+        """Return the encoded response without its list of results, so that it decodes quickly."""
         parts = self.response_parts
         return parts[0] + parts[-1] if len(parts) > 1 else b"".join(parts)
 
@@ -63,7 +60,7 @@ CallReporter = Callable[[CompletedCall], None]
 
 
 class SlowCallMonitor:
-    """Periodically checks the open unary calls for slow ones. Owner: the loop."""
+    """Periodically checks the open unary calls for slow ones. Used only on the event loop."""
 
     def __init__(
         self,
@@ -130,7 +127,8 @@ def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
 
 
 def observe_completion(call: UnaryCall, since: float, report: CallReporter) -> None:
-    """Call `report` when the call ends, in addition to earlier observers. `since` is loop time."""
+    """Arrange for `report` to be called when `call` ends. The reported duration starts at `since`,
+    an event loop time. Callbacks that were registered earlier still run."""
     earlier = call.on_end
 
     def ended(code: int, parts: Sequence[bytes]) -> None:

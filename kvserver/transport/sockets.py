@@ -17,7 +17,7 @@ _NO_IPV6 = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
 
 async def address_to_listen_at(host: str) -> str:
-    """The IP address for a host of a listen URL; hosts with the same result share a socket."""
+    """Return the IP address to bind for the `host` of a listen URL."""
     loop = asyncio.get_running_loop()
     if host in _ANY_HOSTS:
         return ANY_ADDRESS

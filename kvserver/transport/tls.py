@@ -26,7 +26,8 @@ class TlsSource(Protocol):
         """The context for the next handshake, with ALPN_PROTOCOLS set."""
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
-        """Check the client's certificate; raise `TlsRefused`. `remote` is its IP address, or ""."""
+        """Raise `TlsRefused` if the client's certificate isn't acceptable. `remote` is the client's
+        IP address, or "" for a Unix socket."""
 
     def explain(self, error: BaseException) -> str:
         """Why a handshake failed, for the log."""
@@ -52,8 +53,8 @@ async def start_tls(
 
 
 class _PacedHandshake(asyncio.Protocol):
-    """Queues the input of a TLS handshake before the event loop's TLS layer gets it. Each step
-    takes milliseconds, so many handshakes at once would block the loop."""
+    """Delays the input of a TLS handshake until the event loop has time for it. Each handshake step
+    takes milliseconds, so many simultaneous handshakes would otherwise block the loop."""
 
     def __init__(self, transport: asyncio.Transport, received: bytes, turns: Turns) -> None:
         self._transport = transport

@@ -12,7 +12,7 @@ from kvserver.transport.slow_calls import CallReporter, SlowCall, SlowCallMonito
 
 class Traffic:
     """The state of a server's connections that RPC handlers need. It is a separate object because
-    the handlers are created before the server. Owner: the event loop."""
+    the handlers are created before the server. Used only on the event loop."""
 
     def __init__(
         self,

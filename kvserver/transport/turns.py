@@ -12,23 +12,25 @@ from typing import Final
 from kvserver.platform.scheduler import STEP_SECONDS, Scheduler, WorkQueue, do_nothing
 
 SLICE_BYTES: Final = 8 * 1024
-"""Input that a connection handles before others have their turn: about a hundred small requests."""
+"""How many bytes of input a connection may process before it must let other connections run."""
 CLOCK_CHECK_BYTES: Final = 1024
 """After parsing this much input, a connection checks whether its time budget is used up."""
 CLOCK_CHECK_REQUESTS: Final = 8
 TASK_SECONDS: Final = 0.0002
-"""The time charged to the connections' budget for a request whose handler runs as a task."""
+"""The estimated time that a handler task takes. It is deducted from the time that connections may
+use in one event loop iteration."""
 
 
 class Turns(WorkQueue):
-    """The queue of connections that wait to process input. Owner: the event loop."""
+    """The queue of connections that wait to process input. Used only on the event loop."""
 
     def __init__(self, scheduler: Scheduler, before_turn: Callable[[], None] = do_nothing) -> None:
         super().__init__(scheduler, STEP_SECONDS, before_turn)
         self._unchecked_requests = 0
 
     def count(self) -> bool:
-        """Count a request. Return whether connections have used up this loop iteration's time."""
+        """Count a processed request. Return whether connections have used up their time budget for
+        this event loop iteration."""
         self._unchecked_requests += 1
         if self._unchecked_requests < CLOCK_CHECK_REQUESTS:
             return self.is_over

@@ -1,4 +1,4 @@
-"""Sends the events of deletions of very many keys to synced watchers, in steps.
+"""Sends the watch events of a request that deletes very many keys, without blocking the event loop.
 
 While `LongRevision` encodes the events, each affected stream queues its later responses, so that
 they don't overtake the deletion's events."""
@@ -18,7 +18,8 @@ from kvserver.watch.watcher import Sink, StreamState, Watcher
 
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 QUEUED_DELETIONS_MAX = 128  # not Final: the simulator changes it
-"""Limits on the responses queued behind large deletions. Beyond them, the stream counts as full."""
+"""Limits on how much a watch stream may queue while the events of large deletions are being
+encoded. At a limit, the stream accepts no more responses."""
 
 
 class DeletionResponse(NamedTuple):
@@ -44,8 +45,8 @@ class ResponseQueue:
         return self._bytes < QUEUED_BYTES_MAX and len(self._revisions) < QUEUED_DELETIONS_MAX
 
     def send(self, body: bytes) -> None:
-        """Queue a response, and send up to two older ones so that the queue shrinks under any
-        load."""
+        """Add a watch response to the queue. Also send up to two older responses, so that the queue
+        shrinks even under constant load."""
         for _ in range(min(2, len(self.responses))):
             if isinstance(self.responses[0], bytes):
                 self.send_next()
@@ -64,8 +65,8 @@ class ResponseQueue:
         self._revisions.add(response.events.next_revision)
 
     def drop_events(self, watcher: Watcher) -> None:
-        """Drop a failed watcher's queued events and progress responses, which would follow a
-        gap."""
+        """Remove the queued events and progress notifications of a failed watcher. Sending them
+        would hide that earlier events are missing."""
         owns_id = watcher.stream.watchers.get(watcher.id) is watcher
         queued, self.responses = self.responses, deque()
         self._bytes = 0
@@ -82,8 +83,8 @@ class ResponseQueue:
                 self._bytes += len(item)
 
     def send_next(self) -> int | None:
-        """Send the oldest queued response, and return how many events of a large deletion it has.
-        Return None if the response isn't fully encoded or the stream's output is full."""
+        """Send the oldest queued watch response. Return its number of events if it is for a large
+        deletion, else 0. Return None if the response can't be sent yet."""
         oldest = self.responses[0]
         if not self._output.writable:
             return None
@@ -102,10 +103,10 @@ class ResponseQueue:
 
 
 class DeletionSender:
-    """Encodes and sends the watch events of deletions of very many keys. Owner: `WatchHub`.
+    """Encodes and sends the watch events of requests that delete very many keys. Used only by
+    `WatchHub`.
 
-    `fail(watchers, error)` cancels watchers whose events can't be read.
-    """
+    The callback `fail(watchers, error)` cancels watchers whose events can't be read."""
 
     def __init__(
         self, fragment_bytes: int, fail: Callable[[Iterable[Watcher], Exception], None]
@@ -118,8 +119,8 @@ class DeletionSender:
         self._fail = fail
 
     def add(self, deletion: History, watchers: list[Watcher], header: bytes) -> None:
-        """Queue an empty response for each watcher of `deletion`. `encode` later adds the
-        events."""
+        """Start sending a large deletion to `watchers`: queue a placeholder response for each of
+        them. `encode` later fills in the events."""
         encoder = LongRevision(deletion, deletion.revision, watchers, self._fragment_bytes)
         self.encoding.append(encoder)
         for watcher in watchers:
@@ -148,7 +149,7 @@ class DeletionSender:
         return READ_WORK * count
 
     def send_next(self, stream: StreamState) -> int | None:
-        """Send the oldest queued response of a stream, if possible; see `ResponseQueue`."""
+        """Send a stream's oldest queued watch response. Return None if that isn't possible yet."""
         queue = self.queues.get(stream)
         events = None if queue is None else queue.send_next()
         if queue is not None and events is not None:
@@ -159,7 +160,6 @@ class DeletionSender:
         return events
 
     def remove_queue(self, stream: StreamState) -> None:
-        """Drop the stream's response queue with its contents, so that responses are sent
-        directly."""
+        """Discard a watch stream's queued responses. Later responses are sent directly."""
         self.queues.pop(stream, None)
         stream.sink = stream.output

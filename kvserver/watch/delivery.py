@@ -1,4 +1,4 @@
-"""Sends encoded events to watchers. Equal responses share their bytes."""
+"""Builds watch responses from encoded events, and sends them to watchers."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ GROUP_BYTES_MAX: Final = 8 * 1024
 """Maximum total size of the responses that are sent to a stream together, in one HTTP/2 frame."""
 _ID_BYTES_MAX: Final = 11
 BODIES_MAX: Final = 16
-"""Number of encoded responses that are cached by watch ID: enough for many streams with one watcher
-each."""
+"""The maximum number of encoded watch responses that are cached for reuse on other streams."""
 
 
 def deliver(
@@ -75,7 +74,8 @@ def _send(sink: Sink, bodies: list[bytes]) -> None:
 def send_large(
     sink: Sink, watcher: Watcher, entries: Sequence[bytes], header: bytes, limit_bytes: int
 ) -> None:
-    """Send the encoded events `entries`, split at `limit_bytes` if the watcher allows fragments."""
+    """Send the encoded events `entries` to a watcher. If the watcher allows fragmented responses,
+    split the response at `limit_bytes`."""
     watcher.had_events = True
     prefix = header + watcher.id_field
     if watcher.wants_fragments and len(prefix) + sum(map(len, entries)) >= limit_bytes:

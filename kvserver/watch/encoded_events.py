@@ -1,4 +1,4 @@
-"""Encodes each event once for all watchers."""
+"""Encodes watch events as protobuf, and caches the result so that all watchers share it."""
 
 from __future__ import annotations
 
@@ -27,9 +27,8 @@ class History(Protocol):
 
 
 class EncodedEvents:
-    """Watch events with a cache of their protobuf encodings.
-
-    Each event is cached separately with and without prev_kv, which costs a read of the store."""
+    """A list of watch events with a cache of their protobuf encodings. Each event has two
+    encodings: with and without prev_kv."""
 
     __slots__ = ("_history", "_plain", "_with_prev", "events")
 
@@ -76,8 +75,8 @@ def is_filtered(event: Event, options: int) -> bool:
 
 
 def prev_kv_of(event: Event, history: History) -> bytes | None:
-    """Return the key's record one revision before the event, or None if the event created the key
-    or that revision is compacted (spec/watch.md N1-N3)."""
+    """Return the encoded `KeyValue` that the event's key had before the event. Return None if the
+    key didn't exist or the previous revision is compacted (spec/watch.md N1-N3)."""
     if event.is_create or event.main - 1 < history.compact_revision:
         return None
     return history.kv_at(event.key, event.main - 1)

@@ -13,32 +13,33 @@ from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.watcher import NUL, Watcher
 
 BATCH_EVENTS_MAX: Final = 10_000
-"""Maximum number of events in a `HistoryBatch`. It bounds the time for sorting their keys."""
+"""The maximum number of past events that are loaded together for watchers that are catching up."""
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Maximum size of the records in a batch."""
+"""The maximum total size of the past watch events that are loaded into memory together."""
 REVISION_EVENTS_MAX = 500  # not Final: the simulator changes it
 """Maximum number of events that one revision may have in a `HistoryBatch`. A larger revision ends
 the batch, and `LongRevision` encodes it in steps."""
 READ_EVENTS_MAX: Final = 250
 """Maximum number of events in one read from the store, which takes a millisecond or less."""
 READ_EVENTS_FIRST = 8  # not Final: the simulator changes it
-"""Number of events in a batch's first read from the store, which samples the record size."""
+"""How many past watch events are read first, to estimate the size of the following ones."""
 READ_BYTES: Final = 192 * 1024
-"""Size of one read from the store; a single event may be larger."""
+"""The size limit for one read of past events from the store. A single event may exceed it."""
 
 
 class HistoryBatch:
-    """The events of the revisions from `first` to `last`. Call `read` until `is_complete`.
+    """The past watch events of the revisions `first` to `last`. The caller loads them by calling
+    `read` until `is_complete` is true.
 
-    `last` is lowered if the batch gets too large. If even revision `first` is too large, `last`
-    ends up below `first`, and the caller must use a `LongRevision`."""
+    If there are too many events, `last` is lowered. If revision `first` alone has too many, the
+    batch stays empty and the caller must use a `LongRevision`."""
 
     def __init__(self, history: History, first: int, last: int) -> None:
         self.first = first
         self.last = last
         self.compact_revision = history.compact_revision
-        """The store's compact revision when the batch was created. Reading can't continue after it
-        changes."""
+        """The store's compact revision when this batch was created. A later compaction makes the
+        batch unable to read more events."""
         self.is_complete = False
         self._history = history
         self._bytes = 0

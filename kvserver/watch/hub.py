@@ -1,14 +1,13 @@
-"""The hub: all watchers of this member; only it changes their phases.
+"""`WatchHub`, which distributes events to all watchers of this member.
 
-It receives each applied revision once, in order, and sends its events to the synced watchers. All
-others catch up from the store in `step`. Guarantees (spec/watch.md V3-V8, W12): the revisions of a
-watcher only rise, each event is sent once, a revision is never split, and a progress response
-follows everything up to its revision.
+The hub receives each applied revision once, in order, and sends its events to the synced watchers.
+Other watchers catch up by reading the store, in `step`.
 
-An error while events are read or encoded cancels the watchers that need them (`_fail`).
+Each watcher gets each event once and in order. A revision is never split over responses, and a
+progress response comes after all events up to its revision (spec/watch.md V3-V8, W12). If events
+can't be read or encoded, the watchers that need them are cancelled.
 
-Owner: the event loop. Without clock or I/O.
-"""
+Used only on the event loop. The hub uses no clock and does no I/O."""
 
 from __future__ import annotations
 
@@ -29,17 +28,17 @@ from kvserver.watch.watcher import NO_DELETE, PREV_KV, Phase, StreamState, Watch
 
 FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
 EXTRA_STEPS_MAX: Final = 10
-"""Under heavy writes, one step of sending past events may do this many steps' work in addition."""
+"""Under heavy writes, the work limit for one step of sending past events is raised by up to this
+multiple of the normal limit."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
 class WatchHub:
-    """All watch streams of a member.
+    """Distributes events to all watch streams of a member.
 
-    `history` is the store; `header(revision)` gives the encoded response header for a revision, and
-    is called again for every response because the term in it changes. `fragment_bytes` is the
-    fragment limit of spec/watch.md D6. `report` gets each error that has cancelled watchers.
-    """
+    `history` provides past events. `header(revision)` returns an encoded response header.
+    `fragment_bytes` is the size at which responses are fragmented (spec/watch.md D6). `report` is
+    called with any error that cancels watchers."""
 
     def __init__(
         self,
@@ -52,7 +51,7 @@ class WatchHub:
         self._report = report
         self.timer = timer
         self.revision = history.revision
-        """The last revision that the hub has received; synced watchers have everything up to it."""
+        """The latest revision whose events have been passed to the synced watchers."""
         self.events_sent = 0
         self.streams: dict[StreamState, None] = {}
         """All open watch streams. A dict as an ordered set, so that simulations are repeatable."""
@@ -67,7 +66,8 @@ class WatchHub:
         self._events_since_step = 0
         self._deletions = DeletionSender(fragment_bytes, self._fail)
         self._failed: list[tuple[list[Watcher], Exception]] = []
-        """Synced watchers that failed. They are cancelled after the current revision is sent."""
+        """Synced watchers whose events couldn't be read. They are cancelled once the other watchers
+        have received the current revision."""
 
     # -- called by the member
 
@@ -90,8 +90,8 @@ class WatchHub:
                 self._fail(watchers, error)
 
     def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
-        """Announce a revision that deletes very many `keys` (sorted) to the synced watchers. `step`
-        later sends its events from `deletion`. Until then, their streams queue later responses."""
+        """Start sending a revision that deletes very many keys to the synced watchers. `keys` must
+        be sorted. Later calls of `step` send the events; newer responses are queued behind them."""
         revision = deletion.revision
         self.notify(revision, ())
         watchers = []
@@ -134,7 +134,7 @@ class WatchHub:
 
     @property
     def deletion_count(self) -> int:
-        """Number of deletions of very many keys whose events aren't fully encoded yet."""
+        """Return the number of large deletions whose watch events are still being encoded."""
         return len(self._deletions.encoding)
 
     def history_replaced(self) -> None:
@@ -170,7 +170,7 @@ class WatchHub:
 
     @property
     def pending_revisions(self) -> int:
-        """Total number of unsent revisions of the watchers whose stream's output is full."""
+        """Return the number of unsent revisions, summed over all watchers whose stream is full."""
         return sum(
             self.revision + 1 - watcher.next_revision
             for stream in self.streams
@@ -244,16 +244,15 @@ class WatchHub:
         self._unsynced.ready[watcher] = None
 
     def _block(self, watcher: Watcher, revision: int) -> None:
-        """Make a synced watcher unsynced because its output is full (spec/watch.md D1). It later
-        reads the events from `revision` on from the store."""
+        """Mark a synced watcher as unsynced, because its stream is full (spec/watch.md D1). The
+        watcher later catches up from the store, starting at `revision`."""
         self._synced.remove(watcher)
         self._enter(watcher, Phase.UNSYNCED)
         watcher.next_revision = revision
         watcher.stream.blocked[watcher] = None
 
     def _take_due(self) -> Iterator[tuple[int, Watcher]]:
-        """Returns watchers whose future start revision has been reached, and removes them from the
-        heap."""
+        """Remove and yield the waiting watchers whose start revision has now been reached."""
         while self._future and self._future[0][0] <= self.revision:
             start, _, watcher = heappop(self._future)
             if watcher.phase is Phase.FUTURE:
@@ -290,9 +289,10 @@ class WatchHub:
     # -- details of notify and step
 
     def _send_event(self, event: Event) -> list[Watcher]:
-        """Send a revision's only event to its watchers. Return the watchers whose stream is full.
+        """Send the event of a revision that has only one event. Return the watchers whose stream is
+        full.
 
-        Hot path: three times as fast as the general `_send_events`."""
+        This common case is three times as fast as `_send_events`."""
         blocked: list[Watcher] = []
         groups = self._synced.find(event.key)
         if not groups:
@@ -344,7 +344,8 @@ class WatchHub:
         return blocked
 
     def _send_queued(self) -> int:
-        """Send one response that waited for a large deletion. Return the estimated microseconds."""
+        """Send one watch response that was queued while a large deletion was being encoded. Return
+        the estimated cost in microseconds."""
         stream = self._deletions.ready.popleft()
         events = self._deletions.send_next(stream)
         if events is None:
@@ -355,7 +356,8 @@ class WatchHub:
         return SERVE_WORK + events
 
     def _read_history(self) -> int:
-        """Read past events for the longest-waiting watcher. Return the estimated microseconds."""
+        """Read past events for the unsynced watcher that has waited longest. Return the estimated
+        cost in microseconds."""
         try:
             return self._unsynced.read(self.revision)
         except Exception as error:
@@ -364,7 +366,8 @@ class WatchHub:
             return STEP_WORK_MAX
 
     def _finish_oldest(self) -> bool:
-        """Dequeue the longest-waiting unsynced watcher if it has caught up or is compacted."""
+        """Remove the first watcher from the queue of unsynced watchers if it has caught up or its
+        next revision is compacted. Return whether it was removed."""
         ready = self._unsynced.ready
         if not ready:
             return False

@@ -95,7 +95,7 @@ def _insert(root: _Node[Value] | None, new: _Node[Value]) -> _Node[Value]:
 def _split(
     root: _Node[Value] | None, order: tuple[bytes, bool, bytes]
 ) -> tuple[_Node[Value] | None, _Node[Value] | None]:
-    """The subtree's nodes before and after `order`."""
+    """Split a tree into two: the nodes that sort before `order`, and the nodes after it."""
     if root is None:
         return None, None
     if root.order < order:

@@ -1,4 +1,4 @@
-"""A revision with too many events for a `HistoryBatch`: it is read and encoded in steps."""
+"""Reads and encodes the watch events of a very large revision in small steps."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ class LongRevision:
         self._revision = revision
         self._next_sub = 0
         self._joined_bytes_max = fragment_bytes // 16
-        """Size limit for concatenating encoded events, which can't be split into fragments
-        later."""
+        """The maximum size to which encoded events are concatenated. A response can be fragmented
+        only between such concatenations."""
         self._watchers = SyncedWatchers()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
         """The responses being built, by the watchers' key range and options."""
@@ -37,8 +37,8 @@ class LongRevision:
             self._responses[watcher.key, watcher.end, watcher.options] = response
 
     def read(self) -> int:
-        """Read and encode more events of the revision. Return the number read plus those
-        encoded."""
+        """Read and encode the next events of the revision. Return the amount of work done: the
+        number of events read plus the number encoded."""
         revision = self._revision
         events = self._history.events_from(revision, self._next_sub, revision, STEP_EVENTS)
         encoded = EncodedEvents(events, self._history)

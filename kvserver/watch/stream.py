@@ -20,8 +20,8 @@ from kvserver.watch.watcher import (
 )
 
 Authorize = Callable[[bytes, bytes], str | None]
-"""Returns the reason why this stream's user may not watch [key, end), or None if it may
-(spec/watch.md §6)."""
+"""A function that checks whether the user may watch [key, end). It returns an error message, or
+None if the watch is allowed (spec/watch.md §6)."""
 
 BROADCAST_ID: Final = -1
 """The watch ID in responses that belong to no watcher: rejections and stream-wide progress."""
@@ -35,11 +35,10 @@ _FILTERS: Final = {
 
 
 class WatchStream:
-    """Handles one watch stream, which is registered with the hub until `close`. Owner: the event
-    loop.
+    """Handles the requests of one watch stream. Used only on the event loop.
 
-    Requests are answered even if the stream's output is full. The caller must therefore stop
-    reading requests while it is full, or a client that never reads could exhaust the memory."""
+    The caller must stop passing requests while the stream's output is full. Otherwise a client that
+    never reads its responses could exhaust the memory."""
 
     def __init__(
         self,
@@ -70,8 +69,8 @@ class WatchStream:
         self._hub.resume(self.state)
 
     def progress_tick(self) -> None:
-        """Send progress to watchers that requested it and had no events since the last tick
-        (spec/watch.md G2)."""
+        """Send the periodic progress notification to each watcher that asked for it and has
+        received no events since the previous call (spec/watch.md G2)."""
         header = b""
         for watcher in self.state.watchers.values():
             if not watcher.wants_progress:

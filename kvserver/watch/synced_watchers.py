@@ -1,4 +1,5 @@
-"""The index of synced watchers: finds those of a key.
+"""An index that finds the synced watchers of a key. A watcher is synced if it has received all past
+events.
 
 Watchers of the same interval form a group. Single keys are found with a dict; prefixes, which
 nearly all range watches use, with a dict and the few prefix lengths in use; other intervals with an
@@ -32,7 +33,7 @@ class WatcherGroup:
 
 
 class SyncedWatchers:
-    """Synced watchers by key range. Owner: the loop, through the hub."""
+    """An index of the synced (up-to-date) watchers by key range. Used only by `WatchHub`."""
 
     __slots__ = ("_keys", "_length_counts", "_lengths", "_prefixes", "_ranges", "_trees", "size")
 
@@ -74,7 +75,7 @@ class SyncedWatchers:
             del self._keys[key]
 
     def watching_any(self, keys: list[bytes]) -> list[Watcher]:
-        """The watchers of at least one of the ascending `keys`."""
+        """Return the watchers that watch at least one of `keys`, which must be sorted."""
         found: list[Watcher] = []
         for group in [*self._keys.values(), *self._ranges.values()]:
             at = bisect_left(keys, group.key)
@@ -84,8 +85,8 @@ class SyncedWatchers:
         return found
 
     def match(self, events: Sequence[Event]) -> dict[WatcherGroup, list[int]]:
-        """Map each group of watchers to the positions in `events` of the events in its key
-        range."""
+        """Find the watchers of `events`. Return a dict from each group of watchers with the same
+        key range to the indexes of the events in that range."""
         matched: dict[WatcherGroup, list[int]] = {}
         for position, event in enumerate(events):
             for group in self.find(event.key):

@@ -26,15 +26,15 @@ SERVE_WORK: Final = 3
 
 
 class UnsyncedWatchers:
-    """Sends past events to the unsynced watchers whose streams aren't full. Owner: the loop."""
+    """Sends past events to watchers that are behind the current revision."""
 
     def __init__(
         self, history: History, fragment_bytes: int, advance: Callable[[Watcher, int], None]
     ) -> None:
         # `advance(watcher, next_revision)` reports the progress of a watcher.
         self.ready: OrderedDict[Watcher, None] = OrderedDict()
-        """The watchers that can be served, longest waiting first. An OrderedDict, because finding
-        the first entry of a plain dict is slow after many removals."""
+        """The unsynced watchers whose streams have room for events, longest waiting first. It is an
+        OrderedDict because a plain dict is slow to find its first entry after many removals."""
         self._history = history
         self._fragment_bytes = fragment_bytes
         self._advance = advance
@@ -49,9 +49,10 @@ class UnsyncedWatchers:
         self._responses.clear()
 
     def read(self, revision: int) -> int:
-        """Read more past events, up to `revision`. Return the estimated cost in microseconds.
+        """Read more past events from the store, up to `revision`. Return the estimated cost in
+        microseconds.
 
-        A watcher must be waiting whose next revision is neither compacted nor beyond `revision`."""
+        Call this only if a waiting watcher needs such events and they aren't compacted."""
         head = next(iter(self.ready))
         current = self._batch
         if current is None or current.compact_revision != self._history.compact_revision:
@@ -72,7 +73,7 @@ class UnsyncedWatchers:
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
 
     def next_served(self) -> Watcher | None:
-        """Return a watcher whose next events are in the cached batch, once that is fully read."""
+        """Return a watcher whose next events have already been read from the store, or None."""
         current = self._batch
         while self._pending:
             watcher = self._pending.popleft()

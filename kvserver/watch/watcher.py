@@ -43,11 +43,10 @@ class Phase(IntEnum):
 
 
 class Watcher:
-    """One watch of one stream. Owner: the loop, through the hub.
+    """The state of one watch on a stream. Used only on the event loop.
 
-    `next_revision` is the first revision not yet sent. It is kept only while the watcher
-    is not synced: a synced one's is the hub's revision + 1, which saves an update per event.
-    """
+    `next_revision` is the first revision that hasn't been sent. For speed, it isn't updated while
+    the watcher is synced."""
 
     __slots__ = (
         "end",
@@ -78,15 +77,15 @@ class Watcher:
 
 
 class StreamState:
-    """The watchers and the output of one stream. Owner: the loop, through the hub.
+    """The watchers and the output of one watch stream. Used only on the event loop.
 
-    `resume_later(seconds)` resumes the stream after the delay of a failpoint.
-    """
+    `resume_later(seconds)` is a callback that resumes sending after a failpoint has delayed it."""
 
     def __init__(self, output: Sink, resume_later: Callable[[float], None] | None) -> None:
         self.output = output
         self.sink = output
-        """Where responses are sent: `output`, or a queue while a large deletion is encoded."""
+        """The current destination of watch responses. It is normally the stream's output, but a
+        queue while the events of a large deletion are being encoded."""
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}
         """Watchers that wait because the stream's output is full; a dict as an ordered set."""
@@ -98,7 +97,7 @@ class StreamState:
         self._is_delayed = self._is_past_delay = False
 
     def must_delay(self) -> bool:
-        """Whether a failpoint delays the next response. The stream counts as full meanwhile."""
+        """Whether a test's failpoint delays the next watch response on this stream."""
         if self._is_past_delay:
             self._is_past_delay = False
             return False
@@ -110,7 +109,7 @@ class StreamState:
         return self._is_delayed
 
     def unblock(self) -> list[Watcher]:
-        """End any failpoint delay, and return the watchers that waited for the stream's output."""
+        """Mark the stream as writable again, and return the watchers that were waiting for it."""
         self._is_past_delay, self._is_delayed = self._is_delayed, False
         blocked, self.blocked = self.blocked, {}
         return list(blocked)

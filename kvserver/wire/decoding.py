@@ -27,12 +27,12 @@ GROUP_DEPTH_MAX: Final = 10_000
 _OVERFLOW: Final = re.compile(rb"[\x80-\xff]{9}[\x02-\xff]")
 """Matches bytes that may be a varint of more than 64 bits, which only etcd 3.7 rejects."""
 _SHORT_BYTES: Final = 256
-"""Requests up to this size are searched for overlong varints; larger ones are re-encoded."""
+"""Requests up to this size are always searched for varints of more than 64 bits."""
 
 _PARSED_LEVELS: Final = 100
 _DISCARDED_LEVELS: Final = 62
-"""Nesting limit of protobuf's `FromString` and `DiscardUnknownFields`. The latter silently skips
-deeper levels."""
+"""The deepest message nesting that the protobuf library handles. `DiscardUnknownFields` silently
+skips deeper levels."""
 _SUCCESS_TAG: Final = b"\x12"
 _NESTED_TXN_TAG: Final = b"\x22"
 
@@ -66,10 +66,12 @@ def _require_shallow(txn: bytes) -> None:
 
 
 def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
-    """Decode a raft entry or a response. Raises `DecodeError` if no etcd release accepts it.
+    """Decode a Raft entry or a response as the protobuf type `kind`. Raises `DecodeError` only if
+    every etcd release would reject the data.
 
-    Also returns the string fields that aren't valid UTF-8, which a protobuf object can't hold. They
-    are keyed by full field name, with the invalid bytes as surrogates."""
+    Returns the message and a dict of its string fields that aren't valid UTF-8, because a protobuf
+    object can't hold them. The dict's keys are full field names; invalid bytes become
+    surrogates."""
     try:
         return kind.FromString(data), {}
     except DecodeError:
@@ -78,7 +80,8 @@ def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
 
 
 def _merge(message: Any, data: bytes, *, is_request: bool) -> dict[str, str]:
-    """Read the known fields into `message`, one at a time and without recursion."""
+    """Parse the protobuf bytes `data` into `message` in pure Python, skipping unknown fields.
+    Return the string fields that aren't valid UTF-8."""
     invalid_strings: dict[str, str] = {}
     parents: list[tuple[Any, int]] = []
     groups: list[int] = []
@@ -141,8 +144,7 @@ def _check_limits(field_number: int, messages: int, groups: int, count: int) -> 
 
 @cache
 def _fields_by_tag(descriptor: Any) -> dict[int, Any]:
-    """Return a message type's fields by tag. A tag includes the wire type, so a field with another
-    wire type is unknown. etcd's messages have no fixed-width numbers."""
+    """Return a protobuf message type's fields by tag (field number and wire type)."""
     delimited = (
         FieldDescriptor.TYPE_MESSAGE,
         FieldDescriptor.TYPE_STRING,

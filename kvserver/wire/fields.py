@@ -1,4 +1,4 @@
-"""Reads and writes the fields of a message whose schema protobuf doesn't know."""
+"""Reads and writes raw protobuf fields, without a schema."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def parse_packed(data: bytes) -> list[int]:
 
 
 def field_extent(data: bytes, at: int) -> tuple[int, int]:
-    """The start and the end of the content of the length-delimited field whose one-byte tag is at
-    `at`. Raises `DecodeError`."""
+    """Return the start and end offsets of a length-delimited protobuf field's content. `at` is the
+    offset of the field's one-byte tag. Raises `DecodeError`."""
     size, start = read_checked_varint(data, at + 1, len(data), True)
     return start, start + size
 

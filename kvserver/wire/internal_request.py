@@ -21,7 +21,8 @@ _ID_TAG: Final = 0x08
 
 
 class RequestHeaderEncoder:
-    """Encodes the `RequestHeader` of raft entries, caching the slowly changing part of the ID."""
+    """Encodes the `RequestHeader` of Raft entries. It caches the encoded high bits of the request
+    ID, which rarely change."""
 
     __slots__ = ("_high", "_tail")
 
@@ -47,7 +48,8 @@ class RequestHeaderEncoder:
 
 
 def encode_internal_request(field: int, operation: bytes, header: bytes) -> bytes:
-    """Join an encoded operation and its header in the order of their fields."""
+    """Build an encoded `InternalRaftRequest` from an encoded `operation` and `header`. `field` is
+    the operation's protobuf field number."""
     tag, length = varint(field << 3 | BYTES), varint(len(operation))
     if field < _HEADER_FIELD:
         return b"%b%b%b%b" % (tag, length, operation, header)
@@ -55,8 +57,9 @@ def encode_internal_request(field: int, operation: bytes, header: bytes) -> byte
 
 
 def plain_operation(data: bytes) -> tuple[int, bytes]:
-    """Return the field number and bytes of the operation in a raft entry. This fast path requires a
-    header with only a request ID; for other entries, the returned number is 0."""
+    """Quickly extract the operation from an encoded `InternalRaftRequest`, as (field number,
+    bytes). This works only if the header contains just a request ID; otherwise the field number is
+    0."""
     size = len(data)
     if size < 3 or data[0] & 0x87 != BYTES:
         return 0, b""

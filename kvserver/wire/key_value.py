@@ -18,14 +18,13 @@ from kvserver.wire.varint import read_varint, varint
 _BETWEEN_KEY_AND_VALUE: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
 )
-"""Matches the fields create_revision, mod_revision and version. A loop over the bytes takes twice
-as long."""
+"""Matches the fields create_revision, mod_revision and version in an encoded `KeyValue`."""
 
 
 def encode_kv(
     key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int
 ) -> bytes:
-    """Encode the record of a put. The revisions and the version must be positive."""
+    """Encode the `KeyValue` that a put stores. The revisions and `version` must be positive."""
     modified = varint(mod_revision)
     size = len(value)
     record = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b%b" % (
@@ -47,7 +46,8 @@ def encode_tombstone(key: bytes) -> bytes:
 
 
 def tombstone_event_kv(tombstone: bytes, main: int) -> bytes:
-    """Encode the `KeyValue` of a delete event: the key, and revision `main` (spec/watch.md V2)."""
+    """Encode the `KeyValue` of a delete event. It has the key of `tombstone`, and `main` as its
+    mod_revision (spec/watch.md V2)."""
     return tombstone + b"\x18" + varint(main)
 
 

@@ -23,7 +23,6 @@ ID_TAG: Final = 0x08
 """The tag of `ID` in a LeaseKeepAliveRequest."""
 
 COMPARE_TAG: Final = 0x0A
-"""The protobuf tag of `compare` in a TxnRequest."""
 SUCCESS_TAG: Final = 0x12
 FAILURE_TAG: Final = 0x1A
 MOD_EQUALS: Final = b"\x10\x02\x1a"
@@ -56,9 +55,9 @@ class PlainPut:
 class PlainTxn:
     """A lightweight substitute for a `TxnRequest` that changes one key conditionally.
 
-    If the mod revision of the key `compared` is `mod_revision`, it executes `put`, or deletes
-    `deleted` if `put` is None. Otherwise it reads `otherwise_get`, unless that is empty.
-    """
+    The condition is that the key `compared` has the given `mod_revision`. On success, the
+    transaction executes `put`; if `put` is None, it deletes the key `deleted`. On failure, it reads
+    the key `otherwise_get`, if that is set."""
 
     __slots__ = ("compared", "deleted", "encoded", "mod_revision", "otherwise_get", "put")
 
@@ -138,7 +137,8 @@ def plain_keep_alive(body: bytes) -> int:
 
 
 def plain_txn(body: bytes) -> PlainTxn | None:
-    """Decode a `TxnRequest` that changes one key if its mod revision matches, or return None."""
+    """Decode a `TxnRequest` that compares one mod revision and then changes one key. Return None
+    for any other transaction."""
     try:
         return _plain_txn(body)
     except IndexError:  # cut off
@@ -193,8 +193,8 @@ def _only_key(body: bytes) -> bytes:
 
 
 def _last_number(body: bytes, position: int, end: int) -> int:
-    """Decode the varint in `body[position:end]`. Return -1 unless it fills that range exactly, is
-    minimally encoded and can't be negative."""
+    """Decode the varint that occupies exactly `body[position:end]`. Return -1 if those bytes are
+    not one minimally encoded, non-negative varint."""
     if end - position > 9 or (end - position > 1 and not body[end - 1]):
         return -1
     number = shift = 0
@@ -208,8 +208,9 @@ def _last_number(body: bytes, position: int, end: int) -> int:
 
 
 def extent(data: bytes, position: int) -> tuple[int, int]:
-    """Return the start and end of the field content whose length is encoded at `position`. Return
-    (0, 0) for a non-minimal varint or a length of 16 kB or more. A byte must follow `position`."""
+    """Return the start and end offsets of a protobuf field's content, given the `position` of its
+    length. Return (0, 0) if the length is 16 kB or more, or isn't minimally encoded. `position`
+    must not be the last byte of `data`."""
     length = data[position]
     if length < 0x80:
         return position + 1, position + 1 + length

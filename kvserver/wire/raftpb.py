@@ -1,4 +1,4 @@
-"""Encodes the hot parts of raft's messages (spec/raft-wire.md §1, §2).
+"""Fast encoders for Raft entries and the most frequent Raft messages (spec/raft-wire.md §1, §2).
 
 An entry takes about 0.5 µs, against 1.3 µs with a message object, and its bytes are shared by the
 messages to all followers. Zeros are left out, except in the hard state.
@@ -16,7 +16,6 @@ EntryFields = tuple[int, int, int, bytes]
 
 
 def encode_entries(entries: Iterable[EntryFields]) -> list[bytes]:
-    """Encode each raft entry as a `raftpb.Entry`."""
     out = []
     head = b""
     last_term = last_kind = -1
@@ -33,8 +32,8 @@ def encode_entries(entries: Iterable[EntryFields]) -> list[bytes]:
 
 
 def entry_type_of(entry: bytes) -> int:
-    """Return the type of a valid encoded `raftpb.Entry`. Protobuf would read an unknown type as
-    0."""
+    """Return the type field of an encoded `raftpb.Entry`. Unlike the protobuf library, this doesn't
+    turn an unknown type into 0."""
     return entry[1] if entry[:1] == b"\x08" else 0
 
 
@@ -57,7 +56,8 @@ def message_head(kind: int, to: int, from_: int, term: int) -> bytes:
 def encode_message(
     head: bytes, log_term: int, index: int, entries: Sequence[bytes], commit: int
 ) -> bytes:
-    """Encode a `raftpb.Message` up to `commit`, given the result of `message_head` as `head`."""
+    """Encode a `raftpb.Message` that has no fields after `commit`. `head` holds the first fields,
+    as encoded by `message_head`."""
     parts = [head, number_field(b"\x28", log_term), number_field(b"\x30", index)]
     for entry in entries:
         parts += (b"\x3a", varint(len(entry)), entry)

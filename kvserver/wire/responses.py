@@ -10,7 +10,6 @@ from typing import Final
 from kvserver.wire.varint import SHORT_VARINTS, length_delimited, number_field, varint
 
 _KVS_TAG: Final = [b"\x12" + length for length in SHORT_VARINTS]
-"""The protobuf tag of `RangeResponse.kvs`."""
 
 RANGE_OP: Final = b"\x0a"
 """The protobuf tag of `ResponseOp.response_range`."""
@@ -26,7 +25,8 @@ def get_response(record: bytes) -> bytes:
 
 
 def range_kvs_parts(records: list[bytes]) -> list[bytes]:
-    """Encode `RangeResponse.kvs` in parts, so that a large response is copied only once."""
+    """Encode `records` as the field `RangeResponse.kvs`. The result is a list of byte strings,
+    which avoids copying a large response."""
     # Hot: no Python per record, which is a third of the time of formatting each of them.
     parts = records * 2
     try:
@@ -51,12 +51,11 @@ def put_response(prev_kv: bytes) -> bytes:
 
 
 def delete_response(deleted: int) -> bytes:
-    """Encode a `DeleteRangeResponse`. `prev_kvs` may be appended."""
+    """Encode a `DeleteRangeResponse` that reports the number of `deleted` keys."""
     return number_field(b"\x10", deleted)
 
 
 def prev_kvs(records: Iterable[bytes]) -> bytes:
-    """Encode `DeleteRangeResponse.prev_kvs`."""
     return b"".join([length_delimited(b"\x1a", record) for record in records])
 
 
@@ -68,8 +67,8 @@ def op_response(op: bytes, revision: int, response: bytes) -> bytes:
 
 
 def nested_txn_prefix(response_bytes: int) -> bytes:
-    """Return the prefix that turns a `TxnResponse` of this size into an element of
-    `TxnResponse.responses`. Its header is present but empty (spec/kv.md H3)."""
+    """Return the bytes to put before an encoded nested `TxnResponse` of `response_bytes` bytes, so
+    that it becomes an element of the outer transaction's `responses` (spec/kv.md H3)."""
     inner = b"\x22" + varint(len(_EMPTY_HEADER) + response_bytes) + _EMPTY_HEADER
     return b"\x1a" + varint(len(inner) + response_bytes) + inner
 
@@ -80,6 +79,7 @@ def keep_alive_response(header: bytes, plain_request: bytes, ttl_seconds: int) -
 
 
 def names_response(names: Iterable[str]) -> bytes:
-    """Encode a list of user or role names. Protobuf would reject names that aren't UTF-8."""
+    """Encode a response that lists user or role names. Unlike the protobuf library, this accepts
+    names that aren't UTF-8."""
     encoded = [name.encode("utf-8", "surrogateescape") for name in names]
     return b"".join([length_delimited(b"\x12", name) for name in encoded])

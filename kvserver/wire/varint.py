@@ -15,7 +15,7 @@ VARINT_BYTES_MAX: Final = 10
 _LAST: Final = [bytes((n,)) for n in range(0x80)]
 _MORE: Final = [bytes((n | 0x80,)) for n in range(0x80)]
 SHORT_VARINTS: Final = _LAST + [low + high for high in _LAST[1:] for low in _MORE]
-"""The encoded numbers below 2^14. Nearly all lengths are among them."""
+"""A table of the varint encodings of all numbers below 2^14."""
 
 
 def varint(number: int) -> bytes:

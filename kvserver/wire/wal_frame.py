@@ -1,4 +1,5 @@
-"""Frames and records: the bytes of one item of the log (spec/storage.md §2.1).
+"""Encodes the records of the write-ahead log (WAL), and the frames that contain them
+(spec/storage.md §2.1).
 
     frame  = length (8 bytes, little endian) · record · 0-7 zero bytes up to a multiple of 8
     length = size of the record in the low 56 bits; top byte 0x80 | padding when there is padding
@@ -84,8 +85,9 @@ def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -
 
 
 def intact_frame_end(image: bytes, start: int, crc: int) -> int | None:
-    """Return the end of the frame whose record begins at `start`, ignoring the frame's length
-    field. Return None unless the record is complete and continues the running `crc`."""
+    """Return the end offset of the WAL frame whose record begins at `image[start]`, without using
+    the frame's length field. Return None if the record is incomplete, or if its checksum doesn't
+    follow from the previous checksum `crc`."""
     found = _RECORD_HEAD.match(image, start)
     if found is None:
         return None

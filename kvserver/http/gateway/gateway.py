@@ -1,7 +1,7 @@
 """Translates JSON requests to handler calls, and replies to JSON (spec/wire-api.md §4.2, §4.3).
 
-A stream's HTTP status depends on its first message, so nothing is sent before that. Owner: the
-loop.
+A stream's HTTP status depends on its first message, so nothing is sent before that. Used only on
+the event loop.
 """
 
 from __future__ import annotations
@@ -113,8 +113,9 @@ def _request(binding: Binding, json: bytes) -> bytes:
 async def _requests(
     binding: Binding, request: HttpRequest, queue: WorkQueue
 ) -> AsyncIterator[bytes]:
-    """Yield each JSON request of a streamed body as protobuf bytes. An invalid first request raises
-    an error. A later invalid one only ends the iteration, as the response has begun."""
+    """Yield each JSON request in a streamed HTTP body, converted to protobuf bytes. If the first
+    request is invalid, raise an error. If a later request is invalid, just stop, because the HTTP
+    response has already begun."""
     splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
     is_first = True
     try:

@@ -29,8 +29,8 @@ _DECIMAL = re.compile(r"-?[0-9]{1,20}")
 
 
 VALUES_MAX = 32_768
-"""Maximum JSON values per request, more than any valid transaction has. Each takes about a
-microsecond, before the client is authenticated."""
+"""The maximum number of JSON values in a request. It limits the parsing time that an
+unauthenticated client can cause."""
 
 
 class BadJson(RequestError):

@@ -69,7 +69,7 @@ def _list(messages: Any) -> Iterator[str]:
 
 
 def _object(message: Message) -> str:
-    """Encode a message in one step. Hot path: runs for every key of a response."""
+    """Encode a protobuf message as JSON text. Must be fast: it runs for every returned key."""
     fields = [f'"{field.name}":{_value(field, value)}' for field, value in message.ListFields()]
     return "{" + ",".join(fields) + "}"
 
@@ -108,7 +108,7 @@ def _enum_writer(field: FieldDescriptor) -> Writer:
 
 @cache
 def _has_lists(field: FieldDescriptor) -> bool:
-    """Whether the field is or contains a list of messages, so that it is encoded in pieces."""
+    """Whether a protobuf field is a list of messages or contains such a list."""
     inner = field.message_type
     return inner is not None and (field.is_repeated or not _is_flat(inner))
 

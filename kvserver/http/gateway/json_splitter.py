@@ -16,7 +16,7 @@ _SPACE = b" \t\r\n"
 
 
 class JsonSplitter:
-    """Finds complete JSON objects, buffering at most `bytes_max` of an incomplete one."""
+    """Splits a byte stream into JSON objects, buffering at most `bytes_max` bytes."""
 
     __slots__ = ("_buffer", "_bytes_max", "_depth", "_in_string", "_scanned")
 

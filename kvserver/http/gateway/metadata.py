@@ -1,4 +1,4 @@
-"""HTTP headers as the metadata of a call (spec/wire-api.md §4.5)."""
+"""Converts the HTTP headers of a JSON gateway request to gRPC metadata (spec/wire-api.md §4.5)."""
 
 from __future__ import annotations
 

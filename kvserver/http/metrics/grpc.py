@@ -1,7 +1,7 @@
-"""gRPC counters in the shape that dashboards expect (spec/observability.md §2.5, §2.6).
+"""Exports the gRPC call counters under etcd's metric names (spec/observability.md §2.5, §2.6).
 
-Every method appears with zeros for every code from the start: dashboards depend on it.
-"""
+Every combination of RPC method and status code is exported even if its count is zero, because
+dashboards depend on that."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STREAM_TYPES = {
     "/v3electionpb.Election/Observe": "server_stream",
     "/grpc.health.v1.Health/Watch": "server_stream",
 }
-"""The server-streaming methods, which the transport can't distinguish from bidirectional ones."""
+"""The RPC methods that the metrics label as server-streaming rather than bidirectional."""
 
 
 FAILING_STREAMS = {

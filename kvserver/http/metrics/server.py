@@ -1,4 +1,5 @@
-"""etcd_server_*, etcd_cluster_*: raft, requests and health (spec/observability.md §2.1)."""
+"""The `etcd_server_*` and `etcd_cluster_*` metrics, about Raft, requests and this member's health
+(spec/observability.md §2.1)."""
 
 from __future__ import annotations
 
@@ -158,7 +159,8 @@ def register_promotions(registry: Registry, changes: MemberChanges) -> None:
 
 
 def register_unused(registry: Registry) -> None:
-    """Register zeros for the v2 API and the proxy. etcd exports them, so dashboards may ask."""
+    """Register etcd's metrics for the v2 API and the proxy, always with the value 0. They exist
+    only for dashboards that expect them."""
     registry.counter("etcd_debugging_store_expires_total", "Unused.", lambda: 0)
     registry.counter("etcd_debugging_store_watch_requests_total", "Unused.", lambda: 0)
     registry.gauge("etcd_debugging_store_watchers", "Unused.", lambda: 0)

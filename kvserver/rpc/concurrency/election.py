@@ -93,7 +93,8 @@ class ElectionService:
     async def _proclaim(
         self, call: AnyCall, leader: election_pb2.LeaderKey, value: bytes
     ) -> rpc_pb2.ResponseHeader:
-        """Set an election participant's value, even if it isn't leader (spec/concurrency.md E2)."""
+        """Store `value` in the key of the election participant that `leader` identifies. The
+        participant doesn't have to be the current leader (spec/concurrency.md E2)."""
         request = rpc_pb2.TxnRequest(
             compare=[created_at(leader.key, leader.rev)],
             success=[put(leader.key, value, leader.lease)],
@@ -123,7 +124,8 @@ class ElectionService:
     async def _leader_of(
         self, call: AnyCall, request: election_pb2.ProclaimRequest | election_pb2.ResignRequest
     ) -> election_pb2.LeaderKey:
-        """Return `request.leader` after renewing its lease, or granting one if it has none."""
+        """Return the leader key that `request` contains. First renew the key's lease, or grant a
+        new lease if the request names none."""
         if not request.HasField("leader"):
             raise errors.RequestError(MISSING_LEADER)
         leader = request.leader

@@ -1,9 +1,7 @@
-"""An in-process client for KV, Lease and Watch that acts on behalf of a caller.
+"""An in-process client through which the Lock and Election services call KV, Lease and Watch.
 
-Requests pass the same validation, quota and permission as the caller's own would, because they are
-given to the same handlers with the caller's metadata and peer. They are not counted as requests of
-clients.
-"""
+Its requests carry the identity of the original caller, so the usual validation, quota and
+permission checks apply. They are not counted as client requests in the metrics."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ Caller = AnyCall | AnyStream
 
 
 class LocalClient:
-    """An in-process KV and Lease client that acts with the identity of a gRPC call (`caller`)."""
+    """Calls the KV and Lease services in-process, on behalf of the user of a gRPC call."""
 
     def __init__(
         self, member: MemberLoop, kv: KVService, lease: LeaseService, access: Access

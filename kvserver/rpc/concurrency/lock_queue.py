@@ -25,7 +25,8 @@ from kvserver.rpc.retries import REPEATED_TEXTS
 from kvserver.transport import Method
 
 SESSION_TTL_SECONDS = 60
-"""The TTL of the lease granted to a Lock or Campaign call without one (spec/concurrency.md B4)."""
+"""The TTL of the lease that the server grants when a Lock or Campaign request names no lease
+(spec/concurrency.md B4)."""
 
 _Compare = rpc_pb2.Compare
 _Range = rpc_pb2.RangeRequest
@@ -84,7 +85,8 @@ def put(key: bytes, value: bytes, lease_id: int) -> rpc_pb2.RequestOp:
 
 
 def deletion(participant: Participant) -> rpc_pb2.TxnRequest:
-    """Build a transaction that deletes the participant's key, unless it was created again."""
+    """Build a transaction that deletes a lock participant's key if the key still has its original
+    create_revision."""
     request = rpc_pb2.DeleteRangeRequest(key=participant.key)
     return rpc_pb2.TxnRequest(
         compare=[created_at(participant.key, participant.revision)],
@@ -93,7 +95,7 @@ def deletion(participant: Participant) -> rpc_pb2.TxnRequest:
 
 
 class LockQueue:
-    """Manages the waiting queues of locks and elections. Owner: the event loop."""
+    """Manages the waiting queues of locks and elections. Used only on the event loop."""
 
     def __init__(self, client: LocalClient) -> None:
         self.client = client
@@ -130,7 +132,7 @@ class LockQueue:
     async def queued(
         self, call: AnyCall, participant: Participant, *, has_own_lease: bool
     ) -> AsyncIterator[None]:
-        """Delete the participant's key if the `async with` body fails or is cancelled."""
+        """Remove `participant` from the lock's queue if the block fails or is cancelled."""
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
@@ -143,8 +145,11 @@ class LockQueue:
     async def _leave_before_retry(
         self, call: AnyCall, participant: Participant, has_own_lease: bool
     ) -> None:
-        """Delete the participant's key before the client retries its call. If the deletion fails
-        and a retry might create a second key, raise an error that clients don't retry."""
+        """Delete a lock participant's key after its call has failed, so that the client can safely
+        retry.
+
+        If the deletion fails, a retry might create a second key. In that case, raise an error that
+        clients don't retry."""
         try:
             await self.client.clean_up(call, deletion(participant))
         except errors.RequestError as error:
@@ -157,8 +162,8 @@ class LockQueue:
     ) -> None:
         """Wait until `participant` is first in the queue of its lock (spec/concurrency.md B3).
 
-        `serializable` reads the queue locally, without ReadIndex. That is safe: this member has
-        applied the participant's key, so it knows all earlier keys."""
+        With `serializable`, the queue is read from this member's local state. That is safe because
+        this member already has the participant's key, and therefore all older keys."""
         while True:
             bound = participant.revision - 1
             request = _ranked(participant.prefix, _Range.DESCEND, max_create_revision=bound)
@@ -178,7 +183,7 @@ class LockQueue:
                 return
 
     def leave(self, call: AnyCall, participant: Participant) -> None:
-        """Delete the participant's key in the background, even if its call has been cancelled."""
+        """Remove `participant` from the lock's queue by deleting its key in the background."""
         task = asyncio.ensure_future(self._leave(call, participant))
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)

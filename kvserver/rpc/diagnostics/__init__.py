@@ -1,1 +1,1 @@
-"""Observes requests: their durations, the busiest keys, slow-request logs and traces."""
+"""Collects metrics, logs and traces about client requests, and finds the busiest keys."""

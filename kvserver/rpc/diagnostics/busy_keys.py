@@ -1,4 +1,4 @@
-"""Finds the most requested keys. Requests are counted only while a client waits for the result."""
+"""Finds the keys that clients request most often, by counting requests for a limited time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ REQUESTS: Final[dict[str, Any]] = {
 }
 KEYS_MAX: Final = 10_000
 KEYS_KEPT: Final = 1_000
-"""Number of busiest keys that are kept when there are too many different keys."""
+"""How many of the busiest keys are kept when the table of request counts grows too large."""
 KEY_BYTES_MAX: Final = 4096
 """Maximum length of a key whose requests are counted."""
 
@@ -34,13 +34,13 @@ class KeyUse(NamedTuple):
 
 
 class BusyKeys:
-    """Counts requests by key for a limited time. Owner: the event loop."""
+    """Counts requests by key for a limited time. Used only on the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._methods: list[Method] = []
         self._handlers: list[Any] = []
-        """The RPC methods' original handlers, saved while wrappers that count replace them."""
+        """The original RPC handlers, which are replaced while requests are being counted."""
         self._counts: list[Counter[KeyUse]] = []
         """Request counts by key: one counter for each `count` call in progress."""
 
@@ -49,7 +49,7 @@ class BusyKeys:
         self._methods = [method for method in methods if method.path in REQUESTS]
 
     def count(self, seconds: float, report: Callable[[Counter[KeyUse]], None]) -> None:
-        """Count requests for `seconds`, then call `report` with the result."""
+        """Count the requests for each key during `seconds`, then call `report` with the counts."""
         counts: Counter[KeyUse] = Counter()
         if not self._counts:
             self._handlers = [method.handler for method in self._methods]
@@ -82,7 +82,7 @@ class BusyKeys:
 
 
 def _uses(request: Any) -> Iterator[KeyUse]:
-    """Yield the keys that a request reads or writes; for a transaction, in its success branch."""
+    """Yield the keys that a request reads or writes. A transaction's failure branch is ignored."""
     is_txn = isinstance(request, rpc_pb2.TxnRequest)
     for item in _operations(request.success) if is_txn else (request,):
         end = b"" if isinstance(item, rpc_pb2.PutRequest) else item.range_end
@@ -91,7 +91,7 @@ def _uses(request: Any) -> Iterator[KeyUse]:
 
 
 def _operations(branch: Iterable[rpc_pb2.RequestOp]) -> Iterator[Any]:
-    """Yield the operations of a transaction's branch, including all of nested transactions."""
+    """Yield the operations in a branch of a transaction, including those in nested transactions."""
     for item in branch:
         kind = item.WhichOneof("request")
         if kind == "request_txn":

@@ -1,5 +1,5 @@
-"""Measures reads, for the metrics and for a log line about each slow one (spec/observability.md
-§2.1, §6). As in etcd, this includes the wait of linearizable reads."""
+"""Records the duration of read requests in metrics, and logs slow reads (spec/observability.md
+§2.1, §6). As in etcd, the duration includes the wait for ReadIndex."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Read = rpc_pb2.RangeRequest | rpc_pb2.TxnRequest
 
 
 class ReadTimes:
-    """Records the durations of reads, and logs slow ones. Owner: the loop."""
+    """Records the durations of reads, and logs slow ones. Used only on the event loop."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class ReadTimes:
         self._counters = counters
         self._warning_seconds = warning_seconds
         self.quick_seconds = min(QUICK_SECONDS, warning_seconds)
-        """A single-key read faster than this is only counted, in `RequestTimes.quick_reads`."""
+        """Single-key reads that are faster than this are counted, but their time isn't kept."""
         self._ranges = times.range_(True)
         self._range_requests = times.request("Range", True)
 
@@ -43,8 +43,7 @@ class ReadTimes:
         reply: bytes | list[bytes],
         kv_count: int = 0,
     ) -> None:
-        """Record the duration of a Range request, and log it if it was slow. `kv_count` is the
-        number of keys in the reply; it is needed only if `reply` is a list of parts."""
+        """Record the duration of a Range request, and log the request if it was slow."""
         now = self.now()
         self._ranges.observe(now - began)
         self._range_requests.observe(now - arrived)

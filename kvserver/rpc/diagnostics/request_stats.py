@@ -1,4 +1,4 @@
-"""Logs slow requests with counts and sizes, but without values (spec/observability.md §6)."""
+"""Logs slow requests, without the values that they contain (spec/observability.md §6)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ BUSY_KEYS: Final = "/keydeckpb.Clients/BusyKeys"
 
 
 class LogRateLimiter:
-    """Limits log lines per second, so that they don't add to an overload. Owner: the loop."""
+    """Limits the number of log lines per second, so that logging doesn't add to an overload."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -74,14 +74,14 @@ class LogRateLimiter:
         return False
 
     def take_dropped(self) -> dict[str, int]:
-        """Return a log field with the number of dropped lines, and reset that number."""
+        """Return a log field with the number of suppressed log lines, and reset that number."""
         dropped, self._dropped = self._dropped, 0
         return {"requests left out": dropped} if dropped else {}
 
 
 class RequestStats:
-    """Receives completed unary calls. Warns of those that took longer than
-    `--warning-unary-request-duration`, and logs the others at level debug."""
+    """Logs completed unary gRPC calls. A call that took longer than
+    `--warning-unary-request-duration` is logged as a warning, any other at debug level."""
 
     def __init__(
         self,
@@ -92,7 +92,8 @@ class RequestStats:
         *,
         logs_all: bool = False,
     ) -> None:
-        """`warning_seconds` of 0 disables the warnings. `recent` collects the slow calls."""
+        """Calls slower than `warning_seconds` are logged and added to `recent`. 0 disables the
+        warnings."""
         self._clock = clock
         self._log = log
         self._warning_seconds = warning_seconds

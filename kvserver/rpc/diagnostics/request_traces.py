@@ -81,7 +81,7 @@ TRACED: dict[str, tuple[str, type[Message], type[Message], Callable[[Any, Any], 
 
 
 class RequestTraces:
-    """Writes etcd's `trace[n]` log line for each slow key-value request. Owner: the event loop."""
+    """Writes etcd's `trace[n]` log line for each slow key-value request."""
 
     def __init__(self, clock: Clock, log: Logger) -> None:
         self._clock = clock

@@ -6,7 +6,7 @@ handler is wrapped. A client can request a trace with `traceparent`; of the othe
 `--distributed-tracing-sampling-rate` per million are traced. Spans contain sizes, codes and times,
 but no keys or values.
 
-Owner: the event loop; the library sends spans from its own thread.
+Used only on the event loop; the library sends spans from its own thread.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EXPORT_SECONDS_MAX = 2.0
 FLUSH_SECONDS_MAX = 0.5
 """Time limit for sending spans at shutdown, while a supervisor waits for the process."""
 SERVER_FAULTS = frozenset({2, 4, 12, 13, 14, 15})
-"""gRPC codes that mark a span as failed. Other codes are client errors."""
+"""The gRPC status codes that mark a tracing span as failed. Other errors are the client's fault."""
 
 
 class Tracing:
@@ -102,7 +102,7 @@ class Tracing:
         return traced
 
     def watch_created(self, stream: AnyStream, request: rpc_pb2.WatchCreateRequest) -> None:
-        """Create a span for a request to create a watch."""
+        """Record an OpenTelemetry span for a client's request to create a watch."""
         span = self._start("etcdserverpb.Watch/Watch create", stream.metadata)
         if span.is_recording():
             span.set_attributes(
@@ -135,7 +135,7 @@ class Tracing:
         span.end()
 
     def stop(self) -> None:
-        """Send the remaining spans if the collector accepts them quickly."""
+        """Send the remaining spans to the OpenTelemetry collector, with a short time limit."""
         thread = threading.Thread(target=self._provider.shutdown, name="tracing", daemon=True)
         thread.start()
         thread.join(FLUSH_SECONDS_MAX)

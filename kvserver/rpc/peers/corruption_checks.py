@@ -1,7 +1,7 @@
 """Finds members whose data differs from the cluster's (spec/maintenance.md §9).
 
 A CORRUPT alarm is raised for them. It is replicated and stops writes everywhere until an operator
-has replaced the member. Owner: the event loop.
+has replaced the member. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -28,20 +28,21 @@ from kvserver.storage.mvcc.hash_scan import KVHash
 
 
 class CorruptionChecks:
-    """Compares the hashes of members: at startup, and periodically on the leader."""
+    """Detects corrupt data by comparing the members' KV hashes, at startup and periodically."""
 
     def __init__(self, member: MemberLoop, peers: PeerHashes, log: Logger) -> None:
         self._member = member
         self._peers = peers
         self._log = log
         self._compaction_checked = 0
-        """The newest compaction whose hashes agreed on all members."""
+        """The revision of the latest compaction for which all members reported the same KV hash."""
         self._tasks: list[asyncio.Task[None]] = []
 
     # -- scheduling
 
     def start(self, period_seconds: float, compaction_period_seconds: float) -> None:
-        """Start the periodic checks. An interval of 0 disables its check."""
+        """Start the periodic comparisons of the members' KV hashes and compaction hashes. A period
+        of 0 disables that comparison."""
         for seconds, check in (
             (period_seconds, self.check_members),
             (compaction_period_seconds, self.check_compactions),
@@ -96,7 +97,7 @@ class CorruptionChecks:
     # -- while this member leads
 
     async def check_members(self) -> None:
-        """Compare all members' KV hashes at one revision; a mismatch raises a CORRUPT alarm."""
+        """Compare all members' KV hashes, and activate the CORRUPT alarm if they differ."""
         member = self._member
         first = await local_store_hash(self._member, 0)
         hashes = await self._peers.ask_all(member.membership.members(), first.revision)

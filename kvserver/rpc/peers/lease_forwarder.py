@@ -1,5 +1,5 @@
 """Forwards lease renewals and TTL requests to the leader's peer port (spec/peer.md §5,
-spec/lease.md K6, T1). Owner: the loop."""
+spec/lease.md K6, T1). Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -85,9 +85,10 @@ class LeaseForwarder:
                 attempt.cancel()
 
     def _targets(self, path: str) -> list[int]:
-        """Return the IDs of the members to forward a lease request to: normally just the leader (0
-        if none). While this member's Raft processing is stalled, it may not know the current
-        leader, so renewals go to all other voters."""
+        """Return the IDs of the members to which a lease request is forwarded.
+
+        Normally that is only the leader, or 0 if there is none. While this member's Raft processing
+        is stalled, its idea of the leader may be outdated, so renewals go to all other voters."""
         member = self._member
         if path == RENEW and member.is_blocked(member.clock.monotonic()):
             voters = member.node.conf_state.voters

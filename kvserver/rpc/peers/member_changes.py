@@ -1,7 +1,7 @@
 """Membership changes on behalf of clients and of other members (spec/cluster.md §3).
 
 Changes run one at a time, because Raft drops a second pending change. Every change is checked
-before it is proposed, and again when it is applied. Owner: the loop.
+before it is proposed, and again when it is applied. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class MemberChanges:
         self._lock = asyncio.Lock()
         self.promote_successes = 0
         self.promote_failures: Counter[str] = Counter()
-        """Failed promotions by reason. Promotions are counted only on the leader."""
+        """The number of failed learner promotions, by reason. Only the leader counts them."""
 
     @property
     def _membership(self) -> Membership:
@@ -123,7 +123,8 @@ class MemberChanges:
             raise errors.LearnerNotReady
 
     async def _ask_leader_to_promote(self, number: int) -> bool:
-        """Ask the leader to promote a learner. False if it didn't respond or no longer leads."""
+        """Ask the leader to promote the learner with the member ID `number`. Return False if the
+        leader didn't respond or is no longer the leader."""
         leader = self._membership.get(self._member.leader)
         for url in leader.peer_urls if leader else ():
             try:
@@ -151,7 +152,7 @@ class MemberChanges:
     # -- helpers
 
     def _connected(self) -> set[int]:
-        """Return this member and the members that have been connected for a while."""
+        """Return the IDs of this member and of the peers that have been connected for a while."""
         members = self._membership.members()
         found = {member.id for member in members if self._network.is_stable(member.id)}
         return found | {self._member.member_id}

@@ -1,5 +1,5 @@
-"""Computes this member's HashKV and requests those of others (spec/maintenance.md C4).
-`http/peer_app.py` serves these requests. Owner: the loop."""
+"""Computes this member's KV hash, and requests the KV hashes of other members (spec/maintenance.md
+C4). Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from kvserver.storage.mvcc.hash_scan import KVHash
 
 
 async def local_store_hash(member: MemberLoop, revision: int) -> KVHash:
-    """The hash of this member's store at a revision; 0 is the current one. Raises `RequestError`,
-    also if the store has been replaced meanwhile."""
+    """Compute this member's KV hash at `revision` (0: the current revision). Raises `RequestError`
+    on failure, for example if a snapshot replaces the store during the computation."""
     generation = member.sliced_reads.store_generation
     job = HashJob(member.store, revision)
     while not job.step():

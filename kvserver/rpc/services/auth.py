@@ -1,9 +1,8 @@
-"""The Auth service (spec/auth.md §3, §4, §7).
+"""The Auth gRPC service: users, roles and logins (spec/auth.md §3, §4, §7).
 
-Changes go through the Raft log. This member hashes passwords before it proposes them, so no
-password reaches a table, or the log unless a member may run etcd 3.4 (member/entry_forms.py). Login
-passwords are checked here too; the log contains only the user of the new token.
-"""
+Changes go through the Raft log. The member that receives a password hashes or checks it before
+proposing the request. So the log contains no plain passwords, unless a member may run etcd 3.4
+(member/entry_forms.py)."""
 
 from __future__ import annotations
 
@@ -100,7 +99,8 @@ class AuthService:
         return handler
 
     def _read(self, kind: Kind, message: type[Message]) -> UnaryHandler:
-        """Build a read-only Auth RPC's handler, which uses ReadIndex (spec/raft-wire.md W3)."""
+        """Build the handler of a read-only Auth RPC. The handler does a linearizable read instead
+        of writing a Raft entry (spec/raft-wire.md W3)."""
 
         def handler(call: AnyCall, body: bytes) -> bytes | None:
             request = parse(message, body)
@@ -169,7 +169,7 @@ class AuthService:
         self._tasks.start(call, self._authenticate, request)
 
     async def _authenticate(self, request: rpc_pb2.AuthenticateRequest) -> bytes:
-        """Check the password and issue an auth token. Retries if users or roles change."""
+        """Check a password and issue an auth token. Retry if users or roles change meanwhile."""
         store = self._store
         while True:
             await self._member.reads.readable()

@@ -1,7 +1,8 @@
-"""The Changes service: who wrote a revision, and which revision was the newest at a time.
+"""The Changes gRPC service. It tells who wrote a revision, and which revision was current at a
+given time.
 
-It is a Keydeck extension. With authentication, only users with the root role may read authors.
-"""
+It is a Keydeck extension. If authentication is enabled, only users with the root role may ask who
+wrote a revision."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ REVISIONS_MAX = 10_000
 
 
 class ChangesService:
-    """The gRPC service that tells who wrote a revision and when. It reads files in a thread."""
+    """The gRPC service that tells who wrote a revision and when."""
 
     def __init__(
         self, authors: AuthorLog, interceptor: Interceptor, loop: asyncio.AbstractEventLoop

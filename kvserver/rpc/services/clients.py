@@ -1,8 +1,6 @@
-"""The Clients service: who is connected to this member, and who causes its load.
+"""The Clients gRPC service. It lists the clients of this member and the load that each causes.
 
-It is a Keydeck extension; with authentication it requires the root role. Connections always keep
-counters; there is no other cost per request.
-"""
+It is a Keydeck extension. If authentication is enabled, it requires the root role."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ COUNT_SECONDS_MAX: Final = 60
 
 
 class ClientsService:
-    """The gRPC service that lists and disconnects this member's clients. Owner: the event loop."""
+    """The gRPC service that lists and disconnects this member's clients."""
 
     def __init__(
         self,
@@ -115,7 +113,7 @@ class ClientsService:
         return b""
 
     def cancel_watch(self, call: AnyCall, body: bytes) -> bytes:
-        """Cancel another client's watch and notify that client, which usually won't recreate it."""
+        """Cancel a watch of another client, and send that client a cancellation response."""
         request = parse(clients_pb2.CancelWatchRequest, body)
         for stream, watches in self._watch_streams()[self._connection(request.address).table]:
             if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:

@@ -54,7 +54,7 @@ class ClusterService:
     # -- changes: answered once they are applied here
 
     def _change(self, message: type[Message], change: Work) -> UnaryHandler:
-        """Build a membership change's handler, which continues if the call is cancelled."""
+        """Build the RPC handler of a membership change. Cancelling doesn't stop the change."""
         return lambda call, body: self._tasks.start(
             call, change, parse(message, body), outlives_call=True
         )

@@ -1,8 +1,7 @@
-"""grpc.health.v1.Health on the client port (spec/wire-api.md §1.1).
+"""The standard gRPC health service, grpc.health.v1.Health (spec/wire-api.md §1.1).
 
-Only the service name "" is known. It is SERVING, except during a defragmentation if that is
-configured (`set_serving`).
-"""
+It knows only the empty service name. The status is SERVING, but can be configured to be NOT_SERVING
+during a defragmentation."""
 
 from __future__ import annotations
 
@@ -52,7 +51,7 @@ class HealthService:
         return self._answer()
 
     async def watch(self, stream: StreamingCall) -> None:
-        """Sends the status now and after each change, until the client disconnects."""
+        """Send the health status now and after each change, until the client disconnects."""
         async for body in stream:
             known = not _service_of(body)
             break

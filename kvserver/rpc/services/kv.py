@@ -186,8 +186,8 @@ class KVService:
         return reply
 
     def _read(self, call: AnyCall, answer: Callable[[], bytes | None]) -> bytes | None:
-        """Run `answer` as a linearizable read. The reads that one ReadIndex round confirms run one
-        at a time, with pauses, so that they don't block the event loop."""
+        """Wait until a linearizable read is allowed (ReadIndex), then call `answer` to build the
+        response. Waiting reads resume one at a time, so that they don't block the event loop."""
 
         def answer_in_turn() -> bytes | None:
             if not self._turns.count():
@@ -237,15 +237,16 @@ class KVService:
         return None
 
     def _permit_read(self, call: AnyCall | AnyStream, request: Any, is_new: bool = True) -> None:
-        """Check a read's permissions and prefix rules. Rate limits count it only if `is_new`."""
+        """Check a read request's permissions and the limits on its key prefixes. The request counts
+        against rate limits only if `is_new` is set."""
         if self._auth.is_enabled:
             self._access.permit(call, request)
         if self._rules is not None and self._rules.limits_reads and is_new:
             self._rules.check_read(request, self._access.identity(call).username)
 
     def _check_revision(self, revision: int) -> None:
-        """Raise `AuthOldRevision` if the auth revision is no longer `revision`, that is, if
-        permissions may have changed during a long read (spec/kv.md §4.7)."""
+        """Raise `AuthOldRevision` if the current auth revision differs from `revision`. This
+        detects permissions that changed during a long read (spec/kv.md §4.7)."""
         if self._auth.is_enabled and self._auth.revision != revision:
             raise errors.AuthOldRevision
 

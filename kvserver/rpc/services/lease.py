@@ -34,16 +34,17 @@ RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
 
 Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
-"""A permission check: (call, "read" or "write", the lease's keys). Raises `RequestError`. Without
-keys it only requires a known caller (spec/lease.md G1, K11, T4, L2)."""
+"""A function that checks whether a caller may "read" or "write" the keys of a lease, and raises
+`RequestError` if not. If there are no keys, any logged-in user passes (spec/lease.md G1, K11, T4,
+L2)."""
 
 
 class LeaderLeases(Protocol):
-    """How a follower forwards lease requests to the leader (spec/lease.md K6, T1).
+    """The interface through which a follower forwards lease requests to the leader (spec/lease.md
+    K6, T1).
 
-    Both methods raise `NoLeader` or `Timeout` if the leader is unreachable, and return None if this
-    member has become the leader.
-    """
+    Its methods raise `NoLeader` or `Timeout` if the leader is unreachable. They return None if this
+    member has become the leader."""
 
     async def renew(self, lease_id: int) -> int | None: ...
 
@@ -192,7 +193,8 @@ class LeaseService:
         )
 
     def _renew_at_once(self, stream: AnyStream, bodies: list[bytes]) -> list[bytes]:
-        """Answer keep-alives from `bodies` until one may wait or fail; return the rest."""
+        """Answer the encoded keep-alive requests in `bodies` in order. Stop at the first request
+        that might have to wait or might fail, and return the unanswered requests."""
         member = self._member
         now = member.clock.monotonic()
         if not self._may_renew_at_once(now):
@@ -225,7 +227,8 @@ class LeaseService:
             await self._wait_until_primary()
 
     async def renew_here(self, lease_id: int) -> int | None:
-        """Renew a lease as leader. Return its TTL, 0 if it is gone, or None if not the leader."""
+        """Renew a lease on this member, without forwarding. Return the lease's TTL, or 0 if the
+        lease doesn't exist. Return None if this member isn't the leader."""
         member = self._member
         lessor = member.lessor
         if self._may_lack_commit():  # another member may have seen the lease's end

@@ -96,7 +96,8 @@ class MaintenanceService:
             yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
 
     def defragment(self, call: AnyCall, body: bytes) -> None:
-        """Defragment the database while requests continue. Concurrent calls share one run."""
+        """Defragment the database without blocking other requests. A call that arrives during a
+        defragmentation waits for that one instead of starting another."""
         parse(rpc_pb2.DefragmentRequest, body)
         self._defragmenting.append(call)
         if len(self._defragmenting) == 1:
@@ -115,7 +116,8 @@ class MaintenanceService:
                 call.reply(b"")
 
     def move_leader(self, call: AnyCall, body: bytes) -> bytes | None:
-        """Transfer the leadership. Only the leader accepts this (spec/maintenance.md L1 to L4)."""
+        """Transfer the Raft leadership to another member. Fails if this member isn't the leader
+        (spec/maintenance.md L1 to L4)."""
         request = parse(rpc_pb2.MoveLeaderRequest, body)
         member = self._member
         if not member.is_leader:

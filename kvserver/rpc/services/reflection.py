@@ -23,7 +23,7 @@ _ALPHA_FILE = "kvserver/proto/reflection_v1alpha.proto"
 
 
 def _alpha_descriptor() -> bytes:
-    """Return the file descriptor of reflection.proto, renamed to the package of v1alpha."""
+    """Return the protobuf descriptor of version v1alpha of the gRPC reflection service."""
     proto = descriptor_pb2.FileDescriptorProto()
     reflection_pb2.DESCRIPTOR.CopyToProto(proto)
     proto.name = _ALPHA_FILE

@@ -1,11 +1,9 @@
-"""Maintenance.Snapshot: this member's state as a stream, in etcd's own format
+"""The Maintenance.Snapshot RPC, which streams a backup of this member in etcd's bbolt format
 (spec/maintenance.md §6, spec/bbolt.md §3.6).
 
-First the image is built into a temporary file (storage/bbolt/spool.py), which takes about a second
-for a million keys, with a pause for the event loop every half millisecond. Writes continue and
-aren't in the image. Then the file is streamed at the client's pace. The read transaction is over
-before the first byte leaves, so a slow client costs disk space and nothing else.
-"""
+The backup is first written to a temporary file, which takes about a second per million keys. Client
+writes continue meanwhile and aren't included. Then the file is sent, so a slow client doesn't keep
+a database transaction open."""
 
 from __future__ import annotations
 
@@ -91,7 +89,7 @@ class SnapshotService:
                 self._thread.submit(file.close)
 
     async def _build(self, builder: ImageBuilder, file: SpoolFile) -> None:
-        """Write the snapshot in bbolt format to `file`. A thread writes, a megabyte at a time."""
+        """Write a snapshot of the database to `file`, in bbolt format."""
         started = self._loop.time()
         writing = None
         is_complete = False

@@ -33,7 +33,7 @@ OnCreate = Callable[[AnyStream, rpc_pb2.WatchCreateRequest], None]
 """A callback for every request to create a watch, whether or not the request succeeds."""
 
 _CODE_NAMES: Final = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
-"""Names of gRPC status codes, as they appear in the `cancel_reason` of a refused watch."""
+"""Names of gRPC status codes, as they appear in the `cancel_reason` of a rejected watch."""
 
 
 class WatchMember(Protocol):
@@ -44,11 +44,11 @@ class WatchMember(Protocol):
     def loop(self) -> asyncio.AbstractEventLoop: ...
 
     def schedule_hub(self) -> None:
-        """Schedule the delivery of pending watch events, in steps, until none are left."""
+        """Start a background job that sends all pending watch events."""
 
 
 class WatchService:
-    """The handler of `etcdserverpb.Watch`. `random` gives numbers in [0, 1)."""
+    """The Watch gRPC service. `random` is a function that returns random numbers in [0, 1)."""
 
     def __init__(
         self,
@@ -116,7 +116,8 @@ class WatchService:
                 await stream.drain()
 
     def _refusals(self, stream: AnyStream) -> Callable[[bytes, bytes], str | None]:
-        """Return a function of (key, range_end): why the caller may not watch it, or None."""
+        """Return a permission check for the stream's user. The check takes (key, range_end) and
+        returns an error message, or None if the user may watch that range."""
         authorize = self._authorize
 
         def refusal(key: bytes, end: bytes) -> str | None:

@@ -150,8 +150,8 @@ class Settings:
         """The names of the options that were set on the command line."""
 
     def store(self, name: str, value: object, *, is_given: bool) -> None:
-        """Store a global option's value. `is_given` means that it came from the command line, which
-        overrides the environment. If an option is repeated, the last value counts."""
+        """Store the value of a global option. `is_given` means that the value came from the command
+        line; such a value overrides one from the environment."""
         if is_given:
             self.given.add(name)
         if is_given or not hasattr(self, name):
@@ -180,7 +180,7 @@ def _store_global(ctx: click.Context, option: click.Parameter, value: object) ->
 
 
 class WithGlobalOptions(click.Command):
-    """A command that also accepts global options: its `global_options`, or the root command's."""
+    """A command that accepts the program's global options in addition to its own."""
 
     global_options: Sequence[GlobalOption] = ()
 
@@ -220,7 +220,8 @@ class Group(WithGlobalOptions, click.Group):
     command_class: type[Command] = Command
     group_class = type
     additions: frozenset[str] = frozenset()
-    """The commands that etcd's tool lacks. An abbreviation prefers etcd's commands over these."""
+    """The commands that etcdctl or etcdutl doesn't have. If an abbreviation matches both one of
+    these and one of etcd's commands, etcd's command is chosen."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         options = _options(self, ctx)
@@ -316,7 +317,7 @@ def _takes_value(option: click.Option | None) -> bool:
 def _normalize(
     options: Mapping[str, click.Option], args: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """Return the arguments before and after `--`, with each option before it as name and value."""
+    """Split `args` at `--`. Rewrite the options before it into a form that Click can parse."""
     normalized: list[str] = []
     words = deque(args)
     while words and (word := words.popleft()) != "--":
@@ -343,8 +344,8 @@ def run(
     settings: Settings,
     hint: Callable[[str], str] = lambda message: "",
 ) -> int:
-    """Run a command and return its exit code. `hint` may suggest a next step after an error
-    message; it is shown only on a terminal."""
+    """Run a command and return its exit code. After an error, the function `hint` can provide
+    advice for the user, which is printed only on a terminal."""
     try:
         code = command.main(
             list(arguments),

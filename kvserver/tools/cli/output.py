@@ -29,7 +29,7 @@ class Output:
     format: str
     is_hex: bool = False
     is_interactive: bool = False
-    """Whether to align tables: no format was chosen and the output is a terminal."""
+    """Whether the output goes to a terminal and the user chose no output format."""
 
     def __post_init__(self) -> None:
         if self.format not in FORMATS:
@@ -46,12 +46,12 @@ class Output:
         table: Rows | None = None,
         terminal_table: Rows | None = None,
     ) -> None:
-        """Print a result in the selected output format. Raises CommandFailed if that isn't
-        provided.
+        """Print a result in the output format that the user selected.
 
-        `simple` and `fields` are the lines for those formats. `table` has the titles as its first
-        row; `terminal_table` replaces it on a terminal. The JSON format prints `data` and the
-        protobuf format prints `protobuf`; both default to `message`."""
+        `simple` and `fields` are the lines for the formats of those names. `table` has the column
+        titles as its first row; on a terminal, `terminal_table` is used instead. `message` is
+        printed in the JSON and protobuf formats, unless `data` or `protobuf` overrides it. Raises
+        CommandFailed if the argument for the selected format is missing."""
         rows = terminal_table or table
         if self.is_interactive and rows:
             write_lines(columns([title.upper() for title in rows[0]], rows[1:]))
@@ -73,7 +73,7 @@ class Output:
 
 
 def columns(titles: Sequence[str], rows: Rows) -> list[str]:
-    """Return the lines of an aligned table whose cells may contain untrusted text."""
+    """Format `rows` as the lines of an aligned table. The cells may contain untrusted text."""
     return aligned(titles, [[one_line(cell) for cell in row] for row in rows])
 
 

@@ -23,7 +23,7 @@ def escaped(text: str) -> str:
 
 
 def one_line(name: str | bytes) -> str:
-    """Format a name for a list. On a terminal, escape newlines so that it stays on one line."""
+    """Return `name` for printing. If the output is a terminal, newlines are escaped."""
     text = os.fsdecode(name)
     return escaped(text).replace("\n", "\\n") if sys.stdout.isatty() else text
 

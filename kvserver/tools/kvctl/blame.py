@@ -35,7 +35,7 @@ UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
-    """Return the authors of these revisions, from the records of all members that respond."""
+    """Ask all members who wrote each of these revisions. Return the authors by revision."""
     wanted = sorted(set(revisions))
     if not wanted:
         return {}

@@ -78,7 +78,8 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @contextmanager
 def requiring_clients_service() -> Iterator[None]:
-    """Report a clear error if a call in the block fails because there is no Clients service."""
+    """Give a clear error message if a call in the `with` block fails because the server lacks
+    Keydeck's Clients service."""
     try:
         yield
     except CallFailed as failure:

@@ -100,8 +100,9 @@ def hold(
     expired: str,
     work: Callable[[rpc_pb2.RangeResponse], None] | None = None,
 ) -> None:
-    """Acquire the lock or election `name`, then call `work` with the owner key. Without `work`,
-    print the key and wait for a signal. If the lease expires, raises CommandFailed(`expired`)."""
+    """Acquire the lock or win the election `name`, then call `work` with the key that represents
+    the ownership. If `work` is None, print that key and wait for a signal. If the lease expires,
+    raise CommandFailed with the message `expired`."""
     events = EventQueue()
     try:
         session = Session(connection.client, ttl)

@@ -205,7 +205,7 @@ class Connection:
         seconds: float | None = None,
         code: int = EXIT_FAILED,
     ) -> Any:
-        """Send one write on a streaming RPC, without retries, and return its single response."""
+        """Send one write request on a streaming RPC, without retries. Return the response."""
         return self._call(partial(self.client.write_once, select_method, request), seconds, code)
 
     def _call(self, call: Callable[[float], T], seconds: float | None, code: int) -> T:
@@ -223,8 +223,8 @@ class Connection:
         return self.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
 
     def revision(self, key: bytes, range_end: bytes = b"") -> int:
-        """Return the current revision by reading a key range, which the user must be allowed to
-        read."""
+        """Return the cluster's current revision. It is obtained by reading the given key range, so
+        the user needs read permission for that range."""
         request = rpc_pb2.RangeRequest(key=key, range_end=range_end, count_only=True)
         return int(self.read(lambda stubs: stubs.kv.Range, request).header.revision)
 
@@ -356,7 +356,7 @@ def _unverified(
 
 
 def member_endpoints(settings: CtlSettings) -> list[str]:
-    """The endpoints of the command line, or with `--cluster` those of all members."""
+    """Return the endpoints given on the command line, or with `--cluster` those of all members."""
     if not settings.cluster:
         return endpoint_texts(settings)
     connection = Connection(settings)
@@ -372,7 +372,8 @@ def member_endpoints(settings: CtlSettings) -> list[str]:
 
 
 def parse_id(text: str, error: str, *, is_signed: bool = False) -> int:
-    """Parse a hexadecimal ID. `error` is the error message, with `{}` for Go's parse error."""
+    """Parse a hexadecimal ID. If `text` is invalid, fail with the message `error`, in which `{}` is
+    replaced by the reason."""
     function = "ParseInt" if is_signed else "ParseUint"
     reason = ""
     if not re.fullmatch(r"[+-]?[0-9a-fA-F]+" if is_signed else r"[0-9a-fA-F]+", text):

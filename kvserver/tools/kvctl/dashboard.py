@@ -38,8 +38,9 @@ INTERVAL_SECONDS_MAX = 60
 
 
 def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
-    """Redraw the dashboard every `interval` seconds until interrupted; without a terminal, print it
-    once. `depth` is the number of levels in a key prefix."""
+    """Redraw the `kvctl top` dashboard every `interval` seconds until interrupted. If the output
+    isn't a terminal, print it once. Writes are grouped by the first `depth` path segments of their
+    keys."""
     connection = connect_to_all_members(settings)
     writes = WriteCounter(connection, max(depth, 1))
     threading.Thread(target=writes.run, daemon=True).start()

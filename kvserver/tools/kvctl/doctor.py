@@ -1,4 +1,4 @@
-"""`kvctl doctor`: what is wrong with a cluster, and what to do about it."""
+"""`kvctl doctor`, which diagnoses a cluster's problems and suggests fixes."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def examine(client: Client, seconds: float) -> Health:
 
 
 def check_prefixes(connection: Connection) -> Iterator[Finding]:
-    """Yield a finding if the cluster has very many keys and one prefix holds most of them."""
+    """Yield a warning if the cluster has very many keys and most of them share one prefix."""
     request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
     try:
         count = connection.read(lambda stubs: stubs.kv.Range, request).count

@@ -1,4 +1,4 @@
-"""`kvctl edit`."""
+"""`kvctl edit`, which lets the user change a key's value in a text editor."""
 
 from __future__ import annotations
 
@@ -79,8 +79,9 @@ def draft(value: bytes, kind: str) -> Iterator[str]:
 
 
 def edited(path: str, before: bytes, kind: str) -> bytes:
-    """Run the user's editor on `path` and return the new text. If it is invalid, the user can
-    correct it. Raises CommandFailed if nothing should be stored."""
+    """Open the file `path` in the user's editor and return the edited text. If the text has a
+    syntax error, the user can edit it again. Raises CommandFailed if there is no new value to
+    store."""
     editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
     while True:
         try:

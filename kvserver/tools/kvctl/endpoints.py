@@ -38,7 +38,7 @@ endpoint = CtlGroup("endpoint", params=[CLUSTER], help="Ask each endpoint for it
 def call_endpoints(
     settings: CtlSettings, select_method: MethodSelector, request: Any
 ) -> tuple[Connection, list[tuple[str, EndpointResult]]]:
-    """Send a request to all endpoints; return each result with the endpoint's original text."""
+    """Send a request to all endpoints. Return the connection and (endpoint, result) pairs."""
     texts = member_endpoints(settings)
     connection = Connection(settings, texts)
     return connection, list(zip(texts, connection.fan_out(select_method, request), strict=True))

@@ -66,7 +66,8 @@ class Folder:
         self.is_key = False
 
     def add(self, parts: list[bytes], depth: int) -> None:
-        """Add a key, given as its path segments. Only `depth` levels are kept; 0 keeps all."""
+        """Add a key to the tree; `parts` are the key's path segments. Segments beyond `depth` get
+        no node of their own. A `depth` of 0 means no limit."""
         folder = self
         for level, part in enumerate(parts):
             folder.count += 1

@@ -28,8 +28,8 @@ DELETE = kv_pb2.Event.DELETE
 def read_changes(
     connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool, start: int = 1
 ) -> tuple[list[kv_pb2.Event], int]:
-    """Return the uncompacted events of the keys, oldest first, and the last compaction's
-    revision."""
+    """Read the history of the keys that `arguments` select. Return the events, oldest first, and
+    the revision of the last compaction."""
     key, range_end = key_range(arguments, is_prefix=is_prefix)
     replay = Replay(
         connection.client,

@@ -397,7 +397,8 @@ def parse_comparison(line: str) -> rpc_pb2.Compare:
 
 
 def _operation(line: str) -> rpc_pb2.RequestOp:
-    """Parse a `put`, `get` or `del` line of a transaction, which has that command's options."""
+    """Parse one `put`, `get` or `del` line of a transaction. The line takes the same options as the
+    kvctl command of that name."""
     words = split_words(line)
     requests: dict[str, tuple[click.Command, str, Callable[..., Any]]] = {
         "put": (put, "request_put", put_request),
@@ -439,7 +440,7 @@ def txn_lines(response: rpc_pb2.TxnResponse, is_hex: bool) -> Iterator[str | byt
 
 
 def txn_data(response: rpc_pb2.TxnResponse) -> dict[str, object]:
-    """Return a transaction's JSON output, in which each response is nested under "Response"."""
+    """Convert a transaction's response to the data that etcdctl prints as JSON."""
     data: dict[str, object] = {"header": response.header}
     if response.succeeded:
         data["succeeded"] = True

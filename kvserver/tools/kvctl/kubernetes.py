@@ -1,4 +1,4 @@
-"""`kvctl kubernetes`: the objects that an apiserver stores in the cluster."""
+"""`kvctl kubernetes`, which shows the Kubernetes objects that are stored in the cluster."""
 
 from __future__ import annotations
 

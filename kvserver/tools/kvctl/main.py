@@ -138,7 +138,6 @@ for _commands in SECTIONS.values():
 
 
 def run_kvctl(arguments: Sequence[str]) -> int:
-    """Run one command and return its exit code."""
     settings = CtlSettings()
 
     def hint(message: str) -> str:

@@ -24,8 +24,8 @@ def all_keys(
 
 
 def write_guarded(connection: Connection, changes: Iterable[Change]) -> int:
-    """Write changes in batches until a key turns out to be modified; return how many were
-    written."""
+    """Write `changes` in several transactions. Stop if another client has modified one of the keys
+    since it was read. Return the number of changes that were written."""
     count = 0
     for batch in batched(changes):
         if not connection.txn(txn_of(batch)).succeeded:

@@ -42,8 +42,8 @@ def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
 
 
 def revision_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
-    """Return lower and upper bounds for the revision that was current at `moment`, from the records
-    of all members that respond. An unknown bound is 0."""
+    """Ask all members which revision was current at the time `moment`. Return a lower and an upper
+    bound for that revision; an unknown bound is 0."""
     request = changes_pb2.RevisionAtRequest(time=int(moment.timestamp()))
     results = connect_to_all_members(settings).fan_out(
         lambda stubs: stubs.changes.RevisionAt, request

@@ -1,4 +1,4 @@
-"""`kvctl top`: members, requests and the most written prefixes, live."""
+"""`kvctl top`, a live view of the members, their requests and the most written key prefixes."""
 
 from __future__ import annotations
 

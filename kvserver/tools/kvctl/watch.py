@@ -184,7 +184,7 @@ class EventPrinter:
 
 
 def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
-    """Run a program that inherits our output; return why it failed, or "" on success."""
+    """Run a program with kvctl's stdout and stderr. Return an error message, or "" on success."""
     try:
         code = subprocess.run(program, env=os.environ | environment, check=False).returncode
     except OSError as error:

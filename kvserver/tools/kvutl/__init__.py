@@ -1,2 +1,2 @@
-"""The command-line tool for files: every command of etcdutl, and what etcd-dump-db, etcd-dump-logs
-and bbolt do (spec/tools.md §3, §4). It never needs a server."""
+"""`kvutl`, the command-line tool that works on a member's data files without a server. It replaces
+etcdutl, etcd-dump-db, etcd-dump-logs and bbolt (spec/tools.md §3, §4)."""

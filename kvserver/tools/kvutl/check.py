@@ -80,8 +80,8 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
 
 
 def check_records(database: Database, *, prints_summary: bool = False) -> Iterator[str]:
-    """Yield the problems of the key table: revisions out of order, unreadable records, and versions
-    of a key that are not consecutive."""
+    """Check the database's `key` bucket, and yield a message for each problem. It finds misordered
+    revisions, unreadable records and gaps in a key's version numbers."""
     names = database.buckets()
     compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
     newest: dict[bytes, kv_pb2.KeyValue] = {}
@@ -118,7 +118,7 @@ def check_records(database: Database, *, prints_summary: bool = False) -> Iterat
 def _check_version(
     kv: kv_pb2.KeyValue, revision_key: bytes, before: kv_pb2.KeyValue | None, compacted: int
 ) -> Iterator[str]:
-    """Yield problems if the record `kv` doesn't follow `before`, its key's previous record."""
+    """Yield error messages if `kv` is inconsistent with `before`, its key's previous version."""
     main = main_of(revision_key)
     if is_tombstone(revision_key):
         return
@@ -143,13 +143,15 @@ def _leases(database: Database) -> set[int]:
 
 
 def _number(database: Database, bucket: str, key: bytes) -> int:
-    """Read a stored 64-bit integer or revision (without its sub-revision); 0 if it is missing."""
+    """Read the integer that is stored at `key` in `bucket`, or 0 if the key is missing. For a
+    stored revision, return the main revision."""
     value = database.get(bucket, key) if bucket in database.buckets() else None
     return int.from_bytes(value[:8]) if value else 0
 
 
 def check_log(database: Database, log: LogFiles) -> Iterator[str]:
-    """Yield problems if the Raft log doesn't continue the database or is another member's."""
+    """Yield error messages if the Raft log doesn't match the database's applied index or
+    members."""
     applied = _number(database, META, CONSISTENT_INDEX)
     if applied > log.last_index:
         yield f"The database has applied entry {applied}, but the log ends at {log.last_index}"

@@ -29,7 +29,7 @@ class TreeStats(NamedTuple):
 
 
 class Database(Protocol):
-    """Read-only access to buckets of key-value pairs. LMDB calls buckets named databases."""
+    """Read-only access to the buckets of a database file. Each bucket holds key-value pairs."""
 
     path: str
     format: str

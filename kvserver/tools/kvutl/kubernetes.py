@@ -1,4 +1,4 @@
-"""`kvutl kubernetes`: the objects in a data directory, a database file or a snapshot."""
+"""`kvutl kubernetes`, which shows the Kubernetes objects in a database file or snapshot."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ kubernetes = Group("kubernetes", help="Read the objects that Kubernetes has stor
 
 
 def versions(database: Database, revision: int = 0) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
-    """Yield (revision key, record) for every stored version of every key up to `revision`, newest
-    first. Revision 0 means the newest."""
+    """Yield every stored version of every key up to `revision` (0: no limit), newest first. Each
+    item is (the encoded revision under which the version is stored, its `KeyValue`)."""
     for revision_key, record in database.newest_first(KEY):
         if not revision or main_of(revision_key) <= revision:
             yield revision_key, kv_pb2.KeyValue.FromString(record)

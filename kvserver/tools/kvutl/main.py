@@ -49,7 +49,6 @@ for _command in (
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command and return its exit code."""
     return run_command(kvutl, "kvutl", arguments, UtlSettings())
 
 

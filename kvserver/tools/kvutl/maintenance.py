@@ -152,7 +152,7 @@ def hash_history(database: Database, revision: int) -> KVHash:
 
 
 class LiveRecordFilter:
-    """Selects the records that were the value of their key at a revision."""
+    """Selects the stored key versions that were current at a given revision."""
 
     def __init__(self, database: Database, revision: int) -> None:
         bound = bound_after(revision)

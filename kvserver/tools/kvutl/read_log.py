@@ -61,7 +61,7 @@ def _snapshots(fs: FileSystem, layout: DataDir, problems: list[str]) -> list[Sna
 
 
 class UnanchoredLogReader(LogReader):
-    """A log reader that can start at any index, even one without a snapshot record."""
+    """Reads the write-ahead log from any Raft index, not only from the index of a snapshot."""
 
     def __init__(self, at: tuple[int, int]) -> None:
         super().__init__(at)

@@ -25,7 +25,6 @@ from kvserver.tools.operator.reconciler import Settings
 
 STANDARD_ERROR = 2
 SECONDS_PER_DAY = 24 * 3600.0
-"""The length of a day, for the validity of certificates."""
 
 
 @click.command(help="Runs clusters of Keydeck or etcd members on Kubernetes.")

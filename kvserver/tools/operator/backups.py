@@ -64,8 +64,8 @@ exit 1
 
 
 def backup_pod(backup: Mapping[str, Any], cluster: Mapping[str, Any], tools_image: str) -> Manifest:
-    """Return the manifest of a pod that saves a snapshot, preferably from a healthy follower, and
-    verifies its digest and every page."""
+    """Return the manifest of a pod that saves a snapshot of the cluster and verifies it. The
+    snapshot is taken from a healthy follower if there is one."""
     name, spec = backup["metadata"]["name"], cluster["spec"]
     cluster_name, namespace = cluster["metadata"]["name"], cluster["metadata"]["namespace"]
     has_tls = spec.get("tls", {}).get("mode", "Enabled") == "Enabled"
@@ -193,8 +193,8 @@ class Backups:
             self._objects.delete(Pod, pod_name(name))
 
     def schedule(self, cluster: Mapping[str, Any], backup: BackupSchedule) -> None:
-        """Create the scheduled EtcdBackup that is due, and delete those beyond the retention limit.
-        A backup's name contains its due time, so it is created only once."""
+        """Create an EtcdBackup if the cluster's backup schedule says that one is due. Delete old
+        scheduled backups that exceed the retention limit."""
         meta = cluster["metadata"]
         due = last_due(backup.schedule, self._clock.wall())
         name = f"{meta['name']}-{due:%Y%m%d-%H%M}"

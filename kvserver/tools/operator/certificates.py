@@ -86,8 +86,8 @@ def _builder(
     now: float,
     ttl: float,
 ) -> x509.CertificateBuilder:
-    """Start a certificate with the subject and authority key identifiers, which strict clients such
-    as Python 3.13 require."""
+    """Return a builder for an X.509 certificate that is valid for `ttl` seconds. It includes the
+    key identifiers that strict clients such as Python 3.13 require."""
     own_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key)
     return (

@@ -93,8 +93,8 @@ class LeaderLease:
         return True
 
     def _is_expired(self, lease: Any) -> bool:
-        """Whether the lease hasn't been renewed for its whole duration. The time is measured from
-        when this operator first saw its version, because the clocks of machines differ."""
+        """Whether the Kubernetes Lease has gone unrenewed for its whole duration. The time counts
+        from when this operator saw the last renewal, because the holder's clock may differ."""
         now = self._clock.monotonic()
         version = lease.metadata.resourceVersion
         if version != self._seen_version:

@@ -18,7 +18,7 @@ CLUSTER = "keydeck.dev/cluster"
 JOINED = "keydeck.dev/joined"
 """The label that marks a volume whose member has joined the cluster at some time."""
 RETIRED = "keydeck.dev/retired"
-"""The label that marks a volume as unused after a recovery from a lost quorum."""
+"""The label for the volume of a member that was dropped in a recovery from a lost quorum."""
 VOTER = "keydeck.dev/voter"
 """The label that marks the pods of voting members. Only they receive client traffic."""
 REVISION = "keydeck.dev/revision"
@@ -26,7 +26,7 @@ REVISION = "keydeck.dev/revision"
 FORCED = "keydeck.dev/force-new-cluster"
 """Annotation of a pod that was started with `--force-new-cluster`."""
 LAST_IMAGE = "keydeck.dev/last-image"
-"""Annotation of a volume: the image that last wrote to it."""
+"""The volume annotation that names the container image which last wrote to the volume."""
 
 DATA = "/var/lib/etcd"
 CERTIFICATES = "/etc/etcd/tls"
@@ -55,7 +55,8 @@ def revision(spec: ClusterSpec) -> str:
 
 
 def volume(spec: ClusterSpec, name: str) -> Manifest:
-    """Return a member's volume claim, or a placeholder ConfigMap if the data lives in the pod."""
+    """Return the manifest of a member's PersistentVolumeClaim. If the cluster uses ephemeral
+    storage, return a ConfigMap that stands in for the claim."""
     if not spec.is_durable:
         return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": _meta(spec, name)}
     claim: Manifest = {
@@ -194,7 +195,7 @@ def backup_volume(place: BackupTarget) -> Manifest:
 
 
 def backup_environment(place: BackupTarget) -> list[Manifest]:
-    """Return the environment variables that `s3.py` reads."""
+    """Return the environment variables that tell a pod where the backups are in S3."""
     known = {f"S3_{name.upper()}": value for name, value in place.s3.items() if name != "secret"}
     variables: list[Manifest] = [{"name": "S3_BUCKET", "value": ""}] if not known else []
     variables += [{"name": name, "value": value} for name, value in known.items()]
@@ -313,8 +314,8 @@ def certificate_name(member: str) -> str:
 
 
 def member_hosts(spec: ClusterSpec, member: str) -> list[str]:
-    """Return the host names for a member's certificate. The member's names come first, because
-    peers resolve them."""
+    """Return the host names for a member's certificate. The member's own DNS names come first,
+    because peers look up the names in order to verify the member's address."""
     hosts = [spec.host(member), spec.client_host]
     full = [f"{host}.cluster.local" for host in hosts]
     short = [f"{spec.name}-client", f"{spec.name}-client.{spec.namespace}"]

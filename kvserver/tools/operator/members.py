@@ -21,7 +21,8 @@ CALL_SECONDS = 5.0
 LONG_CALL_SECONDS = 600.0
 FREED_POLL_SECONDS, FREED_POLLS_MAX = 0.25, 40
 FREEABLE_SHARE = 0.8
-"""Defragmenting fixes a full member if it uses less than this share of its quota."""
+"""If a member's live data is below this fraction of its quota, defragmenting can resolve a NOSPACE
+alarm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ class Report:
     health: Health
     cluster_id: int
     has_history: bool
-    """Whether a full cluster has old revisions that a compaction would remove."""
+    """Whether a cluster that is over its quota has old revisions that can be compacted."""
     has_auth: bool
 
     @property
@@ -49,13 +50,14 @@ class Report:
         return self.health.has_finding("database-full")
 
     def can_free_space(self, quota_bytes: int) -> bool:
-        """Whether compaction and defragmentation may make a full cluster writable again."""
+        """Whether compaction and defragmentation may shrink the database to below its quota."""
         used_bytes = max(status.db_in_use_bytes for status in self.statuses)
         return self.has_history or used_bytes < FREEABLE_SHARE * quota_bytes
 
 
 class Members:
-    """A client of the cluster's pods. Methods that change the cluster raise `CallFailed`."""
+    """The operator's client for the members of one cluster. Methods that change the cluster raise
+    `CallFailed` on failure."""
 
     def __init__(
         self,
@@ -65,8 +67,9 @@ class Members:
         root_password: str,
         known: Sequence[Member],
     ) -> None:
-        """Create a client for `endpoints`, given by member name. `tls` is the content of the client
-        certificate's Secret. `known` stands in for the member list until that has been read."""
+        """Create a client. `endpoints` maps member names to addresses. `tls` is the content of the
+        Secret with the client certificate. `known` is the last known member list, which is used
+        until the cluster reports the current one."""
         self._spec = spec
         self._endpoints = endpoints
         self._client = Client(
@@ -83,7 +86,7 @@ class Members:
         self._observer = Observer(self._client, known, self._locate)
         self._root_password = root_password
         self._voters: list[Endpoint] = []
-        """The voters that responded in the last observation."""
+        """The voting members that responded when the operator last queried the cluster."""
 
     def close(self) -> None:
         self._client.close()
@@ -159,7 +162,7 @@ class Members:
             self._write(lambda stubs: stubs.maintenance.Downgrade, request)
 
     def enable_auth(self) -> None:
-        """Create the user root with the Secret's password and role root; enable authentication."""
+        """Create the user root with the root role, and enable authentication."""
         user = rpc_pb2.AuthUserAddRequest(name="root", password=self._root_password)
         grant = rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root")
         calls: list[tuple[Any, Any]] = [
@@ -173,7 +176,8 @@ class Members:
                 self._write(select_method, request)
 
     def free_space(self, leader: str, quota_bytes: int) -> None:
-        """Compact, defragment the members one at a time (the leader last), and disarm the alarm."""
+        """Resolve a NOSPACE alarm: compact the history, defragment each member, and disarm the
+        alarm. The leader is defragmented last."""
         request = rpc_pb2.RangeRequest(key=b"\0", limit=1, count_only=True)
         latest = self._read(lambda stubs: stubs.kv.Range, request)
         compact = rpc_pb2.CompactionRequest(revision=latest.header.revision, physical=True)
@@ -198,7 +202,7 @@ class Members:
                 self._write(lambda stubs: stubs.maintenance.Alarm, disarm)
 
     def _wait_until_freed(self, quota_bytes: int) -> None:
-        """Wait until a compaction, which frees space in the background, has freed enough."""
+        """Wait until a running compaction has freed enough space in the members' databases."""
         for _ in range(FREED_POLLS_MAX):
             used = [
                 member.status.db_in_use_bytes for member in self.observe().members if member.status
@@ -232,7 +236,8 @@ def _ignoring(text: str) -> Iterator[None]:
 
 
 def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection[str]) -> Health:
-    """Diagnose the cluster, using pod readiness as evidence. `ready` names the ready pods."""
+    """Diagnose the cluster's health from the members' responses (`observation`) and from the names
+    of the pods that are `ready`."""
     members = tuple(
         replace(member, cause=Cause.NOT_READY)
         if member.cause is Cause.NO_RESPONSE
@@ -245,5 +250,6 @@ def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection
 
 
 def name_of(spec: ClusterSpec, member: Member) -> str:
-    """Return a member's pod name, from its peer URL: a member has no name until it has started."""
+    """Return the name of a member's pod. It is derived from the peer URL, because the member list
+    has no name for a member that hasn't started yet."""
     return spec.member_of(member.peer_urls[0] if member.peer_urls else "")

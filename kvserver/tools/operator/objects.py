@@ -41,7 +41,7 @@ NOT_FOUND, CONFLICT = 404, 409
 
 
 class Objects:
-    """Reads and changes the objects of one namespace."""
+    """Reads and changes the Kubernetes objects of one namespace."""
 
     def __init__(self, client: Client, namespace: str, clock: Clock) -> None:
         self._client = client
@@ -55,7 +55,8 @@ class Objects:
         return {str(pod.metadata.name): pod for pod in found if pod.metadata}
 
     def volumes(self, spec: ClusterSpec) -> dict[str, Any]:
-        """Return the volume claims, or their placeholder ConfigMaps, by member name."""
+        """Return the PersistentVolumeClaims by member name. With ephemeral storage, ConfigMaps
+        stand in for the claims."""
         kind: Any = PersistentVolumeClaim if spec.is_durable else ConfigMap
         found = self._client.list(kind, namespace=self._namespace, labels={CLUSTER: spec.name})
         return {str(volume.metadata.name): volume for volume in found if volume.metadata}
@@ -101,7 +102,6 @@ class Objects:
         self._client.apply(resource, force=True)
 
     def delete(self, kind: Any, name: str) -> None:
-        """Delete an object if it exists."""
         try:
             self._client.delete(kind, name, namespace=self._namespace)
         except ApiError as error:
@@ -116,7 +116,7 @@ class Objects:
         self._client.set(kind, name, namespace=self._namespace, labels=dict(labels))
 
     def note_image(self, spec: ClusterSpec, name: str) -> None:
-        """Annotate a member's volume with the image that writes to it from now on."""
+        """Annotate the volume of the member `name` with the member's current container image."""
         kind = PersistentVolumeClaim if spec.is_durable else ConfigMap
         annotations = {LAST_IMAGE: spec.image}
         self._client.set(kind, name, namespace=self._namespace, annotations=annotations)

@@ -1,8 +1,8 @@
-"""Decides the next step for a cluster. A pure function of one observation (spec/operator.md R2).
+"""Decides the operator's next action for a cluster, based only on the cluster's observed state
+(spec/operator.md R2).
 
-The rules are checked in order, and the first one that returns a step decides. So only one change is
-in progress at a time, and each rule can rely on the rules before it.
-"""
+The functions for the possible actions are tried in a fixed order, and the first step that one
+returns is taken. So only one change is in progress at a time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ START_SECONDS_MAX = 600.0
 
 
 def plan(state: ClusterState) -> Step:
-    """Return the next step, or a plain `Step` if the cluster matches its spec."""
+    """Return the operator's next action for the cluster. A plain `Step` means no action."""
     if state.is_paused:
         return Wait("Paused: the operator changes nothing until spec.paused is false")
     if state.replicas == 0:
@@ -75,8 +75,8 @@ def _stop(state: ClusterState) -> Step:
 
 
 def _recover(state: ClusterState) -> Step | None:
-    """Return the next step in rebuilding a cluster that has lost its quorum, from the member that
-    the user chose (spec/operator.md R7)."""
+    """Return the operator's next step in recovering from a lost quorum. The cluster is rebuilt from
+    the data of one member, which the user has chosen (spec/operator.md R7)."""
     name = state.recover_from
     if not name or name == state.recovered_from:
         return None
@@ -122,8 +122,9 @@ def _start_pods(state: ClusterState) -> Step | None:
 
 
 def _need_quorum(state: ClusterState) -> Step | None:
-    """If the cluster has no quorum, return a step that waits, or one that replaces an unready pod
-    with outdated settings (spec/operator.md R7)."""
+    """Return the operator's next step if the cluster has no quorum, otherwise None. The step
+    replaces a pod that is both unready and outdated; if there is no such pod, it waits
+    (spec/operator.md R7)."""
     if state.members is not None:
         return None
     for instance in state.instances:
@@ -220,7 +221,8 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
 
 
 def _replace_pods(state: ClusterState) -> Step | None:
-    """Return a step that replaces one outdated pod, the leader's last (spec/operator.md R8)."""
+    """Return a step that replaces one pod whose settings are outdated. The leader's pod is replaced
+    last (spec/operator.md R8)."""
     voters = [(member, state.instance(member.name)) for member in state.voters]
     outdated = [
         (member, instance)
@@ -280,8 +282,8 @@ RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
 
 
 def _may_start(state: ClusterState, instance: Instance) -> bool:
-    """Whether a member's pod may start: the member is in the cluster's member list or, if that list
-    is unavailable, has run before."""
+    """Whether the operator may start a member's pod. The member must be in the cluster's member
+    list. If that list is unavailable, the member must have run before."""
     if state.members is None:
         return instance.has_run
     return any(member.name == instance.name for member in state.members)

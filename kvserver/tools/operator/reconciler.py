@@ -1,4 +1,4 @@
-"""Brings one cluster a step closer to its spec: observe, `plan`, act, report."""
+"""Observes one EtcdCluster, moves it one step toward its spec, and updates its status."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class Reconciler:
         self._last_step = ""
         self._applied: list[manifests.Manifest] = []
         self._apply_again = 0.0
-        """The monotonic time at which even unchanged manifests are sent to Kubernetes again."""
+        """The monotonic time at which the operator next re-applies even unchanged manifests."""
 
     def close(self) -> None:
         if self._members is not None:
@@ -295,7 +295,7 @@ class Reconciler:
             self._objects.note_image(spec, name)
 
     def _follow_changes(self, spec: ClusterSpec, snapshot: Snapshot) -> None:
-        """Apply the changes that need no restart: voter labels, certificates and volume sizes."""
+        """Update pod labels, certificates and volume sizes, none of which needs a pod restart."""
         voters = {member.name for member in snapshot.state.voters if member.is_healthy}
         if snapshot.report is None:
             # Clients may work although the operator's requests fail, so label restarted voters.

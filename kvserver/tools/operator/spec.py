@@ -61,7 +61,7 @@ class ClusterSpec:
     """The members' command-line options, with sizes such as 4Gi converted to plain numbers."""
     has_tls: bool
     issuer: Mapping[str, str] | None
-    """The issuer of cert-manager; None if the operator issues the certificates."""
+    """The cert-manager issuer for the cluster; None if the operator issues the certificates."""
     root_secret: str
     """The name of the Secret with root's password; empty if authentication is disabled."""
     pod_template: Mapping[str, Any]
@@ -146,8 +146,8 @@ class ClusterSpec:
 
     @property
     def release(self) -> tuple[int, int] | None:
-        """The etcd release of the image, such as (3, 6). None for Keydeck's images, which have
-        separate versions and are compatible with every release."""
+        """Return the etcd version of the cluster's container image, such as (3, 6). Return None for
+        a Keydeck image, which is compatible with every etcd version."""
         found = _RELEASE.search(self.image)
         if found is None or "keydeck" in self.image:
             return None
@@ -168,7 +168,8 @@ def refused_release(current: str, target: tuple[int, int] | None) -> str:
 
 
 def downgrade_target(current: str, target: tuple[int, int] | None) -> str:
-    """Return the version for etcd's Downgrade call if `target` is a downgrade, else ""."""
+    """If going from version `current` to `target` is a downgrade, return the version to pass to
+    etcd's Downgrade RPC. Otherwise return ""."""
     minor = int(current.split(".")[1])
     is_older = target is not None and target[1] < minor
     return f"{target[0]}.{target[1]}.0" if is_older and target is not None else ""

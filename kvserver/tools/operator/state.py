@@ -1,4 +1,5 @@
-"""What the operator knows about a cluster when it decides: immutable values, no I/O.
+"""Immutable classes that describe the observed state of a cluster, from which the operator plans
+its next step.
 
 The cluster's own member list says who belongs to it; Kubernetes' objects say which pods and volumes
 there are, and what the user wants (spec/operator.md R2).
@@ -11,8 +12,6 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """The state of a member's pod."""
-
     revision: str
     """The hash of the template that the pod was created from."""
     is_ready: bool = True
@@ -29,15 +28,16 @@ class Instance:
     created: float
     """The creation time, in Unix seconds."""
     has_data: bool = True
-    """Whether the member's data still exists: neither its volume nor ephemeral storage is gone."""
+    """Whether the member's data still exists, on its volume or in its pod's ephemeral storage."""
     has_volume: bool = True
     """Whether the member has a volume that is not being deleted."""
     has_run: bool = True
     """Whether a pod has ever used the volume."""
     has_joined: bool = True
-    """Whether the member has ever joined the cluster. Once removed, its volume is deleted."""
+    """Whether the member has ever joined the cluster. If such a member is no longer in the member
+    list, the operator deletes its volume."""
     is_retired: bool = False
-    """Whether a recovery from a lost quorum dropped this member. Its data is kept for the user."""
+    """Whether this member was dropped in a recovery from a lost quorum. Its volume is kept."""
     pod: Pod | None = None
 
 
@@ -58,7 +58,8 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """One observation of a cluster. `members` is None unless a quorum has confirmed the list."""
+    """The state of a cluster as the operator observed it. `members` is None if the member list
+    couldn't be read from a quorum."""
 
     now: float
     replicas: int
@@ -74,14 +75,16 @@ class ClusterState:
     problem: str = ""
     """Why the member list couldn't be read, and what the user can do about it."""
     is_quorum_lost: bool = False
-    """Whether the quorum has provably been lost for some time. Failing to connect isn't proof."""
+    """Whether the cluster is known to have had no quorum for some time. It stays False if the
+    operator merely can't connect."""
     is_paused: bool = False
     is_durable: bool = True
     """Whether a member's data survives the deletion of its pod."""
     replace_after_seconds: float = 300.0
     """How long to wait before replacing a member that has lost its data (spec/operator.md R6)."""
     recover_from: str = ""
-    """The member from whose data the user wants to recover a lost quorum (spec/operator.md R7)."""
+    """The name of the member whose data the user has chosen for rebuilding the cluster after a lost
+    quorum (spec/operator.md R7)."""
     recovered_from: str = ""
     change_refused: str = ""
     """Why the operator refuses to roll out the spec, such as an upgrade that skips a version."""
@@ -91,7 +94,7 @@ class ClusterState:
     """Whether there is a NOSPACE alarm."""
     can_free_space: bool = False
     missing: str = ""
-    """A message about an object that the user must create first, such as a Secret."""
+    """A message that asks the user to create a missing Kubernetes object, such as a Secret."""
     wants_auth: bool = False
     """Whether authentication has to be enabled."""
     _by_name: dict[str, Instance] = field(default_factory=dict, compare=False, repr=False)

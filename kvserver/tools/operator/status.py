@@ -26,7 +26,7 @@ def timestamp(wall_seconds: float) -> str:
 
 
 def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
-    """Return when each unhealthy member became so, in Unix seconds, from the previous status."""
+    """Read from an EtcdCluster's `status` the Unix time at which each member became unhealthy."""
     return {
         member["name"]: seconds_of(member["unhealthySince"])
         for member in status.get("members", [])
@@ -60,7 +60,7 @@ def problem_text(health: Health) -> str:
 
 
 def is_quorum_lost(health: Health, status: Mapping[str, Any], now: float) -> bool:
-    """Whether the diagnosis has found a lost quorum for QUORUM_LOST_SECONDS without a break."""
+    """Whether the cluster has been without a quorum continuously for QUORUM_LOST_SECONDS."""
     return health.is_quorum_lost and any(
         (condition["type"], condition["reason"]) == ("Available", "QuorumLost")
         and now - seconds_of(condition["lastTransitionTime"]) >= QUORUM_LOST_SECONDS

@@ -72,7 +72,8 @@ class DeleteVolume(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteFormed(Step):
-    """An operator step that marks the cluster as bootstrapped, on the volume and in the status."""
+    """An operator step that records that the cluster has been bootstrapped. The fact is stored on
+    the first member's volume and in the EtcdCluster's status."""
 
     name: str
 
@@ -90,7 +91,8 @@ class NoteJoined(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteRecovered(Step):
-    """An operator step that ends a recovery from one member's data: other volumes become unused."""
+    """An operator step that completes the recovery from a lost quorum. It marks the volumes of the
+    dropped members as unused."""
 
     name: str
 

@@ -21,13 +21,14 @@ CONNECT_SECONDS_MAX = 10.0
 PROBE_INTERVAL_SECONDS = 1.0
 PROBE_SECONDS_MAX = 2.0
 UNWEIGHTED_SHARE = 0.01
-"""The share of connections for an endpoint of weight 0 if others have a weight (RFC 2782)."""
+"""The share of connections that an endpoint with SRV weight 0 gets if other endpoints have a
+positive weight (RFC 2782)."""
 
 
 @dataclass(eq=False, slots=True)
 class Remote:
-    """An endpoint of the gateway. The lowest priority is preferred; within a priority, connections
-    are distributed by weight."""
+    """A member endpoint to which the TCP gateway forwards connections. Endpoints with the lowest
+    `priority` value are preferred; among those, connections are distributed by `weight`."""
 
     host: str
     port: int
@@ -94,8 +95,8 @@ class Gateway:
             )
 
     async def _monitor(self) -> None:
-        """Close the connections to frozen endpoints, and reactivate endpoints that respond
-        again."""
+        """Probe the endpoints periodically. Close the connections to endpoints that don't respond,
+        and use failed endpoints again once they respond."""
         while len(self._remotes) > 1:
             await asyncio.sleep(PROBE_INTERVAL_SECONDS)
             errors = await asyncio.gather(*map(_probe, self._remotes))

@@ -149,8 +149,8 @@ class GrpcProxy:
             self._cache.clear()
 
     async def _member_list(self, call: UnaryCall, body: bytes) -> bytes:
-        """Serve `MemberList` with the proxies instead of the members, so that clients that sync
-        their endpoints keep using the proxies."""
+        """Answer `MemberList` with a list of the proxies instead of the cluster's members. This
+        keeps clients on the proxies when they update their endpoints from the member list."""
         if not self._advertised_url:
             return await self._forward(call, body, is_read=True)
         members = await self._registration.members() if self._registration else []
@@ -180,8 +180,7 @@ class GrpcProxy:
             call.cancel()
 
     async def _observe(self, stream: StreamingCall) -> None:
-        """Serve `Observe`. After a failover, the stream continues with the election's current
-        leader."""
+        """Forward an election's `Observe` stream, switching to another member if one fails."""
         request = election_pb2.LeaderRequest.FromString(await anext(stream, b""))
         self._namespace.prefix_name(request)
         body, metadata = request.SerializeToString(), metadata_of(stream.metadata)

@@ -40,7 +40,7 @@ Options = Mapping[str, Any]
 DRAIN_SECONDS = 1.0
 DIAL_SECONDS_MAX = 5.0
 KEEPALIVE_SECONDS = 10.0
-"""The default interval of pings to members. A failed ping ends calls to a frozen member."""
+"""The default interval at which the proxy pings members to detect unresponsive ones."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 UNSUPPORTED = ("experimental_leasing_prefix", "experimental_serializable_ordering")
 
@@ -192,7 +192,8 @@ def upstream_config(options: Options) -> ClientConfig:
 
 
 def _reject_common_name(certificate: bytes) -> None:
-    """Reject a certificate with a common name: members would treat all clients as that user."""
+    """Fail if the proxy's own client certificate has a common name. Members would treat every
+    client of the proxy as the user of that name."""
     subject = x509.load_pem_x509_certificate(certificate).subject
     for name in subject.get_attributes_for_oid(NameOID.COMMON_NAME):
         if name.value:

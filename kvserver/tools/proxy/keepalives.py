@@ -1,4 +1,4 @@
-"""Combines the renewals of a lease by many clients."""
+"""Lets the gRPC proxy combine many clients' keep-alives for the same lease into one request."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvserver.transport import StreamingCall
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 REUSE_SHARE = 0.1
-"""The fraction of a lease's TTL for which a renewal response is reused."""
+"""The proxy answers a lease's keep-alives from its cache for this fraction of the lease's TTL."""
 REUSE_SECONDS_MAX = 1.0
 ATTEMPT_SECONDS = 2.0
 """How long to wait for a member to renew a lease before trying the next member."""
@@ -24,7 +24,6 @@ class KeepAlives:
         self._replies: dict[tuple[int, Metadata], asyncio.Future[bytes]] = {}
 
     async def serve(self, stream: StreamingCall) -> None:
-        """Serve `LeaseKeepAlive`."""
         metadata = metadata_of(stream.metadata)
         async for body in stream:
             lease = rpc_pb2.LeaseKeepAliveRequest.FromString(body).ID

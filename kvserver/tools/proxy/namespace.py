@@ -28,7 +28,8 @@ class Namespace:
             message.range_end = self.prefix + message.range_end
 
     def prefix_key(self, request: Any) -> None:
-        """Prefix a request's key. Raises EmptyKey for an empty key, which the prefix would hide."""
+        """Add the proxy's prefix to a request's key. Raises EmptyKey if the key is empty, because
+        the member couldn't detect that once the prefix is added."""
         if not request.key:
             raise errors.EmptyKey
         request.key = self.prefix + request.key
@@ -102,4 +103,4 @@ RESPONSES: dict[type[Message], Callable[[Namespace, Any], None]] = {
     election_pb2.CampaignResponse: Namespace.strip_campaign,
     election_pb2.LeaderResponse: lambda ns, response: ns.strip_keys([response.kv]),
 }
-"""The function that rewrites the keys of each message type. Other types contain no keys."""
+"""Maps each response type to the function that strips the proxy's prefix from its keys."""

@@ -79,6 +79,6 @@ def overlap(key: bytes, end: bytes, other: bytes, other_end: bytes) -> bool:
 
 
 def _is_before(key: bytes, start: bytes, end: bytes) -> bool:
-    """Whether `key` sorts before the end of the range with etcd's key `start` and range_end
-    `end`."""
+    """Whether `key` is below the upper bound of the range [start, end). `end` follows etcd's
+    conventions for range_end."""
     return end == FROM_NUL or key < (end or start + b"\0")

@@ -1,4 +1,5 @@
-"""Registers a gRPC proxy in the cluster and finds the others, with etcd's keys and values."""
+"""Registers a gRPC proxy under a key in the cluster, and lists the registered proxies. The keys
+have the same format as those of etcd's proxy."""
 
 from __future__ import annotations
 

@@ -77,7 +77,8 @@ class Member:
         self.channel = _open_channel(endpoint, config)
         self.health = Health.SERVING
         self.failover_timeouts: set[asyncio.Timeout] = set()
-        """The timeouts of the running calls that can fail over to another member."""
+        """One asyncio timeout for each running call that may be retried elsewhere. Expiring it
+        moves the call to another member."""
 
     async def probe(self) -> Health:
         read = self.channel.unary_unary(RANGE)
@@ -109,7 +110,8 @@ class Upstream:
         self._config = config
         self._log = log
         self._known: dict[Endpoint, Member] = {}
-        """All members by endpoint, including former ones, whose calls may still be running."""
+        """The proxy's member connections by endpoint. Removed members stay, because calls to them
+        may still run."""
         self._members: list[Member] = []
         self._set_endpoints(config.endpoints)
 
@@ -126,7 +128,6 @@ class Upstream:
         is_repeatable: bool = False,
         attempt_seconds: float | None = None,
     ) -> bytes:
-        """Make a unary call with failover (see `call`) and return the response."""
 
         async def send(member: Member) -> bytes:
             try:
@@ -145,8 +146,9 @@ class Upstream:
         is_repeatable: bool,
         attempt_seconds: float | None = None,
     ) -> T:
-        """Run `attempt` with one member after the other, until one serves it. `attempt_seconds`
-        limits every attempt but the last. Raises RpcError with the status for the client."""
+        """Call the function `attempt` with one member after another until it succeeds. Every
+        attempt except the last has a time limit of `attempt_seconds`. On failure, raise the
+        RpcError to send to the client."""
         failures: dict[Member, RpcError] = {}
         while untried := [member for member in self._members if member not in failures]:
             member, may_have_effect = untried[0], False

@@ -1,10 +1,9 @@
-"""Combines identical watches of many clients into one watch on a member.
+"""Lets the gRPC proxy combine identical watches of many clients into one watch on a member.
 
-Watches are identical if they have the same range, options and credentials. Among identical watches,
-the live one is the one that has received all events so far. Every client first gets a separate
-watch, so that a member checks its permission. That watch joins the live one when it has caught up.
-A client that reads too slowly gets a separate watch again, so that it doesn't delay the others.
-"""
+Watches are identical if they have the same range, options and credentials. Every client first gets
+a separate watch, so that a member checks the client's permission. When that watch has caught up, it
+is merged into the identical watch that is up to date, called the live watch. A client that reads
+too slowly gets a separate watch again, so that it doesn't delay the others."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ NO_WATCH = -1
 PAUSE_SECONDS = 0.2
 PROGRESS_SECONDS_MAX = 5.0
 PERMANENT = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
-"""The errors after which the proxy doesn't resume a broken watch on a member."""
+"""The errors after which the proxy doesn't reopen a failed watch on a member."""
 NOT_RESUMED = "keydeck: the proxy can't resume a watch"
 WatchKey = tuple[bytes, Metadata]
 
@@ -73,7 +72,6 @@ class Watches:
         self.combined_events = 0
 
     async def serve(self, stream: StreamingCall) -> None:
-        """Serve `Watch`."""
         subscribers: dict[int, Subscriber] = {}
         free_ids = (n for n in itertools.count() if n not in subscribers)
         metadata = metadata_of(stream.metadata)
@@ -164,8 +162,8 @@ def _rejection_of(error: RpcError) -> rpc_pb2.WatchResponse:
 
 
 class SharedWatch:
-    """A watch on a member, shared by one or more subscribers. It is resumed if its stream
-    breaks."""
+    """A watch that the proxy has opened on a member, and whose events it forwards to one or more
+    clients. The proxy reopens the watch if the connection breaks."""
 
     def __init__(self, watches: Watches, key: WatchKey, start: int) -> None:
         self._watches = watches
@@ -307,8 +305,8 @@ class SharedWatch:
             subscriber.send(rpc_pb2.WatchResponse(header=response.header, events=new))
 
     def _join_live(self) -> None:
-        """Merge this watch into an identical, up-to-date watch. If there is none and this watch has
-        caught up, register it as the one that others merge into."""
+        """Move this watch's clients to an identical watch that is up to date. If there is no such
+        watch and this one is up to date, let later watches merge into this one."""
         if self.next_revision == self.header.revision + 1:
             self._watches.live.setdefault(self._key, self)
         live = self._watches.live.get(self._key, self)
@@ -344,9 +342,9 @@ class SharedWatch:
     def _cancel(self, response: rpc_pb2.WatchResponse) -> None:
         """End the clients' watches after the member has cancelled the shared watch.
 
-        After a compaction, clients that start at a later revision continue. If the member refused
-        to resume the watch, the clients' streams are broken, so that they reconnect with a new auth
-        token."""
+        If the cause is a compaction, clients that need only later revisions keep their watches. If
+        the member refused to reopen the watch, the clients' streams fail, so that the clients
+        reconnect with a new auth token."""
         if not self._created.done():
             self._created.set_exception(WatchRejected(response))
         for subscriber in list(self._subscribers):

@@ -1,11 +1,10 @@
-"""A timer wheel for the deadlines of all calls.
+"""A timer wheel that expires gRPC calls at their deadlines.
 
-Calls are in slots by their deadline; adding and removing one is a set operation. Only the next slot
-needs a timer, however many calls wait. A deadline fires at the end of its slot: never early, and at
-most one slot late. Owner: the event loop.
+Calls are grouped into time slots by deadline, and only the next slot needs a timer. A call expires
+at the end of its slot, so it is never early and at most one slot late.
 
-The wheel reads a clock, because uvloop updates its time only once per iteration.
-"""
+The wheel reads a clock, because uvloop updates its time only once per iteration. Used only on the
+event loop."""
 
 from __future__ import annotations
 
@@ -21,7 +20,8 @@ SLOTS_PER_SECOND: Final = 100
 TIMER_SECONDS: Final = 0.001
 """The resolution of uvloop's timers, which may fire this much too early."""
 WRITE_GRACE_SECONDS: Final = 1.0
-"""How long after its deadline the server fails a write RPC, so that the client times out first."""
+"""The server waits this long past the deadline of a write RPC before failing it, so that the
+client's own timeout fires first."""
 
 
 def expiry_seconds(method: Method, timeout_seconds: float) -> float:

@@ -55,7 +55,7 @@ def too_large(size: int, size_max: int) -> RpcError:
 
 
 def decompress(data: bytes, encoding: bytes, size_max: int) -> bytes:
-    """Decompress a message. At most `size_max` bytes are produced."""
+    """Decompress a gRPC message. The result may have at most `size_max` bytes."""
     window_bits = _WINDOW_BITS.get(encoding)
     if window_bits is None:
         raise RpcError(INTERNAL, "grpc: compressed flag set with identity or empty encoding")
@@ -91,7 +91,8 @@ class MessageReader:
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Return the messages that `data` completes. After an RpcError the reader is unusable."""
+        """Add received bytes, and return the gRPC messages that are now complete. Must not be
+        called again after it has raised RpcError."""
         buffer = self._buffer
         if buffer:
             buffer += data

@@ -83,5 +83,5 @@ class Method:
         self.on_handled: Callable[[float], None] | None = None
         """Optional callback for the duration of each unary call, in seconds."""
         self.write_timeout_text = ""
-        """Set for RPC methods that write: a call past its deadline fails with UNAVAILABLE and this
-        text. DEADLINE_EXCEEDED would make clients repeat the write."""
+        """The error message for a write RPC whose deadline has passed. It is sent with UNAVAILABLE,
+        because clients would repeat the write after DEADLINE_EXCEEDED."""

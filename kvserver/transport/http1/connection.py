@@ -2,7 +2,7 @@
 
 Pipelined requests are answered in order; parsing and reading pause while too many wait. Invariants:
 the sizes of head and body are limited while they are read; after a protocol error or an oversized
-request, the connection sends the response and closes. Owner: the loop.
+request, the connection sends the response and closes. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ WEBSOCKET = "kvserver.transport.http1.websocket"
 OPTIONS_MAX = 32
 """Maximum number of options that are read from a `Connection` header."""
 Queued = tuple[HttpRequest | HttpResponse, bool]
-"""A pipelined request (or the error response for it), and whether to keep the connection open."""
+"""A queued HTTP request or error response, and whether the connection stays open afterwards."""
 
 
 class Http1Connection(asyncio.Protocol):
@@ -89,7 +89,7 @@ class Http1Connection(asyncio.Protocol):
             self._input.feed(data)
 
     def _parse_bytes_max(self) -> int:
-        """Return how much input to parse in one step: the rest of a body, or a few requests."""
+        """Return the maximum number of input bytes to parse in the next step."""
         limits = self.context.limits
         if len(self._queue) >= limits.http_pipelined_max:
             return 0
@@ -116,8 +116,9 @@ class Http1Connection(asyncio.Protocol):
             self._refuse(431, "Request Header Fields Too Large")
 
     def _decline_upgrade(self, rest: bytes) -> None:
-        """Ignore the request's `Upgrade` header, as HTTP allows. The parser has skipped the body,
-        so the head is parsed again without that header."""
+        """Serve the current request as plain HTTP/1.1, ignoring its `Upgrade` header. The request
+        is parsed again without that header, because the parser skips the body of an upgrade
+        request."""
         self._wants_upgrade = False
         method = self._parser.get_method().decode("latin-1")
         if method == "CONNECT":
@@ -304,7 +305,7 @@ class Http1Connection(asyncio.Protocol):
     # Responses
 
     def _refuse(self, status: int, message: str) -> None:
-        """Respond to the current request with an error; later input isn't read."""
+        """Send an HTTP error response, and stop reading from the connection."""
         if not self._refused:
             self._refused = True
             self._put(text_response(status, message), keep_alive=False)
@@ -340,7 +341,7 @@ class Http1Connection(asyncio.Protocol):
         self._arm_idle()
 
     async def _answer(self, item: HttpRequest | HttpResponse, keep_alive: bool) -> bool:
-        """Respond to a queued request, or send a queued error. Return whether to keep alive."""
+        """Send the response for a queued item. Return whether the connection stays open."""
         if isinstance(item, HttpRequest):
             response = await self.context.respond(item)
             head_only = item.method == "HEAD"

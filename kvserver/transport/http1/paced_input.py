@@ -1,7 +1,7 @@
 """Passes the input of an HTTP/1.1 or WebSocket connection to its parser, a little at a time.
 
 Invariant: the socket is read only while no input is buffered, so the kernel's buffers slow down a
-fast client. Owner: the event loop."""
+fast client. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ class PacedInput:
         handle: Callable[[bytes], None],
         bytes_max: Callable[[], int],
     ) -> None:
-        """Pass at most `bytes_max()` bytes at a time to `handle`; 0 pauses until `resume`."""
+        """`handle` is called with the received input, at most `bytes_max()` bytes at a time. If
+        `bytes_max()` returns 0, the input waits until `resume` is called."""
         self._turns = turns
         self._transport = transport
         self._handle = handle
@@ -50,7 +51,7 @@ class PacedInput:
         return rest
 
     def push_back(self, data: bytes) -> None:
-        """Put back input that `handle` can't process yet."""
+        """Put `data` back into the input buffer, because the parser can't process it yet."""
         self._held = data + self.take_rest()
 
     def resume(self) -> None:

@@ -3,7 +3,8 @@ every line of the response is sent as a text message.
 
 The sans-I/O protocol object of `websockets` handles the frames. It must parse the handshake itself,
 so it gets the request head again. Invariants: unread input is limited by a window; nothing is sent
-while the socket is full; the handler is cancelled when the client disconnects. Owner: the loop.
+while the socket is full; the handler is cancelled when the client disconnects. Used only on the
+event loop.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from kvserver.transport.http1.paced_input import PacedInput
 from kvserver.transport.http_message import HttpRequest, HttpResponse, close_body
 
 PARSED_BYTES = 128
-"""Bytes parsed at once. A frame may have only six bytes but costs as much as a request."""
+"""How many bytes of WebSocket input are parsed in one step."""
 CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND = 20, 1.0
 """Rate limit for WebSocket frames without content, such as pings."""
 NORMAL, GOING_AWAY, POLICY_VIOLATION, TOO_BIG, INTERNAL = 1000, 1001, 1008, 1009, 1011
@@ -39,8 +40,8 @@ PASSED = ("host", "origin", "referer", "sec-fetch-site")
 
 
 def as_post(request: HttpRequest) -> HttpRequest:
-    """Convert a handshake to the POST request for the handler, without a body. A web page sends its
-    token as the second subprotocol or in a cookie (spec/wire-api.md §4.3)."""
+    """Convert a WebSocket handshake to an equivalent POST request without a body. The auth token is
+    taken from the second subprotocol or from a cookie (spec/wire-api.md §4.3)."""
     headers = {name: request.headers[name] for name in PASSED if name in request.headers}
     headers["content-type"] = "application/json"
     token = _token(request)
@@ -50,7 +51,8 @@ def as_post(request: HttpRequest) -> HttpRequest:
 
 
 def handshake_fields(request: HttpRequest) -> dict[str, str]:
-    """Return only the headers that `websockets` needs; it can't parse long ones, such as tokens."""
+    """Return the request headers that the `websockets` library needs for the handshake. The others
+    are left out because the library rejects long headers, such as auth tokens."""
     headers = request.headers
     fields = {
         name: headers[name][:HANDSHAKE_FIELD_BYTES_MAX]
@@ -182,7 +184,8 @@ class WebSocketConnection(asyncio.Protocol):
         self._body.feed(message)
 
     def _is_flooded(self) -> bool:
-        """Count a frame without content. Return whether there are too many."""
+        """Count a WebSocket frame without content, such as a ping. Return whether the client has
+        exceeded the rate limit for such frames."""
         frames = self._control_frames
         return frames.add() and frames.exceeded(self._context.loop.time(), 0, 0)
 
@@ -208,8 +211,8 @@ class WebSocketConnection(asyncio.Protocol):
         self._close(code, reason)
 
     async def _whole_request(self) -> HttpRequest:
-        """Build the POST request for the handler. Its body is all WebSocket messages, or just the
-        first for a unary RPC."""
+        """Build the POST request that represents this WebSocket. For a streaming RPC, the body
+        consists of all received messages; for a unary RPC, of the first message only."""
         post = as_post(self._request)
         if self._context.wants_body_stream("POST", post.path):
             return post._replace(chunks=self._body)

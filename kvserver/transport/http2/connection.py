@@ -1,14 +1,12 @@
 """An HTTP/2 connection (RFC 9113): its start, frame parsing and shutdown.
 
-`RequestReader` gets the frames of requests and runs their handlers at once; `ControlFrames` gets
-all others. `StreamTable` has the open streams, and `FrameWriter` sends. After a slice of input the
-rest waits until other connections have had their turn.
+`RequestReader` handles the frames of requests, and `ControlFrames` all other frames. `StreamTable`
+tracks the open streams, and `FrameWriter` sends the output.
 
-Invariants: frames are handled in order; a frame is handled only when it is whole; between the
-frames of a header block nothing else is accepted; while the socket has no room for our output, no
-input is parsed; while whole frames are held, the socket is not read. Every protocol error of the
-client is answered with RST_STREAM or GOAWAY, and never raises an exception. Owner: the loop.
-"""
+Frames are handled in order, a limited number at a time, so that other connections can run. No input
+is parsed while the socket is too full for output. The socket isn't read while complete frames are
+buffered. A client's protocol error is answered with RST_STREAM or GOAWAY and never raises an
+exception. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -141,7 +139,7 @@ class Http2Connection(asyncio.Protocol):
         self._resume_input()
 
     def _resume_input(self) -> None:
-        """Process buffered input; once none is left, read from the socket again."""
+        """Process the buffered input. When the buffer is empty, resume reading from the socket."""
         if self._is_parsing or self._awaits_turn:
             return
         writer = self.writer
@@ -229,7 +227,8 @@ class Http2Connection(asyncio.Protocol):
         self._close()
 
     def begin_drain(self) -> None:
-        """Start a graceful shutdown: send GOAWAY and a ping; refuse new streams after its ack."""
+        """Start a graceful shutdown by sending GOAWAY and a ping. New streams are refused once the
+        client has acknowledged the ping."""
         if self.table.is_draining or self.writer.closing:
             return
         self.table.is_draining = True
@@ -237,7 +236,6 @@ class Http2Connection(asyncio.Protocol):
         self.writer.emit(frames.ping(DRAIN_PAYLOAD))
 
     def abort(self) -> None:
-        """End the connection now; open calls are cancelled."""
         if not self.writer.closing:
             self.writer.emit(frames.goaway(self.table.last_stream_id, NO_ERROR))
             self._end_calls()

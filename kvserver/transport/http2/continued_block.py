@@ -1,9 +1,8 @@
-"""A header block that continues in CONTINUATION frames.
+"""Decodes an HTTP/2 header block that is split over CONTINUATION frames.
 
-Decoding a megabyte of Huffman code at once would block the event loop. So each fragment is decoded
-when it arrives, and the result is the same block with plain strings, which the decoder only
-has to copy. Owner: the connection.
-"""
+Decoding a megabyte of Huffman code at once would block the event loop. So the Huffman strings of
+each frame are decoded when the frame arrives. The result is an equivalent header block without
+Huffman coding."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sending half of an HTTP/2 connection: one write per loop turn, under flow control.
+"""Sends the frames of an HTTP/2 connection, observing flow control.
 
 Frames are collected and sent with one `transport.write`, or by a thread if they are large. DATA
 that exceeds the peer's windows or the socket's buffer waits in its stream's queue. The queues are
@@ -6,7 +6,7 @@ sent round robin, one frame per stream.
 
 Invariants: `send_window` is the connection's remaining window and is never exceeded; a stream is in
 `_sendable` exactly while it has queued output and an open window, so blocked streams cost nothing;
-no frame of a stream follows its trailers. Owner: the loop.
+no frame of a stream follows its trailers. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ class FrameWriter:
         self.write_paused = False
         """Whether the socket is full or a thread is writing to it."""
         self.output_seen = False
-        """Whether HEADERS or DATA were sent since the client's last ping; if so, it may ping
-        again."""
+        """Whether the server has sent HEADERS or DATA since the client's last ping. If so, the next
+        ping doesn't count as too frequent."""
         self._out: list[bytes | memoryview] = []
         self.pending_bytes = 0
         self.is_flush_due = False
@@ -135,7 +135,7 @@ class FrameWriter:
         return True
 
     def emit_messages(self, stream: Http2Stream, messages: bytes, count: int) -> bool:
-        """Send `count` gRPC messages in one DATA frame. Return False if they must be queued."""
+        """Try to send `count` gRPC messages in one DATA frame. Return whether they were sent."""
         size = len(messages)
         if (
             size > self.send_window
@@ -168,7 +168,8 @@ class FrameWriter:
             self.transport.write(data)
 
     def _send_in_thread(self) -> bool:
-        """Pass the output to a sending thread. Return False if the event loop has to send it."""
+        """Hand the pending output to a thread that writes it to the socket. Return False if that
+        isn't possible, so that the caller must write the output."""
         threads, transport = self._threads, self.transport
         if (
             threads is None
@@ -298,7 +299,8 @@ class FrameWriter:
         return True
 
     def change_header_table(self, size: int) -> None:
-        """Apply SETTINGS_HEADER_TABLE_SIZE. The next header block must acknowledge a lower size."""
+        """Handle the client's SETTINGS_HEADER_TABLE_SIZE. If the client lowered the HPACK table
+        size, the next response header block confirms the change."""
         if size < self._encoder_table_bytes:
             self._encoder_table_bytes = 0
             self._table_update_due = True

@@ -56,7 +56,7 @@ def header(kind: int, flags: int, stream_id: int, length: int) -> bytes:
 
 
 def uint31_at(data: bytes, at: int) -> int:
-    """Read a 31-bit big-endian integer (a stream ID or window increment) at offset `at`."""
+    """Read a 31-bit big-endian integer at offset `at`."""
     return (data[at] & 0x7F) << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 

@@ -1,4 +1,4 @@
-"""The common part of unary calls and streams: method, deadline, status, cancellation."""
+"""The base class of unary and streaming gRPC calls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class GrpcCall(Http2Stream):
     deadline: float | None = None
     """The deadline in monotonic time, if there is one."""
     on_cancel: Callable[[], object] | None = None
-    """Callback for a call that ends before its response: by reset, disconnect or deadline."""
+    """A callback that runs if a stream reset, a disconnect or the deadline ends the call early."""
     _slot: set[Expiring] | None = None
     _task: asyncio.Task[Any] | None = None
 
@@ -104,7 +104,7 @@ class GrpcCall(Http2Stream):
             self.fail(code, message)
 
     def _settle(self, code: int) -> None:
-        """Clean up an ended call: count its status `code`, cancel its deadline, drop references."""
+        """Count the ended call's status `code` in the metrics, and cancel its deadline timer."""
         self.done = True
         if self._slot is not None:
             self._slot.discard(self)

@@ -7,7 +7,7 @@ hold the resulting `RequestHead`:
 - by the tuple of a block's entry numbers and literals, valid for the whole connection;
 - by a block's bytes, valid until the dynamic table changes.
 
-`grpc-timeout` is left out of the tuple, because it differs in every call. Owner: the connection."""
+`grpc-timeout` is left out of the tuple, because it differs in every call."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _STATIC_LENGTH: Final = 61
 _STATIC: Final[list[Field]] = [(b"", b""), *HeaderTable.STATIC_TABLE]
 _FIRST_DYNAMIC: Final = _STATIC_LENGTH + 1
 EVICTED_MAX: Final = 64
-"""How many entries evicted from the HPACK table are kept before they are freed in one batch."""
+"""Entries that are evicted from the HPACK table are freed together when there are this many."""
 EVICTING_BYTES: Final = 256
 """After a header block larger than this, evicted HPACK table entries are freed at once."""
 _TIMEOUT: Final = b"grpc-timeout"
@@ -88,9 +88,10 @@ class HeaderDecoder:
         self._sizes: list[int] = []
         """The size of each table entry in `_entries`; a separate list is faster to scan."""
         self._first = _FIRST_DYNAMIC
-        """The permanent number of `_entries[0]`. Table entries are numbered in insertion order."""
+        """The sequence number of the oldest stored HPACK table entry. Entries are numbered as they
+        are added."""
         self._oldest = _FIRST_DYNAMIC
-        """The permanent number (in insertion order) of the oldest entry still in the table."""
+        """The sequence number of the oldest HPACK table entry that hasn't been evicted."""
         self._bytes = 0
         self._bytes_max = TABLE_BYTES
         self._blocks: dict[bytes, Decoded] = {}

@@ -15,7 +15,8 @@ _STATUS_INDEXES: Final = {200: 8, 204: 9, 206: 10, 304: 11, 400: 12, 404: 13, 50
 _STATUS_NAME_INDEX: Final = 8
 
 TABLE_SIZE_ZERO: Final = b"\x20"
-"""A dynamic table size update to 0, which must be sent after a peer lowers its maximum."""
+"""The HPACK instruction that sets the dynamic table's size to 0. It is sent after a client has
+lowered the maximum table size."""
 
 # Everything printable but "%"; `quote` leaves letters, digits and "_.-~" alone by itself.
 _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"

@@ -1,4 +1,4 @@
-"""A plain HTTP request that came over HTTP/2 (TLS listeners, spec/wire-api.md §3.4)."""
+"""Serves a plain HTTP request (not gRPC) on an HTTP/2 stream (spec/wire-api.md §3.4)."""
 
 from __future__ import annotations
 

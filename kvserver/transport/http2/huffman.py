@@ -16,7 +16,8 @@ from hpack.huffman_table import (
 )
 
 Step = tuple[int, bytes, bool]
-"""The result of decoding one byte: next decoder state, output, whether the string may end now."""
+"""The result of decoding one byte of Huffman code: (next decoder state, decoded bytes, whether the
+string may end after this byte)."""
 
 
 class HuffmanError(ValueError):
@@ -45,7 +46,8 @@ def decode(data: bytes) -> bytes:
 
 
 def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
-    """Decode part of a Huffman string. Return the text and the `state` for the next (first: 0)."""
+    """Decode one part of a Huffman-coded string. Return the decoded bytes and the `state` to pass
+    with the next part. For the first part, `state` is 0."""
     complete = True
     parts = []
     for byte in data:

@@ -27,7 +27,7 @@ class PingPolicy:
         self._strikes = 0
 
     def too_many(self, now: float, output_seen: bool, has_streams: bool) -> bool:
-        """Record a client's ping. Return whether it has pinged too often and must be dropped."""
+        """Record a ping from the client, and return whether the client pings too often."""
         last, self._last = self._last, now
         if output_seen:
             self._strikes = 0
@@ -42,7 +42,8 @@ class PingPolicy:
 
 
 class Keepalive:
-    """Pings a peer after `idle_seconds` of silence, and drops it `timeout_seconds` later."""
+    """Pings a client that has been silent for `idle_seconds`. Closes the connection if the client
+    doesn't respond within `timeout_seconds`."""
 
     __slots__ = ("_idle_seconds", "_last_read", "_loop", "_lost", "_ping", "_timeout", "_timer")
 

@@ -1,11 +1,8 @@
-"""Parses the headers of a request, once for each distinct list.
+"""Parses and validates the headers of an HTTP/2 request (RFC 9113 §8.2-§8.3).
 
-A `RequestHead` is immutable and shared by all calls that send the same fields. Everything that only
-depends on the headers is checked here: well-formedness (RFC 9113 §8.2-§8.3), method, content type,
-encoding. A head is one of four things: a gRPC call of a known method, a refusal (a complete
-response header block), a malformed request (RST_STREAM), or, where HTTP is served over HTTP/2, an
-HTTP request.
-"""
+The result is an immutable `RequestHead`, which all requests with the same headers share. It
+describes one of four cases: a call of a known gRPC method, a plain HTTP request, a request that
+gets an error response, or a malformed request whose stream is reset."""
 
 from __future__ import annotations
 
@@ -65,7 +62,7 @@ class RequestHead:
         self.encoding = encoding
         self.content_length = content_length
         self.counted_bytes = 0
-        """By how much these headers exceed `TransportLimits.uncounted_head_bytes`."""
+        """The part of the headers' size that counts against the connection's memory limit."""
         self._metadata: Mapping[str, MetadataValue] | None = None
         self.parsed_metadata: Any = None
         """The gRPC metadata as `rpc.Interceptor` parsed it, cached for calls with these headers."""
@@ -216,7 +213,7 @@ class HeadFactory:
         return RequestHead("grpc", fields, method, b"", encoding, content_length)
 
     def _unknown(self, path: str) -> str:
-        """The error for an unknown service or method, with the texts of spec/wire-api.md §1.1."""
+        """Return the error message for an unknown gRPC method (spec/wire-api.md §1.1)."""
         service, _, name = path.rpartition("/")
         if not path.startswith("/") or not service:
             return f'malformed method name: "{path}"'

@@ -1,7 +1,7 @@
 """Reads the frames of requests (HEADERS, CONTINUATION, DATA), and opens their streams.
 
 Invariants: every byte of DATA reduces the connection's window, which is restored when half of it is
-used; a request's head is checked before its handler runs. Owner: the event loop.
+used; a request's head is checked before its handler runs. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ class RequestReader:
         self._on_first_request = on_first_request
         self._window = table.limits.connection_window_bytes
         self._large_heads: dict[int, int] = {}
-        """The excess size of unusually large header lists, by stream ID. May have ended streams."""
+        """The bytes that unusually large request headers count against the connection's memory
+        limit, by stream ID. Entries of ended streams may remain for a while."""
         self._large_head_bytes = 0
 
     # Header blocks

@@ -15,14 +15,14 @@ class Http2Stream:
     # No __slots__: class attributes serve as initial values, so that the hot path creates a call
     # with four assignments instead of fifteen.
     ended = False
-    """Whether the peer has half-closed the stream."""
+    """Whether the client has finished sending on this stream (END_STREAM)."""
     done = False
     """Whether the response is complete. Further output of the handler is ignored."""
     cancelled = False
     headers_sent = False
     queued_bytes = 0
     unacknowledged_bytes = 0
-    """Request bytes that haven't been returned to the client by a WINDOW_UPDATE yet."""
+    """The number of received request bytes for which the server hasn't sent a WINDOW_UPDATE yet."""
     body_bytes = 0
     """Received DATA bytes, counted only if the request has a content-length."""
     queue: deque[bytes | memoryview] | None = None

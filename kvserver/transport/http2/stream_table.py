@@ -1,7 +1,7 @@
 """Tracks the open streams of one connection and their buffered input, and ends them.
 
 Invariants: `streams` contains exactly the streams on which a frame may still be sent; stream IDs
-only grow. Owner: the event loop.
+only grow. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ class StreamTable:
         self.handlers = HandlerTurns(context.loop, context.turns)
         self.streams: dict[int, Http2Stream] = {}
         self.half_open: OrderedDict[int, None] = OrderedDict()
-        """Streams that the server ended before the client did. Their frames are ignored."""
+        """The streams that the server has ended while the client may still send frames on them."""
         self.last_stream_id = 0
         self.is_draining = False
         self.is_accepting = True
         self.held_bytes = 0
-        """Request bytes that wait until their message is complete or their handler reads them."""
+        """The total size of the buffered request data that handlers haven't read yet."""
         self.calls_ended = 0
         self._on_drained = on_drained
         self._limiter = ControlFrameLimiter(
@@ -55,8 +55,8 @@ class StreamTable:
         return stream_id > self.last_stream_id or not stream_id & 1
 
     def hold(self, stream: Http2Stream, growth: int, code: int) -> bool:
-        """Count `growth` more buffered request bytes. Over the connection's limit, reset the stream
-        with error `code` and return False."""
+        """Add `growth` to the connection's count of buffered request bytes. If the count exceeds
+        the limit, reset `stream` with the error `code` and return False."""
         self.held_bytes += growth
         if self.held_bytes <= self.limits.received_bytes_max:
             return True
@@ -111,7 +111,8 @@ class StreamTable:
             self._on_drained()
 
     def reject(self, stream_id: int, code: int, ended: bool) -> None:
-        """Send RST_STREAM. Unless the client has `ended` the stream, more frames may arrive."""
+        """Reset a stream by sending RST_STREAM with the error `code`. `ended` says whether the
+        client has finished sending on the stream."""
         self.writer.emit(frames.rst_stream(stream_id, code))
         if ended:
             return

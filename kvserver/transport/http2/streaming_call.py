@@ -1,9 +1,8 @@
-"""A server-streaming or bidirectional call, run by one task: the handler.
+"""A streaming gRPC call, whose handler runs as one asyncio task.
 
-The client may send one window more than the handler has read. Sending never blocks: output that
-exceeds the client's windows is queued. A handler limits the queue with `writable`, `on_writable` or
-`drain`.
-"""
+The client may be at most one flow-control window ahead of what the handler has read. Sending never
+blocks: output that the client can't accept yet is queued. The handler must keep that queue short,
+using `writable`, `on_writable` or `drain`."""
 
 from __future__ import annotations
 
@@ -20,7 +19,8 @@ from kvserver.transport.http2.grpc_call import GrpcCall
 MESSAGES_PER_TURN: Final = 32
 """How many messages a stream's handler may read before it pauses for other connections."""
 UNJOINED_BYTES_MIN: Final = 1024
-"""If a message's parts are smaller than this on average, they are joined before sending."""
+"""A response given as several byte strings is concatenated before sending if their average size is
+below this."""
 
 
 class StreamingCall(GrpcCall):
@@ -155,7 +155,6 @@ class StreamingCall(GrpcCall):
             self._full = True
 
     def send_many(self, bodies: list[bytes]) -> None:
-        """Send several messages, in one DATA frame if they fit."""
         if self.done:
             return
         if not self.headers_sent:

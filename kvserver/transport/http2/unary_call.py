@@ -1,4 +1,4 @@
-"""A unary call. The handler answers at once, later through `reply`, or as a task."""
+"""A unary gRPC call. Its handler returns the response, calls `reply` later, or runs as a task."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ class UnaryCall(GrpcCall):
     is_monitored = False
     """Whether the call has been found slow, so that it is reported when it ends (slow_calls.py)."""
     on_end: Callable[[int, Sequence[bytes]], None] | None = None
-    """Called once with the status code and, for OK, the response's parts (slow_calls.py)."""
+    """A callback that runs when the call ends. It gets the gRPC status code and, on success, the
+    encoded response (slow_calls.py)."""
     item_count = 0
     """Number of items, such as keys, in a response that is sent in parts. Used for logging."""
 
@@ -50,8 +51,8 @@ class UnaryCall(GrpcCall):
             self.reply(reply)
 
     def reply(self, body: bytes, more: Sequence[bytes] = ()) -> None:
-        """Answers with OK and `body`. The parts in `more` follow it, so that a large response
-        needn't be joined. Nothing happens if the call has already ended."""
+        """Send a successful response, which consists of `body` followed by the byte strings in
+        `more`. Does nothing if the call has already ended."""
         if self.done:
             return
         super()._settle(OK)
@@ -121,9 +122,11 @@ class UnaryCall(GrpcCall):
 
 
 def reply_or_join(call: object, parts: list[bytes], item_count: int = 0) -> bytes | None:
-    """Send a response that is encoded in several `parts`, without copying, and return None. For an
-    in-process call or a single part, return the joined bytes for the caller to send. The first and
-    last part must be whole protobuf fields, the others only repeated items."""
+    """Send the response that consists of the byte strings `parts`, and return None.
+
+    If the call is in-process or there is only one part, return the concatenated response instead;
+    the caller must send it. The first and last part must be whole protobuf fields. The other parts
+    may only contain items of a repeated field."""
     if len(parts) == 1 or not isinstance(call, UnaryCall):
         return b"".join(parts)
     call.item_count = item_count
