@@ -14,8 +14,8 @@ from kvserver.raft.types import EARLY_COMMIT, Message, MessageType, Role
 
 
 def min_sent(raft: Raft) -> int:
-    """Return the lowest commit index that this leader has sent to a follower. Followers to which
-    replication is paused are ignored."""
+    """Return the highest commit index that this leader has sent to all followers. Followers to
+    which replication is paused are ignored."""
     committed = raft.log.committed
     lacking = [
         progress.sent_commit
@@ -50,8 +50,8 @@ def send(raft: Raft, member: int) -> None:
 
 def early_commit_hint(raft: Raft, to: int) -> Message | None:
     """Return a message that tells follower `to` the last index that the leader has synced to disk.
-    The follower can then commit those entries once it has synced them too. Return None if that
-    would be unsafe (spec/raft.md §6.6)."""
+    The follower can then commit those entries once it has synced them too, so later reads wait for
+    them. Return None if the message would be unsafe or tell nothing new (spec/raft.md §6.6)."""
     log = raft.log
     index = log.persisted
     configuration = raft.configuration
@@ -86,7 +86,7 @@ def accept_early_commit_hint(raft: Raft) -> None:
 
 
 def observable_commit_index(raft: Raft) -> int:
-    """Return the highest log index that any member might have committed. It can exceed the leader's
-    commit index, because a follower can commit entries before the leader does
-    (`early_commit_hint`)."""
+    """On the leader, return the highest log index that any member might have committed. A follower
+    can commit entries before the leader does (`early_commit_hint`). On other members, return their
+    own commit index."""
     return max(raft.log.committed, raft.early_commit_index if raft.role is Role.LEADER else 0)

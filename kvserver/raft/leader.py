@@ -48,7 +48,8 @@ def _check_accepts_proposals(raft: Raft) -> None:
 
 
 def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
-    """Whether the configuration change in `entry` is valid, and no other one is in progress."""
+    """Whether the configuration change in `entry` may be appended. No other change may be in
+    progress, and the change must leave a joint configuration exactly if there is one."""
     if raft.pending_conf_index > raft.log.applied:
         return False
     leaves_joint = not codec.decode_conf_change(entry).as_v2().changes

@@ -238,7 +238,7 @@ class RawNode:
         return len(self._raft.tracker.progress) == 1
 
     def min_known_commit(self) -> int:
-        """Return the lowest commit index that this leader has sent to a follower. Followers to
+        """Return the highest commit index that this leader has sent to all followers. Followers to
         which replication is paused are ignored."""
         return commits.min_sent(self._raft)
 
@@ -257,16 +257,16 @@ class RawNode:
     def early_commit_hint(self, member: int) -> Message | None:
         """Return a message that tells follower `member` the last index that this leader has synced
         to disk. The follower can then commit those entries once it has synced them too. Return None
-        if that would be unsafe. The follower must have `Config.supports_early_commit` set."""
+        if that is unsafe or needless. The follower must have `Config.supports_early_commit` set."""
         if self._raft.role is not Role.LEADER:
             return None
         return commits.early_commit_hint(self._raft, member)
 
     @property
     def observable_commit_index(self) -> int:
-        """Return the highest log index that any member might have committed. It can exceed the
-        leader's commit index, because a follower can commit entries before the leader does
-        (`early_commit_hint`)."""
+        """On the leader, return the highest log index that any member might have committed. A
+        follower can commit entries before the leader does (`early_commit_hint`). On other members,
+        return their own commit index."""
         return commits.observable_commit_index(self._raft)
 
     # -- outputs

@@ -117,7 +117,8 @@ class Raft:
     # -- sending
 
     def send(self, message: Message) -> None:
-        """Queue a message from this member. Votes and acknowledgements wait for the disk write."""
+        """Queue a message from this member. Vote requests, votes and responses to appends wait for
+        the disk write."""
         if message.from_ == NO_ID:
             message = message._replace(from_=self.id)
         if message.type in _AFTER_PERSIST:

@@ -19,7 +19,7 @@ NO_ID: Final = 0
 """The ID that stands for no member."""
 
 CAMPAIGN_TRANSFER: Final = b"CampaignTransfer"
-"""Marks a vote request of a leader transfer, which is granted despite an active leader."""
+"""Marks a vote request of a leader transfer, which voters consider despite an active leader."""
 
 EARLY_COMMIT: Final = b"EarlyCommit"
 """Marks an empty append message, as its `context`, to say that the leader has synced its log up to

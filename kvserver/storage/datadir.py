@@ -236,8 +236,8 @@ def _check_format(fs: FileSystem, layout: DataDir) -> None:
 
 
 def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
-    """Raise `DataDirError` if the directory has a database or a WAL but no `keydeck.format` file,
-    which means that another program wrote the data."""
+    """Raise `DataDirError` if there is a database or a WAL. Called for a directory without a
+    `keydeck.format` file, whose data is therefore incomplete or from another program."""
     if not fs.exists(layout.database):
         if fs.is_dir(layout.wal) and any(n.endswith(".wal") for n in fs.listdir(layout.wal)):
             raise DataDirError(

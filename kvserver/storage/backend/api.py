@@ -41,7 +41,8 @@ class Defragmented(NamedTuple):
 
 
 class Job(Protocol):
-    """A slow database operation, such as a flush, that runs in the flush thread."""
+    """A slow database operation, such as a flush, that runs in the flush thread. It may only use
+    its own data, not the `Backend`."""
 
     def run(self, pause: Pause) -> None:
         """Run the database operation. Raises FatalError if the member can't continue."""

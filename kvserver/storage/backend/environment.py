@@ -183,7 +183,8 @@ def discard(path: str) -> None:
 
 
 def rename_over(new: str, old: str) -> None:
-    """Rename the LMDB file `new` over `old`, and do the same with their lock files."""
+    """Rename the open LMDB file `new` over `old`. The lock file is renamed too, because it lists
+    the readers of its own database."""
     os.rename(new, old)
     os.rename(new + LOCK, old + LOCK)
     sync_directory(os.path.dirname(old))

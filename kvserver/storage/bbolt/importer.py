@@ -53,7 +53,8 @@ PASSED_META = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
 
 class Bump(NamedTuple):
     """A request to raise the revision of a restored store by `revisions`, and to mark all earlier
-    revisions as compacted (R5). This makes clients discard data that is newer than the backup."""
+    revisions as compacted (R5). Clients that have seen data newer than the backup then get a
+    compaction error and read again."""
 
     revisions: int
 

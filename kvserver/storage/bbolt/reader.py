@@ -141,8 +141,7 @@ class Image:
         return page, flags, count, overflow + 1
 
     def check(self) -> None:
-        """Read the whole database. Raises ImageError if a page is invalid, or isn't used exactly
-        once (F15)."""
+        """Read the whole database. Raises ImageError if a page is invalid or used twice (F15)."""
         used = PageMap(self.meta.high_water)
         for bucket in self.buckets(used):
             bucket.check(used)

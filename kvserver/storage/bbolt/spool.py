@@ -37,7 +37,8 @@ class ClosableView(View, Protocol):
 
 
 class ImageBuilder:
-    """Builds a bbolt database from a view of the backend, in steps on the event loop."""
+    """Builds a bbolt database from a view of the backend, in steps on the event loop. The last step
+    closes the view."""
 
     def __init__(self, view: ClosableView) -> None:
         self.version = storage_version(view)

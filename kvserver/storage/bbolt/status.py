@@ -24,7 +24,7 @@ class Status:
     total_keys: int
     """The number of keys that exist at the snapshot's revision, as in etcd 3.6 and later."""
     total_bytes: int
-    """The size of the snapshot file without its trailing SHA-256."""
+    """The size of the database in the file, without unused space or a SHA-256 at its end."""
     version: str
     """The storage version; empty before etcd 3.6."""
 

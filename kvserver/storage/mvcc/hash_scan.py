@@ -30,7 +30,7 @@ Kept = Callable[[list[Pair]], list[Pair]]
 
 class KVHash(NamedTuple):
     """The result of HashKV. The hash covers the records after `compact_revision` up to `revision`,
-    and the older records that compaction keeps."""
+    and the older records that are still current at `revision`."""
 
     hash: int
     compact_revision: int

@@ -190,8 +190,8 @@ class Index:
         return key_history.generation(self._history_at_cursor()) if self._seek(key) else (0, 0)
 
     def find(self, key: bytes, bound: bytes) -> RevisionKey | None:
-        """Return the revision key of the last put of `key` before the revision key `bound`. Return
-        None if the key didn't exist then."""
+        """Return the revision key of the last put of `key` before `bound`, or None if the key
+        didn't exist then. `bound` must be a result of `bound_after`."""
         if self._seek(key):
             newest = self.live.revision()
             return newest if newest < bound else _find(self.live.history(), bound)

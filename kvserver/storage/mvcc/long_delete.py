@@ -18,7 +18,7 @@ from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
 from kvserver.wire.key_value import encode_tombstone
 
 LONG_KEYS = 500  # not Final: the simulator changes it
-"""A deletion of more keys than this is a `LongDelete`, which updates the index in steps."""
+"""Outside a Txn, a deletion of more keys than this updates the index in steps (`LongDelete`)."""
 STEP_KEYS = 100  # not Final: the simulator changes it
 """Keys removed from the index per step, which takes about half a millisecond."""
 

@@ -28,7 +28,8 @@ from kvserver.wire.responses import range_kvs_parts
 PAGE_KEYS: Final = 2000
 """The maximum number of keys that a Range reads from the key index at a time."""
 PAGE_KEYS_MIN: Final = 200
-"""The minimum number of keys that a Range reads from the key index at a time."""
+"""The minimum number of keys to examine at a time when searching the key index. At a past revision,
+many of them may not have existed."""
 FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
 """The approximate total size of the records that a Range reads from the backend at a time."""
@@ -156,7 +157,7 @@ def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
 
 def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     """Set `answer.count` to the number of keys in the query's range (R4). The keys are only scanned
-    if the query reads a very old revision."""
+    if the key index doesn't remember all changes since the query's revision."""
     index = store.index
     if query.reads_newest(store.revision):
         answer.count = index.count(query.key, query.end)

@@ -32,7 +32,7 @@ _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
 
 NESTED_OPS_FACTOR: Final = 16
 """Limits the total number of operations in a Txn and its nested Txns to this multiple of
-`--max-txn-ops`. Without the limit, one request could keep every member busy for seconds."""
+`--max-txn-ops`. etcd has no such limit, so one request can keep every member busy for seconds."""
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:

@@ -30,7 +30,7 @@ def open_starting_point(
     segment_bytes: int = WAL_SEGMENT_BYTES,
     log: Logger = NULL_LOGGER,
 ) -> StartingPoint:
-    """Open the WAL at the newest snapshot that it records as committed, or at its beginning if
+    """Open the WAL at the newest snapshot file that it records as committed, or at its beginning if
     there is none (spec/storage.md §1). Raises `WalError`.
 
     A snapshot file that the WAL doesn't record was left by a crash, and is skipped."""

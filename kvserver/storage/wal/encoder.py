@@ -94,7 +94,7 @@ class WalEncoder:
 
     @property
     def last_index(self) -> int:
-        """Return the index of the last raft entry that was encoded."""
+        """Return the index of the last encoded raft entry, or of a later snapshot."""
         return self._last_index
 
     def _cut(self) -> Cut:

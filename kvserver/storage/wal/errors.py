@@ -1,5 +1,4 @@
-"""The errors of the WAL. Each one stops the member, and its message tells the operator what to
-do."""
+"""The errors of the WAL. Unless startup recovers from one, it stops the member."""
 
 from __future__ import annotations
 

@@ -92,8 +92,8 @@ class SegmentReader:
 
     def _length_error(self, start: int) -> WalError:
         """Return the error for a record whose length field points past the end of the file. Usually
-        a crash cut the file short. If intact records follow, the length field is corrupt
-        instead."""
+        a crash cut the file short. But if the record is intact and more data follows it, the length
+        field is corrupt."""
         reason = "wal: max entry size limit exceeded"
         end = intact_frame_end(self._image, start, self.crc)
         following = self._image[end : end + FRAME_LENGTH_BYTES] if end is not None else b""

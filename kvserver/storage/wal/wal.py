@@ -179,7 +179,8 @@ class Wal:
 
     @property
     def last_index(self) -> int:
-        """Return the index of the last encoded raft entry. Event loop only."""
+        """Return the index of the last encoded raft entry, or of a later snapshot. Event loop
+        only."""
         return self._ready_encoder().last_index
 
     def _ready_encoder(self) -> WalEncoder:
