@@ -290,7 +290,9 @@ async def test_member_checks_the_storage_quota_before_the_credentials_of_a_reque
         assert code is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_error_of_a_cancelled_request_does_not_stop_the_member(tmp_path: Path) -> None:
+async def test_error_in_a_future_that_is_never_awaited_does_not_stop_the_member(
+    tmp_path: Path,
+) -> None:
     """asyncio reports the error of a future that is never awaited, as when a peer's connection
     closes while the peer is being removed."""
     async with running(tmp_path / "data") as member:

@@ -128,7 +128,7 @@ def test_rejected_auth_changes_leave_the_store_unchanged(name: str) -> None:
     assert tables.tables == before  # type: ignore[attr-defined]
 
 
-def test_root_user_and_role_can_be_deleted_only_while_auth_is_disabled(store: AuthStore) -> None:
+def test_root_user_and_role_can_be_deleted_while_auth_is_disabled(store: AuthStore) -> None:
     # §3 "Root protection"; case 14.
     store.add_role("root")
     store.disable()

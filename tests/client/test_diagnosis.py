@@ -151,7 +151,7 @@ def test_diagnosis_reports_the_expected_findings_and_advice_for_each_scenario(ca
         (unconfirmed(LEADERLESS, silent(2, Cause.NOT_READY), silent(3, Cause.NOT_READY)), False),
     ],
 )
-def test_lost_quorum_finding_says_when_the_reachable_members_may_only_be_cut_off(
+def test_lost_quorum_finding_says_when_the_cause_may_be_a_network_partition(
     observation: Observation, may_be_cut_off: bool
 ) -> None:
     finding = diagnose(observation).quorum_finding

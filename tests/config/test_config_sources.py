@@ -376,7 +376,9 @@ def from_file(tmp_path: Path, text: str, *arguments: str, env: Environment | Non
     return config
 
 
-def test_config_file_overrides_flags_and_environment_variables(tmp_path: Path) -> None:
+def test_flags_and_environment_variables_are_ignored_if_there_is_a_config_file(
+    tmp_path: Path,
+) -> None:
     """See spec/config.md case 13 and §1 rule 1."""
     config = from_file(
         tmp_path, "name: filed\nbogus-key: 3", "--data-dir=X", env={"ETCD_NAME": "from-env"}

@@ -157,7 +157,7 @@ class TestSnapshot:
         assert follower.is_paused
         assert follower.next == 11
 
-    def test_after_a_successful_snapshot_the_leader_probes_from_the_snapshot_index(self) -> None:
+    def test_successful_snapshot_makes_the_leader_probe_after_the_snapshot_index(self) -> None:
         """After a successful snapshot, probing starts with the next entry (spec/raft.md S12)."""
         follower = progress()
         follower.become_snapshot(10)
@@ -168,7 +168,7 @@ class TestSnapshot:
             True,
         )
 
-    def test_after_a_failed_snapshot_the_leader_probes_from_the_match_index(self) -> None:
+    def test_failed_snapshot_makes_the_leader_probe_after_the_match_index(self) -> None:
         follower = progress()
         follower.become_snapshot(10)
         follower.snapshot_reported(is_success=False)

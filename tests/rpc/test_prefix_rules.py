@@ -190,7 +190,7 @@ async def test_lease_revocation_counts_only_its_keys_toward_the_delete_limit(
 
 @pytest.mark.processes
 @pytest.mark.parametrize("more", [{}, {"schema": {}}])
-async def test_concurrent_puts_never_exceed_the_key_count_limit_of_a_prefix_rule(
+async def test_concurrent_puts_reach_exactly_the_key_count_limit_of_a_prefix_rule(
     tmp_path: Path, more: dict[str, Any]
 ) -> None:
     async with member_with_rule(tmp_path, max_keys=20, **more) as member:

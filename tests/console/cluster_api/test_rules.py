@@ -33,12 +33,12 @@ def with_schema(schema: dict[str, Any]) -> bytes:
         b"\xff",
     ],
 )
-def test_console_hides_a_value_validation_rule_that_is_invalid(value: bytes) -> None:
+def test_console_hides_an_invalid_prefix_rule(value: bytes) -> None:
     assert shown(value, b"{prefix: a/, max_keys: 0}") == ["at most 0 keys"]
 
 
 @pytest.mark.processes
-def test_console_shows_a_value_validation_rule_only_if_its_schema_compiles() -> None:
+def test_console_shows_a_prefix_rule_only_if_its_schema_compiles() -> None:
     assert shown(with_schema({"type": "object"})) == ["matches a JSON Schema"]
     assert shown(with_schema({"type": "nothing"})) == []
     assert shown(with_schema({"allOf": [{"$ref": "#"}, {"$ref": "#"}]})) == []
@@ -51,7 +51,7 @@ def test_schema_that_compiles_too_slowly_is_not_shown(monkeypatch: pytest.Monkey
     assert shown(with_schema({"properties": patterns})) == []
 
 
-def test_console_hides_value_validation_rules_when_checking_them_times_out(
+def test_console_hides_the_remaining_prefix_rules_when_checking_them_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rules, "CHECK_SECONDS_MAX", -1.0)

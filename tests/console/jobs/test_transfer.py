@@ -96,7 +96,7 @@ def test_import_plan_is_visible_only_to_its_creator(
     assert as_admin.get(address, {"plan": "x"}).status_code == 404
 
 
-def test_preview_of_a_large_rollback_to_a_revision_is_computed_by_a_job(
+def test_preview_of_a_large_rewind_to_a_revision_is_computed_by_a_job(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(views_rewind, "AT_ONCE_KEYS_MAX", 3)

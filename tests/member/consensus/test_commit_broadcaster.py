@@ -176,7 +176,9 @@ def test_commit_index_for_a_member_with_waiting_clients_is_not_delayed(leader: L
     assert leader.appends == []
 
 
-def test_follower_that_can_derive_the_commit_index_gets_no_commit_message(leader: Leader) -> None:
+def test_follower_that_can_derive_the_commit_index_is_sent_it_only_after_a_delay(
+    leader: Leader,
+) -> None:
     """A member that gets a hint derives the commit index itself (raft/commits.py). The index is
     only sent to it if there was no hint, or after a longer delay."""
     leader.commits.expect(SECOND, supports_early_commit=True)

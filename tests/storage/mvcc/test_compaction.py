@@ -175,7 +175,7 @@ def test_unfinished_compaction_is_repeated_after_a_restart(
     assert kv_store.store.compact_revision == 6
 
 
-def test_unflushed_compaction_has_no_effect_after_a_crash(kv_store: MemoryStore) -> None:
+def test_store_restored_after_a_crash_lacks_an_unflushed_compaction(kv_store: MemoryStore) -> None:
     """The log replays the compaction, like every other entry since the last flush."""
     flush(kv_store.backend)
     kv_store.store.compact(6)

@@ -71,7 +71,7 @@ def test_key_versions_and_create_revisions_continue_correctly_after_a_restart() 
     assert (b.create_revision, b.mod_revision, b.version) == (5, 7, 2)
 
 
-def test_tombstone_whose_puts_were_compacted_is_still_compacted_after_a_restart() -> None:
+def test_tombstone_without_its_puts_survives_a_restart_until_the_next_compaction() -> None:
     """A tombstone kept at the compact revision is removed by the next compaction, also after a
     restart (Z3)."""
     kv_store = MemoryStore()

@@ -59,7 +59,7 @@ def missing_from(
                 yield " ".join([*words, name])
 
 
-def test_every_command_and_flag_of_etcds_tools_has_a_keydeck_equivalent() -> None:
+def test_every_command_and_flag_of_etcds_tools_exists_except_two_migrate_flags() -> None:
     found = {*missing_from(["etcdctl"], kvctl), *missing_from(["etcdutl"], kvutl)}
     for name, command in proxies.commands.items():
         found |= set(missing_from(["etcd", name], command))

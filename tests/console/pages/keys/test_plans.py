@@ -226,7 +226,7 @@ def test_range_changed_since_the_preview_is_not_deleted(as_editor, store, prefix
     assert store.get(prefix + b"c") is None
 
 
-def test_rollback_and_range_deletion_require_typing_the_name_of_a_production_cluster(
+def test_rewind_and_range_deletion_require_typing_the_name_of_a_production_cluster(
     as_editor, store, prefix, cluster: Cluster
 ) -> None:
     cluster.environment = Cluster.Environment.PRODUCTION
@@ -308,7 +308,7 @@ def test_rewind_to_a_revision_restores_leases_only_on_request(as_editor, store, 
     assert store.get(prefix + b"a").lease == lease
 
 
-def test_rollback_skips_and_reports_a_batch_whose_keys_changed_concurrently(
+def test_rewind_skips_and_reports_a_batch_whose_keys_changed_concurrently(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(batches, "OPS_MAX", 2)
