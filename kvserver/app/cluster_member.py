@@ -205,7 +205,7 @@ class ClusterMember:
             refuse_v2_keys(self._membership)
 
     async def _warn_of_v2_keys(self) -> None:
-        """Log warnings if the cluster has keys written through etcd's v2 API. The member doesn't
+        """Log an error once the cluster has keys written through etcd's v2 API. The member doesn't
         stop, because a single v2 write could then take down a quorum."""
         while self._forms.cluster_version < NO_V2_API_SINCE and not self._config.drops_v2_keys:
             try:

@@ -158,8 +158,9 @@ class AuthStore:
         self._increment_revision()
 
     def authenticate(self, name: str, prefix: str, index: int) -> str:
-        """Issue an auth token for a user whose password is already verified. etcd's "simple" tokens
-        are built from the random `prefix` and the raft `index` (spec/auth.md §7.1)."""
+        """Issue an auth token for a user whose password is already verified. A "simple" token
+        consists of the random `prefix` and the raft index `index - 1`, or `index` in etcd 3.4
+        (spec/auth.md §7.1)."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)

@@ -23,7 +23,8 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.proto import lease_pb2
 
 RETRY_SECONDS: Final = REQUEST_TIMEOUT_BASE_SECONDS + 2 * ELECTION_SECONDS
-"""Time after which revoking an expired lease is proposed again (spec/lease.md E2)."""
+"""Time after which revoking an expired lease is proposed again (spec/lease.md E2). By then the
+first proposal has timed out."""
 SPREAD_LEASES_MIN: Final = 1000
 SPREAD_PER_SECOND: Final = 750
 """A new leader postpones lease expiries so that about this many fall into one second. The value is
@@ -219,7 +220,8 @@ class Lessor:
         return self._checkpoints.due(now, count_max)
 
     def promote(self, now: float, extend_seconds: float) -> None:
-        """Start expiring leases, as the new leader. Every TTL restarts, plus `extend_seconds`."""
+        """Start expiring leases, as the new leader. Each lease gets its checkpointed or else its
+        full TTL, plus `extend_seconds` (spec/lease.md P1, P2)."""
         self.is_primary = True
         begin = now + extend_seconds
         times = sorted(

@@ -88,7 +88,8 @@ class EntryForms:
             raise errors.TooManyLearners
 
     def _running(self) -> Version:
-        """Return the oldest etcd version that any member currently runs. The caller must first
+        """Return the oldest etcd version that any member currently runs. It can be newer than the
+        cluster version, which matters because etcd 3.7 fails on v2 requests. The caller must first
         refresh the reported versions in `servers`.
 
         An unreachable member is assumed to run the cluster version. If there is no cluster version

@@ -37,8 +37,8 @@ class FailpointDelay:
         return self.is_active
 
     def block(self) -> None:
-        """Trigger the failpoint now, and block the event loop if the failpoint sleeps. This is for
-        work that can't be postponed. Any non-blocking delay in progress is cancelled."""
+        """Trigger the failpoint for a step that can't be postponed: its sleep blocks the event
+        loop. If this step has already triggered the failpoint, only end its delay."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

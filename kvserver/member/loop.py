@@ -356,8 +356,8 @@ class MemberLoop:
         """Handle the first applied entry of a raft term. If this member is the leader, start the
         lease deadlines (spec/lease.md P1).
 
-        Repeated calls in the same term don't restart the deadlines, because that would extend
-        leases that are being revoked."""
+        A rejected conf change is an empty entry too, so this can be called again in the same term.
+        Restarting the deadlines then would extend leases that are being revoked."""
         term = self.apply_loop.applied_term
         if self.is_leader and self._started_term < term == self.node.term:
             self._started_term = term
@@ -393,9 +393,9 @@ class MemberLoop:
             ) from None
 
     def is_active_leader(self, now: float) -> bool:
-        """Whether this member is certain that it is still the leader. After its process was paused
-        for several ticks, the result is False until a quorum confirms the leadership (spec/lease.md
-        K7)."""
+        """Whether this leader can be sure that no other member has been elected. After its process
+        was paused for several ticks, the result is False until a quorum confirms the leadership
+        (spec/lease.md K7). The caller must check that this member is the leader."""
         return not self._has_stalled and now - self.proposals.now <= self._stall_seconds
 
     def is_blocked(self, now: float) -> bool:

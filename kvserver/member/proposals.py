@@ -98,7 +98,7 @@ class ProposalQueue:
         self.refusal: type[errors.RequestError] | None = None
         """The error with which new proposals are currently rejected, if any."""
         self.now = runtime.clock.monotonic()
-        """The time of the last raft tick, used as the start time of new proposals."""
+        """The monotonic time of the last raft tick or leadership check."""
         self.new: list[Proposal] = []
         """Proposals that haven't been passed to raft yet."""
         self.appended: dict[int, Proposal] = {}

@@ -95,8 +95,8 @@ class SlicedReads:
 
     @property
     def is_full(self) -> bool:
-        """Whether a new long read must wait for its turn, because too many long reads are running
-        or others are already waiting."""
+        """Whether a new long read must wait for `when_free`, because too many are running or others
+        are already waiting. The limit bounds the records that the garbage collector traverses."""
         has_queue = bool(self._waiting) and not self._is_admitting
         return has_queue or self._long_reads >= LONG_READS_MAX
 

@@ -24,7 +24,7 @@ MESSAGE, APPENDS = "message", "msgapp"
 KINDS = (MESSAGE, APPENDS)
 WARNING_SECONDS = 1.0
 REPEATED_WARNING_SECONDS = 30.0
-"""Minimum interval between repeated warnings that a peer is unreachable."""
+"""Minimum interval between two warnings that a peer is unreachable for the same reason."""
 
 
 class RaftHandler(Protocol):

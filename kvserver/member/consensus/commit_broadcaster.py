@@ -89,8 +89,8 @@ class CommitBroadcaster:
         return list(expecting)
 
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
-        """Record that the follower `member` has clients waiting for a commit. New commit indexes
-        are then sent to that follower without delay."""
+        """Record that the follower `member` has clients waiting for a commit. For the next
+        `COMMIT_EAGER_SECONDS`, new commit indexes are sent to that follower without delay."""
         self._eager_until[member] = self._loop.time() + COMMIT_EAGER_SECONDS
         if supports_early_commit:
             self._early_commit_members.add(member)

@@ -62,8 +62,8 @@ class RaftInbox:
         self._log = runtime.log
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Queue raft messages from other members. If the queue is full, messages are dropped; their
-        senders will retry."""
+        """Queue raft messages from other members. If the queue is full, they are dropped; raft
+        tolerates lost messages."""
         if self.is_stopped or len(self.received) >= PEER_STREAM_MESSAGES_MAX:
             return
         if failpoints.is_armed("raftDropHeartbeat") and _drops(messages):
@@ -140,7 +140,8 @@ class RaftMessageQueue:
 
     def _step_proposal(self, message: Message, now: float) -> None:
         """Pass a proposal from another member to raft. While there is no leader, or during a
-        leadership transfer, keep the proposal for the next leader (spec/raft.md §8).
+        leadership transfer, keep the proposal for the next leader (spec/raft.md §8). Raft hasn't
+        accepted it then, so it can't be applied twice.
 
         The leader drops entries that it can't decode: once committed, they would stop every member.
         """

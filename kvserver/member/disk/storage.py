@@ -44,8 +44,8 @@ DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
 
 def may_hold(log: MemoryStorage, last: int) -> bool:
-    """Whether the in-memory raft log, which ends at index `last`, is small enough that its
-    compaction can wait for a follower that is receiving a snapshot."""
+    """Whether the raft entries up to index `last`, which are due for compaction, are small enough
+    to be kept in memory for a follower that is receiving a snapshot."""
     if last < log.first_index:
         return True
     if last - log.first_index >= LOG_HELD_ENTRIES_MAX:
@@ -223,7 +223,7 @@ class MemberStorage:
         """Call `callback` once all changes applied so far have been flushed to disk.
 
         The flush starts a moment later, because the caller might be in the middle of applying a
-        raft entry. A half-applied entry must not be flushed."""
+        raft entry. Flushing its changes without its index would apply it again after a crash."""
         self._loop.call_soon(self._when_durable, callback)
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
@@ -331,7 +331,8 @@ class MemberStorage:
         return snapshot, self.backend.open_snapshot()
 
     def hold_log(self) -> None:
-        """Postpone raft log compaction while a snapshot is sent to a member (spec/peer.md §4.2)."""
+        """Postpone raft log compaction while a snapshot is sent to a member, unless the log grows
+        too large (spec/peer.md §4.2)."""
         self._log_holds += 1
 
     def release_log(self) -> None:
