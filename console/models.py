@@ -174,7 +174,7 @@ class Job(models.Model):
     """A background operation on a cluster, such as a defragmentation (jobs/worker.py).
 
     Jobs with the same `lane` can't run at the same time on one cluster. `steps` records the
-    progress for each member or stage."""
+    progress for each member or stage. Its IDs are hexadecimal text, because JSON may round them."""
 
     class State(models.TextChoices):
         RUNNING = "running", "running"

@@ -17,7 +17,8 @@ BYTES_MAX = 32 * 1024 * 1024
 
 
 class Scan:
-    """An iterable over the past events of a key range, oldest first. It can be used only once."""
+    """An iterable over the past events of a key range, oldest first. It can be used only once.
+    Afterwards, `covered` tells which revisions were read."""
 
     def __init__(
         self,

@@ -107,8 +107,7 @@ def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]
 
 
 def count_keys(reader: Reader, span: Span) -> int | None:
-    """Count the keys in the range `span`. Returns None if permission is denied or the call times
-    out."""
+    """Count the keys in the range `span`; None if that is denied or fails otherwise."""
     if span.is_empty:
         return 0
     try:

@@ -17,7 +17,7 @@ WRITE_SECONDS = 8.0
 
 
 class Writer(Reader):
-    """A `Reader` that can also write. A key is written only if its mod_revision is as expected."""
+    """A `Reader` that can also write. `put` and `delete` first check the key's mod_revision."""
 
     def put(
         self,

@@ -178,7 +178,8 @@ class Worker:
         raise NotImplementedError
 
     def check_allowed(self) -> None:
-        """Raise `Stopped` if the job was aborted or its account may no longer run it."""
+        """Raise `Stopped` if the job was aborted, its account has lost the required role, or it
+        writes and the connection has become read-only."""
         fresh = Job.objects.select_related("cluster", "account").get(pk=self.job.pk)
         if fresh.abort_asked:
             raise Stopped(self.aborted_text, Job.State.ABORTED)

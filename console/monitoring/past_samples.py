@@ -27,7 +27,8 @@ def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
 
 
 def sizes_in_use(cluster: Cluster) -> list[tuple[datetime, int]]:
-    """Return (time, used database bytes) at the start and end of the last FORECAST_DAYS days."""
+    """Return (time, used bytes of the largest database) for the first and the last health sample of
+    the past FORECAST_DAYS days."""
     since = int((now() - timedelta(days=FORECAST_DAYS)).timestamp())
     samples = Sample.objects.filter(cluster=cluster, is_up=True, second__gte=since)
     seconds = samples.order_by("second").values_list("second", flat=True)

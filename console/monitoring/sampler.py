@@ -101,8 +101,8 @@ class Sampler:
             raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
 
     def check_quorum(self, cluster: Cluster) -> None:
-        """Raise NoLeader if the cluster has no quorum. Polls again only if the last poll found
-        none."""
+        """Raise NoLeader if the last poll found the quorum lost and a new poll confirms that. A
+        healthy cluster isn't polled."""
         last = self.latest(cluster)
         if last is not None and last.health.is_quorum_lost:
             now = self.within(cluster, LEADER_SECONDS)

@@ -79,7 +79,8 @@ def revision_at_time(
 
 
 def _ended_by(cluster: Cluster, second: int) -> Sample | None:
-    """Return the newest health sample whose whole interval ended by the Unix time `second`."""
+    """Return the newest health sample whose whole interval ended by the Unix time `second`. A
+    sample's revision may have been reached only at the end of its interval."""
     found = None
     for grain in set(_samples(cluster).values_list("grain_seconds", flat=True).distinct()):
         ended = _samples(cluster).filter(grain_seconds=grain, second__lte=second - grain)

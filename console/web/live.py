@@ -1,8 +1,9 @@
 """The base class and the access checks for WebSockets that keep a page up to date.
 
 A denied socket is accepted and then closed with code 4401 (not signed in) or 4403 (not allowed).
-Refusing the handshake would look like a network error, and the browser would retry forever. Access
-is rechecked while the socket is open, so signing out or losing a role closes it."""
+Refusing the handshake would look like a network error, and the browser would retry forever. The
+Origin header must be trusted, as for CSRF. Access is rechecked while the socket is open, so signing
+out or losing a role closes it."""
 
 from __future__ import annotations
 

@@ -293,7 +293,8 @@ class Client:
         return (("token", token),) if token else ()
 
     def _authenticate(self) -> str | None:
-        """Log in at any member and return the auth token. Raises `CallFailed`."""
+        """Log in at any member and return the auth token, which all members accept. Raises
+        `CallFailed`; the call that needs the token hasn't been sent then."""
         request = rpc_pb2.AuthenticateRequest(
             name=self.config.user or "", password=self.config.password or ""
         )

@@ -80,7 +80,8 @@ class Claim:
         self._revision: int = response.header.revision
 
     def wait(self) -> rpc_pb2.RangeResponse:
-        """Block until the lock or election is won; return the owner key. Raises SessionExpired."""
+        """Block until the lock or election is won, and return a Range response with this client's
+        key. Raises SessionExpired."""
         client = self._session.client
         older = rpc_pb2.RangeRequest(
             key=self._prefix,

@@ -29,7 +29,8 @@ from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 
 UNRESPONSIVE_SECONDS = 0.3
-"""The shortened timeout for an endpoint whose last request timed out."""
+"""How long a poll waits for an endpoint whose last request timed out. The request itself keeps its
+full timeout, so that a late response is noticed."""
 HEDGE_SECONDS = 0.1
 REQUIRE_LEADER = (("hasleader", "true"),)
 """Metadata that makes a member without a leader fail the call at once."""

@@ -6,10 +6,10 @@ these:
 - an event at the last requested revision, or at the revision known to be the range's last;
 - a response to a progress request (spec/watch.md W11, W12).
 
-etcd before 3.4.25 and 3.5.8 answers progress requests too early. There the replay first opens two
-helper watches ("sentinels") at the newest revision, one after the other. A member serves lagging
-watches in passes (spec/watch.md V5), so the second sentinel proves that a whole pass has run. Only
-then does a progress response count.
+etcd before 3.4.25 and 3.5.8 answers progress requests too early. So, whatever the version, the
+replay first opens two helper watches ("sentinels") at the last requested revision, one after the
+other. A member serves lagging watches in passes (spec/watch.md V5), so the second sentinel's event
+proves that a whole pass has run. Only then does a progress response count.
 
 Sentinels need permission to watch all keys. Without it, three consecutive progress responses count
 as proof."""
@@ -158,8 +158,8 @@ class _Watchers:
         self._progress_responses_needed = 1
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        """Open the watch that replays the history. Also open a helper watch that detects when all
-        past events have arrived."""
+        """Open the watch that replays the history, or reopen it after a compaction. Unless it
+        covers all keys, also open a helper watch that detects when all past events have arrived."""
         if self.main_id:
             # etcd 3.7 answers no progress request on a stream that has a compacted watcher.
             self._stream.cancel(self.main_id)

@@ -17,8 +17,8 @@ DIGEST_BYTES = hashlib.sha256().digest_size
 
 
 class SnapshotDownload(Download):
-    """Yields the chunks of a member's snapshot file. The last chunk, the digest, is yielded only if
-    it matches the data. Raises `CallFailed`, with DATA_LOSS for a damaged snapshot."""
+    """Yields the chunks of a member's snapshot file, once. The last chunk, the digest, is yielded
+    only if it matches the data. Raises `CallFailed`, with DATA_LOSS for a damaged snapshot."""
 
     def __init__(self, client: Client, endpoint: Endpoint, seconds: float) -> None:
         request = rpc_pb2.SnapshotRequest()

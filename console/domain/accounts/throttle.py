@@ -21,8 +21,8 @@ def wait_seconds(
 ) -> float:
     """Return the seconds until the next sign-in attempt is allowed, given the times of `failures`.
 
-    The first `free_attempts` recent failures cause no delay. Each further failure doubles the
-    delay, which starts at the latest failure."""
+    There is no delay until `free_attempts` recent attempts have failed. Each further failure
+    doubles the delay, which starts at the latest failure."""
     recent = [at for at in failures if now - at < WINDOW_SECONDS]
     over = len(recent) - free_attempts
     if over < 0:

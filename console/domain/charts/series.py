@@ -116,8 +116,8 @@ def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
 
 
 def rate(line: Line, slot_seconds: int) -> Line:
-    """Convert a time series to its growth per second. Growth during missing samples is spread
-    evenly over them. Where the series decreases, as after a restore, the result has no value."""
+    """Convert a time series to its growth per second. The first point after missing samples has the
+    average over that gap. Where the series decreases, as after a restore, there is no value."""
     points: list[Point] = []
     before: tuple[int, float] | None = None
     for second, value in line.points:

@@ -61,7 +61,8 @@ class Reclaim:
     total: Freed = field(default_factory=Freed)
     events: int = 0
     unlisted: int = 0
-    """The number of deleted keys omitted from the list because of LOST_KEYS_MAX."""
+    """The number of deleted keys omitted from the list because of LOST_KEYS_MAX. Some of them may
+    have been created again."""
     _lost: dict[bytes, DeletedKey] = field(default_factory=dict)
     _groups: Groups[Freed] = field(init=False)
 

@@ -160,7 +160,8 @@ class _Pairs(list[tuple[str, object]]):
 
 
 def _first(pieces: Iterator[str]) -> str:
-    """Join pieces of text, but stop once SHOWN_BYTES_MAX is exceeded."""
+    """Join pieces of text, but stop once SHOWN_BYTES_MAX is exceeded. Indentation can make a deeply
+    nested value a thousand times as long."""
     kept: list[str] = []
     size = 0
     for piece in pieces:

@@ -51,8 +51,8 @@ def free_space_dependencies(cluster: Cluster) -> FreeSpaceDependencies:
         maintenance.disarm(writer, alarm.kind, alarm.member_id)
 
     def test_write() -> None:
-        """Test that writes are accepted by granting a lease, which creates no key and no
-        revision."""
+        """Test that writes are accepted by granting a lease. A full cluster refuses that like a
+        put, but it creates no key and no revision."""
         writer.revoke_lease(writer.grant_lease(TEST_LEASE_SECONDS).id)
 
     return FreeSpaceDependencies(

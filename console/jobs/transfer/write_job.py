@@ -31,7 +31,8 @@ READS_TRIED = 4
 
 
 class _RetryingReader(Writer):
-    """A reader that retries failed reads, so that a briefly busy member doesn't end a job."""
+    """Retries failed reads, so that a briefly busy member doesn't end a job. Writes aren't
+    retried."""
 
     def _read(self, method: Any, request: Any) -> Any:
         for _ in range(READS_TRIED - 1):

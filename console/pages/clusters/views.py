@@ -115,7 +115,8 @@ def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
 def _test_connection(
     request: HttpRequest, form: ClusterForm, cluster: Cluster | None
 ) -> HttpResponse:
-    """Test the connection settings in `form` without saving them, and render the result."""
+    """Test the connection settings in `form` without saving them, and render the result. The
+    response never contains an entered secret."""
     result: dict[str, object] = {}
     is_fragment = bool(request.headers.get("HX-Request"))
     if form.is_valid():

@@ -245,8 +245,8 @@ def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any])
 def undo_put(request: WriteRequest) -> HttpResponse:
     """Undo the last write of a key, unless the key has changed since.
 
-    The form field `mod` is the expected mod_revision (0: the key was deleted). The field `to` is
-    the revision to restore (0: delete the key)."""
+    The query parameter `mod` is the expected mod_revision (0: the key was deleted), and `to` is the
+    revision to restore (0: delete the key)."""
     name = key_of(request)
     mod, to = number_of(request.GET.get("mod", "")), number_of(request.GET.get("to", ""))
     page = key_context(name)
