@@ -44,7 +44,8 @@ class Simple:
 
 @dataclass(frozen=True, slots=True)
 class Scalar(Simple):
-    """Converts a scalar type, such as a string or an integer, between protobuf and JSON."""
+    """The codec of a scalar type, such as a string or an integer. Go's `omitempty` omits a scalar's
+    zero value from JSON."""
 
 
 # Scalars

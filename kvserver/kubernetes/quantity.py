@@ -44,7 +44,7 @@ def canonical(text: str) -> str:
 
 
 def to_integer(text: str) -> int:
-    """Convert a Kubernetes quantity such as `4Gi` to an integer, rounding down."""
+    """Convert a Kubernetes quantity such as `4Gi` to an integer, dropping any fraction."""
     return int(_parsed(text)[0])
 
 
@@ -74,7 +74,8 @@ def _with_suffix(number: int, base: int, suffixes: list[str]) -> str:
 
 
 def _factored(number: int, base: int, power_max: int) -> tuple[int, int]:
-    """Return (mantissa, power) with `number == mantissa * base**power` and the largest power."""
+    """Return (mantissa, power) with `number == mantissa * base**power` and the largest power up to
+    `power_max`."""
     power = 0
     while number % base == 0 and power < power_max:
         number //= base

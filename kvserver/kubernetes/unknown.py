@@ -26,7 +26,8 @@ from kvserver.wire.fields import BYTES, FIXED32, FIXED64, VARINT, WireField, sig
 NAME: Final = re.compile(r"field([1-9][0-9]{0,8})(?:\.(.+))?")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 DEPTH_MAX: Final = 32
-"""Unknown protobuf messages that are nested deeper than this are shown as raw bytes."""
+"""Unknown protobuf messages that are nested deeper than this aren't decoded. The limit is low
+because each level re-encodes everything below it."""
 
 
 def read_unknown(fields: Iterable[WireField], depth: int = 0) -> dict[str, Json]:

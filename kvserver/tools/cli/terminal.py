@@ -23,7 +23,8 @@ def escaped(text: str) -> str:
 
 
 def one_line(name: str | bytes) -> str:
-    """Return `name` for printing. If the output is a terminal, newlines are escaped."""
+    """Return `name` for printing. On a terminal, newlines and other control characters are escaped,
+    so that a name can't fake further lines."""
     text = os.fsdecode(name)
     return escaped(text).replace("\n", "\\n") if sys.stdout.isatty() else text
 

@@ -35,7 +35,7 @@ UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
-    """Ask all members who wrote each of these revisions. Return the authors by revision."""
+    """Ask all members who wrote these revisions. Return the known authors by revision."""
     wanted = sorted(set(revisions))
     if not wanted:
         return {}

@@ -205,7 +205,7 @@ class Connection:
         seconds: float | None = None,
         code: int = EXIT_FAILED,
     ) -> Any:
-        """Send one write request on a streaming RPC, without retries. Return the response."""
+        """Like `write`, for a streaming RPC: send one request and return its response."""
         return self._call(partial(self.client.write_once, select_method, request), seconds, code)
 
     def _call(self, call: Callable[[float], T], seconds: float | None, code: int) -> T:

@@ -168,7 +168,8 @@ def tables(
 
 
 class EscapingTable(Table):
-    """A table that escapes control characters in its cells, so keys can't control the terminal."""
+    """A table that escapes control characters in its cells. It must do so itself, because it isn't
+    printed through the escaping `sys.stdout`."""
 
     def add_row(self, *cells: Any, **settings: Any) -> None:
         safe = (one_line(cell) if isinstance(cell, str) else cell for cell in cells)
@@ -230,8 +231,8 @@ def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
 
 
 def _request_table(before: Sample, after: Sample) -> Table:
-    """Return a table of the requests between two samples, by RPC method, summed over all
-    members."""
+    """Return a table of requests per second by RPC method, summed over all members. On a stream,
+    each message from the client counts as a request."""
     rates: Counter[str] = Counter()
     for name, now in after.metrics.items():
         then = before.metrics.get(name)

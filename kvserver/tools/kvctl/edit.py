@@ -55,10 +55,11 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @contextmanager
 def draft(value: bytes, kind: str) -> Iterator[str]:
-    """Write `value` to a private temporary file for editing, and yield its path.
+    """Write `value` to a temporary file for editing, and yield its path.
 
-    The file is deleted afterwards. If the `with` block fails after the file was edited, the file is
-    kept and the error message includes its path."""
+    The file gets a private directory, because editors write backup copies next to it. Both are
+    deleted afterwards, unless the `with` block fails after the file was edited; the error message
+    then includes the path."""
     path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{kind or 'txt'}")
     on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
     is_kept = False

@@ -118,7 +118,8 @@ def check_records(database: Database, *, prints_summary: bool = False) -> Iterat
 def _check_version(
     kv: kv_pb2.KeyValue, revision_key: bytes, before: kv_pb2.KeyValue | None, compacted: int
 ) -> Iterator[str]:
-    """Yield error messages if `kv` is inconsistent with `before`, its key's previous version."""
+    """Yield error messages if `kv` is inconsistent with its revision or with `before`, its key's
+    previous record. A deletion's record has version 0."""
     main = main_of(revision_key)
     if is_tombstone(revision_key):
         return

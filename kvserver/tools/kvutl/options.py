@@ -26,7 +26,7 @@ OPTIONS = (
 
 
 class UtlSettings(CtlSettings):
-    """The values of kvutl's global command-line options."""
+    """The values of kvutl's global options, and of kvctl's, which `snapshot save` uses."""
 
     timeout: float
     """How many seconds to wait for a running member to stop; 0 waits forever."""

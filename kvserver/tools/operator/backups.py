@@ -193,8 +193,8 @@ class Backups:
             self._objects.delete(Pod, pod_name(name))
 
     def schedule(self, cluster: Mapping[str, Any], backup: BackupSchedule) -> None:
-        """Create an EtcdBackup if the cluster's backup schedule says that one is due. Delete old
-        scheduled backups that exceed the retention limit."""
+        """Create the EtcdBackup that is due, and delete scheduled ones beyond the retention limit.
+        A backup's name contains its due time, so it is created only once."""
         meta = cluster["metadata"]
         due = last_due(backup.schedule, self._clock.wall())
         name = f"{meta['name']}-{due:%Y%m%d-%H%M}"

@@ -20,7 +20,7 @@ JOINED = "keydeck.dev/joined"
 RETIRED = "keydeck.dev/retired"
 """The label for the volume of a member that was dropped in a recovery from a lost quorum."""
 VOTER = "keydeck.dev/voter"
-"""The label that marks the pods of voting members. Only they receive client traffic."""
+"""The label that marks the pods of healthy voting members. Only they receive client traffic."""
 REVISION = "keydeck.dev/revision"
 """The pod annotation that holds the hash of the template the pod was created from."""
 FORCED = "keydeck.dev/force-new-cluster"
@@ -38,7 +38,8 @@ PLACEHOLDER = "member"
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The options with which a member's pod is started."""
+    """The options with which a member's pod is started. A member that already has data ignores
+    `initial_cluster` and `is_new_cluster`."""
 
     initial_cluster: Mapping[str, str]
     """The peer URLs by member name."""
@@ -195,7 +196,7 @@ def backup_volume(place: BackupTarget) -> Manifest:
 
 
 def backup_environment(place: BackupTarget) -> list[Manifest]:
-    """Return the environment variables that tell a pod where the backups are in S3."""
+    """Return the environment variables for `s3.py`: the backups' location and the credentials."""
     known = {f"S3_{name.upper()}": value for name, value in place.s3.items() if name != "secret"}
     variables: list[Manifest] = [{"name": "S3_BUCKET", "value": ""}] if not known else []
     variables += [{"name": name, "value": value} for name, value in known.items()]
@@ -314,8 +315,8 @@ def certificate_name(member: str) -> str:
 
 
 def member_hosts(spec: ClusterSpec, member: str) -> list[str]:
-    """Return the host names for a member's certificate. The member's own DNS names come first,
-    because peers look up the names in order to verify the member's address."""
+    """Return the host names for a member's certificate. The member's own DNS name comes first,
+    because peers resolve the names to verify the member's address."""
     hosts = [spec.host(member), spec.client_host]
     full = [f"{host}.cluster.local" for host in hosts]
     short = [f"{spec.name}-client", f"{spec.name}-client.{spec.namespace}"]

@@ -202,7 +202,8 @@ class Members:
                 self._write(lambda stubs: stubs.maintenance.Alarm, disarm)
 
     def _wait_until_freed(self, quota_bytes: int) -> None:
-        """Wait until a running compaction has freed enough space in the members' databases."""
+        """Wait briefly for a compaction to free enough pages, which can happen after its
+        response."""
         for _ in range(FREED_POLLS_MAX):
             used = [
                 member.status.db_in_use_bytes for member in self.observe().members if member.status

@@ -1,8 +1,8 @@
 """Decides the operator's next action for a cluster, based only on the cluster's observed state
 (spec/operator.md R2).
 
-The functions for the possible actions are tried in a fixed order, and the first step that one
-returns is taken. So only one change is in progress at a time."""
+The functions in `RULES` are tried in order, and the first step that one returns is taken. So only
+one change is in progress at a time, and each function can rely on those before it."""
 
 from __future__ import annotations
 
@@ -179,7 +179,8 @@ def _join(state: ClusterState) -> Step | None:
 
 
 def _replace_lost(state: ClusterState) -> Step | None:
-    """Return a step that removes a member whose data is lost (spec/operator.md R6)."""
+    """Return a step that removes a member whose data is lost or corrupt, after a delay. `_scale`
+    then adds a new member (spec/operator.md R6)."""
     for member in state.voters:
         instance = state.instance(member.name)
         is_lost = instance is None or not instance.has_data

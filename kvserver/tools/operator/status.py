@@ -60,7 +60,7 @@ def problem_text(health: Health) -> str:
 
 
 def is_quorum_lost(health: Health, status: Mapping[str, Any], now: float) -> bool:
-    """Whether the cluster has been without a quorum continuously for QUORUM_LOST_SECONDS."""
+    """Whether the diagnosis has reported a lost quorum continuously for QUORUM_LOST_SECONDS."""
     return health.is_quorum_lost and any(
         (condition["type"], condition["reason"]) == ("Available", "QuorumLost")
         and now - seconds_of(condition["lastTransitionTime"]) >= QUORUM_LOST_SECONDS

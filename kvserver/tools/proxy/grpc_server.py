@@ -40,7 +40,7 @@ Options = Mapping[str, Any]
 DRAIN_SECONDS = 1.0
 DIAL_SECONDS_MAX = 5.0
 KEEPALIVE_SECONDS = 10.0
-"""The default interval at which the proxy pings members to detect unresponsive ones."""
+"""The default interval for pinging members. Pings end writes that are stuck at a frozen member."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 UNSUPPORTED = ("experimental_leasing_prefix", "experimental_serializable_ordering")
 

@@ -10,7 +10,7 @@ from kvserver.transport import StreamingCall
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 REUSE_SHARE = 0.1
-"""The proxy answers a lease's keep-alives from its cache for this fraction of the lease's TTL."""
+"""The fraction of a lease's TTL for which the proxy reuses a keep-alive response."""
 REUSE_SECONDS_MAX = 1.0
 ATTEMPT_SECONDS = 2.0
 """How long to wait for a member to renew a lease before trying the next member."""
@@ -56,7 +56,8 @@ class KeepAlives:
         asyncio.get_running_loop().call_later(seconds, self._replies.pop, cache_key, None)
 
     async def _forward(self, lease: int, metadata: Metadata) -> bytes:
-        """Send one lease renewal to a member and return the serialized response."""
+        """Send one lease renewal to a member and return the serialized response. A unary call works
+        because on the wire it equals a stream with one message."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
         return await self._upstream.unary(
             PATH, request, metadata, is_repeatable=True, attempt_seconds=ATTEMPT_SECONDS

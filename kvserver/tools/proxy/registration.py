@@ -73,7 +73,8 @@ class Registration:
         return found
 
     async def _call(self, path: str, body: bytes) -> bytes:
-        """Call the RPC method `path` on a member, with retries. Registering twice is harmless."""
+        """Call the RPC method `path` on a member. Retries are safe: an extra lease expires, and the
+        registered value is always the same."""
         try:
             async with asyncio.timeout(CALL_SECONDS_MAX):
                 return await self._upstream.unary(path, body, is_repeatable=True)

@@ -56,7 +56,7 @@ def metadata_of(metadata: Mapping[str, str | bytes]) -> Metadata:
 
 
 def has_credentials(metadata: Metadata) -> bool:
-    """Whether a call carries credentials. Responses to such calls are never cached."""
+    """Whether a call carries credentials. Its response is never cached: permissions can change."""
     return any(name in CREDENTIALS for name, _ in metadata)
 
 
@@ -146,9 +146,9 @@ class Upstream:
         is_repeatable: bool,
         attempt_seconds: float | None = None,
     ) -> T:
-        """Call the function `attempt` with one member after another until it succeeds. Every
-        attempt except the last has a time limit of `attempt_seconds`. On failure, raise the
-        RpcError to send to the client."""
+        """Call the function `attempt` with one member after another until one serves it. An attempt
+        that may have taken effect is repeated only if `is_repeatable`. `attempt_seconds` limits
+        every attempt except the last. Raises the RpcError to send to the client."""
         failures: dict[Member, RpcError] = {}
         while untried := [member for member in self._members if member not in failures]:
             member, may_have_effect = untried[0], False

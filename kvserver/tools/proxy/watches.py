@@ -305,8 +305,8 @@ class SharedWatch:
             subscriber.send(rpc_pb2.WatchResponse(header=response.header, events=new))
 
     def _join_live(self) -> None:
-        """Move this watch's clients to an identical watch that is up to date. If there is no such
-        watch and this one is up to date, let later watches merge into this one."""
+        """Move this watch's clients to the identical live watch, unless that is ahead of this one.
+        If there is no live watch and this one is up to date, it becomes the live watch."""
         if self.next_revision == self.header.revision + 1:
             self._watches.live.setdefault(self._key, self)
         live = self._watches.live.get(self._key, self)
@@ -343,8 +343,8 @@ class SharedWatch:
         """End the clients' watches after the member has cancelled the shared watch.
 
         If the cause is a compaction, clients that need only later revisions keep their watches. If
-        the member refused to reopen the watch, the clients' streams fail, so that the clients
-        reconnect with a new auth token."""
+        the member refused to reopen the watch, usually the auth token has expired. The clients'
+        streams then fail, so that the clients reconnect with a new token."""
         if not self._created.done():
             self._created.set_exception(WatchRejected(response))
         for subscriber in list(self._subscribers):
