@@ -69,7 +69,7 @@ def _integer(text: str, minimum: int, limit: int) -> int:
 
 
 def _duration(text: str) -> float:
-    """Parse a Go duration into seconds. Any error has Go's message, "parse error"."""
+    """Parse a Go duration into seconds. Error messages start with Go's "parse error"."""
     try:
         return parse_duration(text)
     except ValueError as error:

@@ -47,8 +47,8 @@ class HttpAccessControl:
 
     def refuse_caller(self, request: HttpRequest) -> HttpResponse | None:
         """Return an error response if a JSON gateway request must be rejected, otherwise None. A
-        request is rejected if its web origin isn't allowed, or if its client certificate contains a
-        user name."""
+        web page must have an allowed origin and send JSON. While authentication is enabled, a
+        client certificate must not contain a user name."""
         text = self._access.gateway_refusal(request.remote.common_name)
         if text is not None:
             return text_response(400, text)

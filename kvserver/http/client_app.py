@@ -31,7 +31,7 @@ class ClientApp:
 
     def wants_body_stream(self, method: str, path: str) -> bool:
         """Whether the request is handled before its whole body has arrived. That is so for
-        streaming RPCs and for redirects."""
+        streaming RPCs, even if their path is redirected, because their body may never end."""
         gateway = self._gateway
         if gateway is None or method != "POST":
             return False

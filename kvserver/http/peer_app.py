@@ -156,7 +156,8 @@ class PeerApp:
         return HttpResponse(200, PROTOBUF, answer.SerializeToString())
 
     async def _wait_applied(self) -> HttpResponse | None:
-        """Wait until this member has applied all committed entries. On timeout, return HTTP 408."""
+        """Wait until this member has applied all committed entries, because one of them may grant
+        the requested lease. On timeout, return HTTP 408."""
         member = self._member
         observable_commit_index = member.node.observable_commit_index
         end = member.loop.time() + PEER_APPLIED_WAIT_SECONDS

@@ -106,8 +106,8 @@ class WorkQueue:
             turn.set_result(None)
 
     def check_clock(self) -> bool:
-        """Return whether the queue has used up its time budget for this event loop iteration. The
-        first call in an iteration starts the budget."""
+        """Return whether the queue's current time budget is used up. Outside the queue's turn, the
+        first call starts a separate budget for work that is done without queueing."""
         now = self.clock()
         if self._end is None:
             self._end = now + self._budget_seconds

@@ -115,7 +115,8 @@ class Access:
             raise errors.FatalError(f"methods without an auth rule: {', '.join(missing)}")
 
     def admit(self, call: AnyCall | AnyStream) -> None:
-        """Reject the call if its RPC method requires a login or role that the caller lacks."""
+        """Reject the call if its RPC method requires a login or role that the caller lacks. An
+        in-process call without a method is checked by its handler instead."""
         method = call.method
         if method is None:
             return

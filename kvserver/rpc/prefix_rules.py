@@ -215,7 +215,8 @@ class PrefixRules:
     def _propose_checked(
         self, kind: Kind, request: Any, call: AnyCall, identity: Identity, concerned: Concerned
     ) -> None:
-        """Propose a write to Raft, unless it would create too many keys under a limited prefix."""
+        """Propose a write to Raft, unless it would create or delete too many keys under a limited
+        prefix. No other proposal may come between the check and this one."""
         index, queue = self._member.store.index, self._proposals
         for limits, branches in concerned:
             limits.check_deletes(branches, index)

@@ -119,7 +119,8 @@ class RuleLimits:
         rates = {"reads": rule.max_reads_per_second, "writes": rule.max_writes_per_second}
         self._budgets = {name: Budget(n, now) for name, n in rates.items() if n is not None}
         self._unapplied_max = rule.max_keys or 0
-        """An upper bound on the number of new keys in proposed but not yet applied writes."""
+        """An upper bound on the number of new keys in proposed but not yet applied writes. It
+        starts high, so that these keys are counted on first use."""
 
     def select(self, branches: list[list[KeyAccess]]) -> list[list[KeyAccess]]:
         """Return `branches` with only the operations on keys under this rule's prefix. Branches

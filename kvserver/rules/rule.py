@@ -22,8 +22,8 @@ MESSAGE_CHARACTERS_MAX: Final = 500
 """The maximum length of a validation error message. Clients limit the size of a gRPC status."""
 EXPLAINED_BYTES_MAX: Final = 64 * 1024
 EXPLAINED_DEPTH_MAX: Final = 16
-"""If an invalid value is nested deeper than this, the error message doesn't say which part violates
-the JSON Schema. The validator's detailed report would be too large."""
+"""If an invalid value is larger or nested deeper than these limits, the error message doesn't say
+which part violates the JSON Schema. The validator's detailed report would be too large."""
 
 
 class BadRule(ValueError):

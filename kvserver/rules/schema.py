@@ -61,7 +61,8 @@ def _whole_as_int(text: str) -> float:
 
 
 def _refuse_other_resources(root: Schema) -> None:
-    """Reject a JSON Schema that has `$id` or `$schema` anywhere but at the top level."""
+    """Reject a JSON Schema that has `$id` or `$schema` anywhere but at the top level, because they
+    would change what a `$ref` refers to."""
     names = ["$id", "$schema"] + (["id"] if "draft-04" in str(root.get("$schema")) else [])
     level = list(children(root))
     while level:

@@ -28,8 +28,8 @@ def self_signed_pair(
     is_for_clients_too: bool = False,
 ) -> tuple[str, str]:
     """Return the paths of a self-signed certificate and its key in `directory`. Both are created if
-    either is missing. With `is_for_clients_too`, the certificate is also valid as a client
-    certificate."""
+    either is missing. `hosts` must not have ports. With `is_for_clients_too`, the certificate is
+    also valid as a client certificate."""
     if validity_years <= 0:
         raise TlsError("selfSignedCertValidity is invalid,it should be greater than 0")
     cert_path, key_path = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")

@@ -51,7 +51,8 @@ class ServerTls:
         return self._context.value()
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
-        """Raise `TlsRefused` if the client's certificate is revoked or its names aren't allowed."""
+        """Raise `TlsRefused` if the client's certificate is revoked, has no allowed name or, with
+        `checks_origin`, doesn't match the IP address `remote`."""
         leaf = tls.getpeercert()
         if not leaf:
             return

@@ -169,7 +169,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._sniff()
 
     async def _check(self, tls: TlsSource, tls_transport: asyncio.Transport) -> None:
-        """Check the client's certificate after the TLS handshake."""
+        """Check the client's certificate. Reading pauses, because the check may wait for DNS."""
         assert self._tls is not None
         tls_transport.pause_reading()
         async with asyncio.timeout(self._context.limits.handshake_seconds):

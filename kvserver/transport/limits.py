@@ -41,7 +41,7 @@ class TransportLimits:
     sending_threads: int = 2
     """The number of threads that write large responses to sockets. 0 disables them."""
     thread_bytes_min: int = 512 * 1024
-    """Output of at least this size is written by a thread instead of the event loop."""
+    """Output of at least this size may be written by a thread instead of the event loop."""
     thread_bytes_max: int = 2 * 1024 * 1024
     """The maximum number of bytes that a background thread writes to a socket in one job."""
 

@@ -41,7 +41,8 @@ class CompletedCall(NamedTuple):
 
     @property
     def abridged_response(self) -> bytes:
-        """Return the encoded response without its list of results, so that it decodes quickly."""
+        """Return the encoded response. If it was sent in parts, leave out the middle ones, which
+        hold its long list of results, so that it decodes quickly."""
         parts = self.response_parts
         return parts[0] + parts[-1] if len(parts) > 1 else b"".join(parts)
 

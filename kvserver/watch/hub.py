@@ -90,8 +90,9 @@ class WatchHub:
                 self._fail(watchers, error)
 
     def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
-        """Start sending a revision that deletes very many keys to the synced watchers. `keys` must
-        be sorted. Later calls of `step` send the events; newer responses are queued behind them."""
+        """Start sending a revision that deletes very many keys to the synced watchers. Call this
+        instead of `notify`; `keys` must be sorted. Later calls of `step` read the events from
+        `deletion`, even after a compaction. Newer responses are queued behind them."""
         revision = deletion.revision
         self.notify(revision, ())
         watchers = []

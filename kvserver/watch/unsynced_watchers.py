@@ -52,7 +52,8 @@ class UnsyncedWatchers:
         """Read more past events from the store, up to `revision`. Return the estimated cost in
         microseconds.
 
-        Call this only if a waiting watcher needs such events and they aren't compacted."""
+        Call this only if the first watcher in `ready` needs such events and they aren't
+        compacted."""
         head = next(iter(self.ready))
         current = self._batch
         if current is None or current.compact_revision != self._history.compact_revision:

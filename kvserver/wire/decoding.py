@@ -57,7 +57,8 @@ def decode_request(kind: type[M], body: bytes) -> M:
 
 
 def _require_shallow(txn: bytes) -> None:
-    """Raise `DecodeError` if a transaction is nested too deeply for `DiscardUnknownFields`."""
+    """Raise `DecodeError` if a transaction is nested too deeply for `DiscardUnknownFields`. To find
+    out, wrap it in so many levels that it would then exceed the parser's higher depth limit."""
     if txn.count(_NESTED_TXN_TAG) + txn.count(b"\xa2") < _DISCARDED_LEVELS // 2 - 1:
         return  # A2 begins the same tag in more than one byte
     for _ in range((_PARSED_LEVELS - _DISCARDED_LEVELS) // 2):

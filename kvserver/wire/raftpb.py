@@ -48,7 +48,7 @@ def _term_and_vote(term: int, vote: int) -> bytes:
 
 @lru_cache(256)
 def message_head(kind: int, to: int, from_: int, term: int) -> bytes:
-    """Encode the type, receiver, sender and term of a `raftpb.Message`, for callers to cache."""
+    """Encode the type, receiver, sender and term of a `raftpb.Message`. Results are cached."""
     route = number_field(b"\x10", to) + number_field(b"\x18", from_)
     return number_field(b"\x08", kind) + route + number_field(b"\x20", term)
 
@@ -56,8 +56,8 @@ def message_head(kind: int, to: int, from_: int, term: int) -> bytes:
 def encode_message(
     head: bytes, log_term: int, index: int, entries: Sequence[bytes], commit: int
 ) -> bytes:
-    """Encode a `raftpb.Message` that has no fields after `commit`. `head` holds the first fields,
-    as encoded by `message_head`."""
+    """Encode a `raftpb.Message` up to `commit`; the caller may append later fields. `head` holds
+    the first fields, as encoded by `message_head`."""
     parts = [head, number_field(b"\x28", log_term), number_field(b"\x30", index)]
     for entry in entries:
         parts += (b"\x3a", varint(len(entry)), entry)

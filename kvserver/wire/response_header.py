@@ -20,7 +20,7 @@ class ResponseHeaderEncoder:
         self._tail = b""
         self._revision = -1
         self._encoded = b""
-        """The most recently encoded header, which is reused until the revision changes."""
+        """The most recently encoded header, which is reused until the revision or term changes."""
 
     def set_term(self, term: int) -> None:
         if term != self._term:

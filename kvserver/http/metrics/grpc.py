@@ -21,7 +21,7 @@ STREAM_TYPES = {
     "/v3electionpb.Election/Observe": "server_stream",
     "/grpc.health.v1.Health/Watch": "server_stream",
 }
-"""The RPC methods that the metrics label as server-streaming rather than bidirectional."""
+"""The `grpc_type` label of streaming RPC methods. The default is "bidi_stream"."""
 
 
 FAILING_STREAMS = {

@@ -115,7 +115,8 @@ class ElectionService:
     async def resign(
         self, call: AnyCall, request: election_pb2.ResignRequest
     ) -> election_pb2.ResignResponse:
-        """Leave the election: delete the caller's key, if it exists (spec/concurrency.md E4)."""
+        """Leave the election: delete the key that the request names, if it still has the given
+        create revision (spec/concurrency.md E4)."""
         leader = await self._leader_of(call, request)
         participant = Participant(b"", leader.key, leader.rev)
         response = await self._client.txn(call, deletion(participant))

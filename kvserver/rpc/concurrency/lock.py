@@ -37,7 +37,8 @@ class LockService:
         yield task_method(PREFIX + "Unlock", interceptor, lock_pb2.UnlockRequest, self.unlock, size)
 
     async def lock(self, call: AnyCall, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
-        """Wait until the caller holds the lock (spec/concurrency.md L3)."""
+        """Wait until the caller holds the lock. Locking again with the lease that holds it changes
+        nothing (spec/concurrency.md L3)."""
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)

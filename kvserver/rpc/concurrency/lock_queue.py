@@ -148,8 +148,8 @@ class LockQueue:
         """Delete a lock participant's key after its call has failed, so that the client can safely
         retry.
 
-        If the deletion fails, a retry might create a second key. In that case, raise an error that
-        clients don't retry."""
+        If the deletion fails and a retry might not find the remaining key again, raise an error
+        that clients don't retry."""
         try:
             await self.client.clean_up(call, deletion(participant))
         except errors.RequestError as error:
@@ -162,8 +162,9 @@ class LockQueue:
     ) -> None:
         """Wait until `participant` is first in the queue of its lock (spec/concurrency.md B3).
 
-        With `serializable`, the queue is read from this member's local state. That is safe because
-        this member already has the participant's key, and therefore all older keys."""
+        With `serializable`, the queue is read from this member's local state, and the caller must
+        make a linearizable read afterwards. That is safe because this member already has the
+        participant's key, and therefore all older keys."""
         while True:
             bound = participant.revision - 1
             request = _ranked(participant.prefix, _Range.DESCEND, max_create_revision=bound)

@@ -28,7 +28,8 @@ from kvserver.storage.mvcc.hash_scan import KVHash
 
 
 class CorruptionChecks:
-    """Detects corrupt data by comparing the members' KV hashes, at startup and periodically."""
+    """Detects corrupt data by comparing the members' KV hashes: at startup, and periodically while
+    this member is the leader."""
 
     def __init__(self, member: MemberLoop, peers: PeerHashes, log: Logger) -> None:
         self._member = member

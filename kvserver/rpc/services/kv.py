@@ -127,8 +127,9 @@ class KVService:
         return None
 
     def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
-        """Check the permissions and revisions of a transaction's reads before proposing it. etcd
-        before 3.7 would apply the writes even if a read fails (spec/raft-wire.md W4)."""
+        """If the cluster may have etcd members before 3.7, check the permissions and revisions of a
+        transaction's reads before proposing it. Such members would apply the writes even if a read
+        fails (spec/raft-wire.md W4)."""
         if self._member.membership.rules_version() >= (3, 7):
             return
         txn = request.message() if isinstance(request, PlainTxn) else request

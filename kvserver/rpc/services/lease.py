@@ -228,7 +228,7 @@ class LeaseService:
 
     async def renew_here(self, lease_id: int) -> int | None:
         """Renew a lease on this member, without forwarding. Return the lease's TTL, or 0 if the
-        lease doesn't exist. Return None if this member isn't the leader."""
+        lease doesn't exist. Return None if this member isn't sure that it is the leader."""
         member = self._member
         lessor = member.lessor
         if self._may_lack_commit():  # another member may have seen the lease's end

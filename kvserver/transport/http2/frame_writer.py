@@ -100,7 +100,7 @@ class FrameWriter:
             self.emit(frames.frame(frames.CONTINUATION, last, stream_id, piece))
 
     def emit_reply(self, stream: Http2Stream, body: bytes) -> bool:
-        """Send a whole unary response. Return False if it exceeds a flow-control window."""
+        """Try to send a whole unary response, with one DATA frame. Return whether it was sent."""
         size = len(body) + 5
         if (
             size > self.send_window

@@ -56,7 +56,8 @@ def header(kind: int, flags: int, stream_id: int, length: int) -> bytes:
 
 
 def uint31_at(data: bytes, at: int) -> int:
-    """Read a 31-bit big-endian integer at offset `at`."""
+    """Read a 31-bit big-endian integer at offset `at`. When compiled, this is faster than
+    `struct`."""
     return (data[at] & 0x7F) << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 

@@ -22,7 +22,8 @@ class UnaryCall(GrpcCall):
     request = b""
     _held_bytes = 0
     is_monitored = False
-    """Whether the call has been found slow, so that it is reported when it ends (slow_calls.py)."""
+    """Whether the call will be reported when it ends, usually because it is slow
+    (slow_calls.py)."""
     on_end: Callable[[int, Sequence[bytes]], None] | None = None
     """A callback that runs when the call ends. It gets the gRPC status code and, on success, the
     encoded response (slow_calls.py)."""
