@@ -37,8 +37,9 @@ class FailpointDelay:
         return self.is_active
 
     def block(self) -> None:
-        """Trigger the failpoint for a step that can't be postponed: its sleep blocks the event
-        loop. If this step has already triggered the failpoint, only end its delay."""
+        """Trigger the failpoint and, if it sleeps, block the event loop. This is for work that
+        can't be postponed. If the failpoint was already triggered for this work, don't trigger it
+        again."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

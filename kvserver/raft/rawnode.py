@@ -238,8 +238,8 @@ class RawNode:
         return len(self._raft.tracker.progress) == 1
 
     def min_known_commit(self) -> int:
-        """Return the highest commit index that this leader has sent to all followers. Followers to
-        which replication is paused are ignored."""
+        """Return the minimum of the commit indexes that this leader has sent to its followers.
+        Followers to which replication is paused are ignored."""
         return commits.min_sent(self._raft)
 
     def broadcast_commit(self, lacking: int = INFINITE_INDEX) -> None:
