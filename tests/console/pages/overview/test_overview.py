@@ -7,6 +7,7 @@ import re
 import signal
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 
 import grpc
@@ -23,14 +24,14 @@ from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
-from kvserver.client import Client, ClientConfig
+from kvserver.client import Client
 from kvserver.client.observer import Observer
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import cell, plain
-from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.clusters import running_cluster
+from tests.console.support.store import CALL_SECONDS_MAX
+from tests.support.clusters import ClusterMember, running_cluster
 from tests.support.observations import health_of, responding
 from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess, kinds, wait_until
@@ -195,9 +196,8 @@ def test_stopped_member_does_not_delay_pages(
     endpoints = "\n".join(server.client_url for server in (*three[number:], *three[:number]))
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     browser = browser_of(make_account("eddie", cluster, Role.EDITOR))
-    client = Client(ClientConfig(tuple(server.client_endpoint for server in three)))
-    revision = Store(client).put(b"/app/a", b"v")
-    client.close()
+    with closing(ClusterMember(three[0])) as member:
+        revision = member.put(b"/app/a", b"v")  # is repeated after an election
     assert browser.get("/c/three/keys").status_code == 200  # connects to all members
     process = three[number].process
     assert process
