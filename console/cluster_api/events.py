@@ -17,7 +17,8 @@ BYTES_MAX = 32 * 1024 * 1024
 
 
 class Scan:
-    """An iterable over the past events of a key range, oldest first. It can be used only once."""
+    """An iterable over the past events of a key range, oldest first. It can be used only once.
+    Afterwards, `covered` tells which revisions were read."""
 
     def __init__(
         self,
@@ -59,7 +60,8 @@ class Scan:
         )
 
     def newest(self) -> History:
-        """Return the newest events that fit the limits. Older ones are only counted."""
+        """Read the key range's past events and return the newest ones, up to the count and size
+        limits. The result also says how many older events were left out."""
         kept: deque[Event] = deque()
         kept_bytes = left_out = 0
         for event in self:

@@ -39,7 +39,8 @@ LANES = {
     Job.Kind.MOVE: Job.Lane.KEYS,
     Job.Kind.REWIND: Job.Lane.KEYS,
 }
-"""The lane of each job kind (default `MEMBERS`). A cluster runs one job per lane at a time."""
+"""Maps each job kind to its lane (default `MEMBERS`). A lane is a group of job kinds that must not
+run at the same time on one cluster."""
 
 READS_ONLY = frozenset({Job.Kind.SIZES, Job.Kind.SNAPSHOT, Job.Kind.OPEN, Job.Kind.COMPARE})
 """The job kinds that don't change the cluster, and so are allowed on read-only connections."""
@@ -185,7 +186,8 @@ class Worker:
         raise NotImplementedError
 
     def check_allowed(self) -> None:
-        """Raise `Stopped` if the job was aborted or its account may no longer run it."""
+        """Raise `Stopped` if the job was aborted, its account has lost the required role, or it
+        writes and the connection has become read-only."""
         fresh = Job.objects.select_related("cluster", "account").get(pk=self.job.pk)
         if fresh.abort_asked:
             raise Stopped(self.aborted_text, Job.State.ABORTED)

@@ -1,4 +1,4 @@
-"""Records the health of all clusters, so that the charts need no Prometheus.
+"""Records the health of all clusters in the console's database, for its charts.
 
 There is one row per member every ten seconds. After a day they are reduced to one in five minutes,
 which is kept for ninety days. Connections where people sign in with their own etcd user are sampled

@@ -145,7 +145,8 @@ def cluster_error(
 
 
 def _stale_url(request: HttpRequest) -> str:
-    """Return the current key page's URL with serializable reads; "" on pages not about keys."""
+    """Return a URL that retries the current key page with serializable reads, which need no quorum.
+    Return "" if the page doesn't show keys."""
     match = request.resolver_match
     if request.method != "GET" or match is None or match.url_name not in {"keys", "key"}:
         return ""

@@ -125,8 +125,8 @@ def within(key: bytes, folder: bytes) -> str:
 
 @register.simple_tag
 def key_name(key: bytes, folder: bytes = b"") -> SafeString:
-    """A key relative to the open folder. Where space is short, CSS cuts the folders first, then the
-    middle of the name: keys that differ only at their end stay distinguishable."""
+    """Render a key's name relative to `folder`. The markup lets CSS shorten a long name while
+    keeping its end visible."""
     shown = key.removeprefix(folder) or key
     head, slash, last = shown.rpartition(b"/")
     if slash and not last:  # a name that ends in a slash
@@ -142,8 +142,8 @@ def key_name(key: bytes, folder: bytes = b"") -> SafeString:
 
 @register.simple_tag
 def num(value: object) -> SafeString | str:
-    """Format a number in groups of three digits. The gaps are CSS, so it is copied as one
-    number."""
+    """Render a number in groups of three digits. The gaps are made by CSS, so copying omits
+    them."""
     if not isinstance(value, int):  # the template variable is missing
         return "–"
     digits = str(abs(value))
@@ -263,7 +263,7 @@ def export_url(context: Context, kind: str) -> str:
 
 @register.simple_tag
 def icon(name: str) -> SafeString:
-    """A decorative icon; the text next to it has the meaning."""
+    """Render the SVG icon `name`. It is decorative, so it needs a text label next to it."""
     return format_html(
         '<svg class="icon" viewBox="0 0 16 16" aria-hidden="true" focusable="false">{}</svg>',
         mark_safe(PATHS[name]),

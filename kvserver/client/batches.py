@@ -1,7 +1,6 @@
-"""Divides many changes into few guarded transactions that servers accept.
+"""Splits many key changes into transactions that stay within the server's size limits.
 
-A batch is written completely, or not at all if one of its keys has changed since it was read.
-"""
+Each transaction (batch) writes nothing if one of its keys has changed since it was read."""
 
 from __future__ import annotations
 

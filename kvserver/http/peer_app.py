@@ -1,4 +1,5 @@
-"""HTTP on the peer port: raft, the member list, promotions, leases, hashes (spec/peer.md §5)."""
+"""Serves the HTTP requests of other members: Raft messages, the member list, learner promotions,
+lease requests and KV hashes (spec/peer.md §5)."""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ Handler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 
 class PeerApp:
-    """Routes the requests of the peer port. Owner: the event loop."""
+    """Routes the requests of the peer port. Used only on the event loop."""
 
     def __init__(
         self,
@@ -155,7 +156,8 @@ class PeerApp:
         return HttpResponse(200, PROTOBUF, answer.SerializeToString())
 
     async def _wait_applied(self) -> HttpResponse | None:
-        """Wait until this member has applied all committed entries. On timeout, return HTTP 408."""
+        """Wait until this member has applied all committed entries, because one of them may grant
+        the requested lease. On timeout, return HTTP 408."""
         member = self._member
         observable_commit_index = member.node.observable_commit_index
         end = member.loop.time() + PEER_APPLIED_WAIT_SECONDS

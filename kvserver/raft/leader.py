@@ -48,7 +48,8 @@ def _check_accepts_proposals(raft: Raft) -> None:
 
 
 def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
-    """Whether the configuration change in `entry` is valid, and no other one is in progress."""
+    """Whether the configuration change in `entry` may be appended. No other change may be in
+    progress, and the change must leave a joint configuration exactly if there is one."""
     if raft.pending_conf_index > raft.log.applied:
         return False
     leaves_joint = not codec.decode_conf_change(entry).as_v2().changes
@@ -113,8 +114,8 @@ def _handle_rejection(raft: Raft, message: Message, progress: Progress) -> None:
 
 
 def _handle_heartbeat_response(raft: Raft, message: Message, progress: Progress) -> None:
-    """Confirm reads and resume replication. This recovers from a lost append within one heartbeat
-    interval (spec/raft.md §6.3)."""
+    """Handle a follower's heartbeat response: confirm pending reads, and resume sending entries to
+    the follower. So a lost append is repeated within one heartbeat interval (spec/raft.md §6.3)."""
     progress.recent_active = True
     progress.resume()
     if message.context:

@@ -142,7 +142,7 @@ def test_profile_charges_each_thread_with_its_own_time() -> None:
     )
 
 
-def test_profiles_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_profiler_limits_the_number_and_depth_of_stacks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.observability.profiling.PROFILE_STACKS_MAX", 1)
     monkeypatch.setattr("kvserver.observability.profiling.PROFILE_DEPTH_MAX", 3)
     sampler = Sampler(lambda thread: 0.0)
@@ -171,7 +171,7 @@ def test_thread_clock_measures_processor_time() -> None:
         ["--discovery-password", "canary"],
     ],
 )
-def test_passwords_of_the_command_line_are_not_shown(arguments: list[str]) -> None:
+def test_pprof_cmdline_endpoint_hides_passwords(arguments: list[str]) -> None:
     shown = redacted_arguments(["kvserver", *arguments, "--name=x"])
     assert "canary" not in " ".join(shown)
     assert (shown[0], shown[-1]) == ("kvserver", "--name=x")

@@ -50,7 +50,7 @@ def test_put_is_encoded_like_an_entry_of_etcd() -> None:
     assert data.hex() == LIVE[0][0]
 
 
-def test_user_name_is_in_the_header_of_the_entry() -> None:
+def test_raft_entry_header_contains_the_user_name() -> None:
     """The entry is a put of k=v by user u1 at auth revision 7 (spec/raft-wire.md §3)."""
     live = "22060a016b120176a20610088ceab2d2fac0e8e54f120275311807"
     request = rpc_pb2.PutRequest(key=b"k", value=b"v")
@@ -70,7 +70,7 @@ def test_entry_header_can_have_a_long_user_name_or_none() -> None:
         assert internal_pb2.InternalRaftRequest.FromString(data).header.ID == PUT_ID
 
 
-def test_operation_with_a_higher_field_number_is_encoded_after_the_header() -> None:
+def test_request_field_numbered_above_the_header_field_is_encoded_after_the_header() -> None:
     body = bytes.fromhex("0a05332e362e30")
     header = RequestHeaderEncoder().encode(0x4FCBA207F5E96A02)
     data = encode_command(Kind.CLUSTER_VERSION_SET, ClusterVersionSetRequest(ver="3.6.0"), header)
@@ -93,14 +93,14 @@ def test_command_with_any_id_and_body_round_trips(
     assert parsed.SerializeToString(deterministic=True) == data
 
 
-def test_header_encoder_does_not_reuse_old_bytes() -> None:
+def test_reused_header_encoder_encodes_each_new_request_id_correctly() -> None:
     encoder = RequestHeaderEncoder()
     for request_id in (PUT_ID, PUT_ID + 1, PUT_ID + 2**14, 2**63, PUT_ID):
         header = internal_pb2.InternalRaftRequest.FromString(encoder.encode(request_id)).header
         assert request_id == header.ID
 
 
-def test_legacy_attributes_are_distinguished_from_commands() -> None:
+def test_v2_member_attribute_requests_are_distinguished_from_v3_requests() -> None:
     # spec/raft-wire.md W7, test case 6.
     data = bytes.fromhex(
         "0884aabaf9f9c0e8b9890112035055541a0a2f302f76657273696f6e2205332e352e30"
@@ -111,7 +111,7 @@ def test_legacy_attributes_are_distinguished_from_commands() -> None:
     assert (request.Method, request.Path, request.Val) == ("PUT", "/0/version", "3.5.0")
 
 
-def test_unknown_operation_is_fatal_and_names_field_and_index() -> None:
+def test_unknown_operation_in_an_entry_is_a_fatal_error_naming_its_field_and_raft_index() -> None:
     # spec/raft-wire.md W2, test case 8.
     data = varint(1400 << 3 | 2) + b"\x00" + RequestHeaderEncoder().encode(PUT_ID)
     with pytest.raises(FatalError, match="log entry 42"):
@@ -123,7 +123,9 @@ def test_negative_varints_take_ten_bytes() -> None:
 
 
 @given(st.binary(max_size=40), st.binary(max_size=12))
-def test_put_of_any_member_is_decoded_as_protobuf_does(body: bytes, header: bytes) -> None:
+def test_put_entry_is_decoded_to_the_same_request_as_by_the_protobuf_library(
+    body: bytes, header: bytes
+) -> None:
     # This includes extra fields, any field order and damaged bytes.
     data = b"\x22%c%b\xa2\x06%c\x08%b" % (len(body), body, len(header) + 1, header)
     try:
@@ -146,7 +148,7 @@ def test_entry_without_header_and_request_id_is_refused() -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "QGET", "SYNC"])
-def test_legacy_request_of_any_method_is_not_taken_for_a_command(method: str) -> None:
+def test_v2_request_of_any_method_is_not_mistaken_for_a_v3_request(method: str) -> None:
     # spec/raft-wire.md W7
     path = "" if method == "SYNC" else "/0/members"
     request = legacy_pb2.Request(ID=7, Method=method, Path=path, Val="", Time=1)

@@ -82,7 +82,7 @@ def empty_applier() -> AuthApplier:
     return AuthApplier(store, setup.checker)
 
 
-def test_store_follows_auth_entries() -> None:
+def test_every_kind_of_auth_entry_is_applied_with_the_expected_response() -> None:
     applier = empty_applier()
     for kind, request, response in STEPS:
         body = applier.apply(kind, request, 77)
@@ -90,7 +90,7 @@ def test_store_follows_auth_entries() -> None:
     assert {kind for kind in Kind if 1000 <= kind < 1300} == {kind for kind, _, _ in STEPS}
 
 
-def test_read_only_operations_are_checked_when_they_are_answered() -> None:
+def test_read_only_auth_requests_check_the_callers_permissions() -> None:
     setup = AuthSetup()
     applier = AuthApplier(setup.store, setup.checker)
     request = rpc.AuthUserGetRequest(name="u")

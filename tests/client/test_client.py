@@ -80,7 +80,7 @@ def test_write_uses_an_endpoint_that_answers(client: Client) -> None:
     assert client.write(lambda s: s.kv.Put, put(b"once"), SECONDS_MAX).header.revision == first + 1
 
 
-def test_rejected_request_is_not_repeated_elsewhere(client: Client) -> None:
+def test_rejected_request_is_not_retried_on_another_endpoint(client: Client) -> None:
     with pytest.raises(CallFailed) as caught:
         client.read(
             lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"k", revision=10**9), SECONDS_MAX
@@ -105,7 +105,7 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead: Endpoint) -
     client.close()
 
 
-def test_fan_out_returns_one_result_per_member(
+def test_request_to_all_members_returns_one_result_per_member(
     client: Client, server: ServerProcess, dead: Endpoint
 ) -> None:
     answers = client.fan_out(
@@ -155,7 +155,7 @@ def test_wrong_password_raises_the_servers_error(auth_server: ServerProcess) -> 
     client.close()
 
 
-def test_token_unknown_to_a_restarted_member_is_renewed(auth_server: ServerProcess) -> None:
+def test_client_gets_a_new_auth_token_after_a_member_restart(auth_server: ServerProcess) -> None:
     """Simple tokens exist only in memory, so a restart invalidates them (spec/auth.md)."""
     client = signed_in(auth_server, "root")
     request = rpc_pb2.RangeRequest(key=b"/other")
@@ -180,7 +180,7 @@ def jwt_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
         yield member
 
 
-def test_token_from_before_a_role_change_is_renewed(jwt_server: ServerProcess) -> None:
+def test_client_gets_a_new_auth_token_after_a_role_change(jwt_server: ServerProcess) -> None:
     """Every change of users or roles invalidates older JWTs (spec/auth.md §2)."""
     client, other = signed_in(jwt_server, "root"), signed_in(jwt_server, "root")
     read = rpc_pb2.RangeRequest(key=b"/other")

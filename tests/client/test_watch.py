@@ -64,7 +64,7 @@ def replay(client: Client, key: bytes, end: bytes, until: int, **more) -> tuple[
     return result, [event.kv.mod_revision for batch in result.batches() for event in batch]
 
 
-def test_replay_of_a_range_without_events_ends(client: Client) -> None:
+def test_history_replay_of_a_range_without_events_terminates(client: Client) -> None:
     """Although no event matches, the replay completes instead of waiting for its timeout."""
     for _ in range(3):
         newest = put(client, b"other")
@@ -132,7 +132,7 @@ def test_replay_of_a_new_store_is_empty_and_complete(client: Client) -> None:
     assert result.is_complete
 
 
-def test_fragmented_events_are_joined(client: Client) -> None:
+def test_replay_returns_all_events_when_the_server_fragments_its_responses(client: Client) -> None:
     wanted = [put(client, b"k%02d" % number, b"x" * 1_000_000) for number in range(40)]
     newest = put(client, b"other")
     result, revisions = replay(client, b"k", b"l", newest)

@@ -43,7 +43,7 @@ def sources() -> dict[Path, str]:
     return {path: path.read_text() for path in ROOT.rglob("*.py")}
 
 
-def test_every_flag_is_used() -> None:
+def test_every_flag_is_read_by_the_server_code() -> None:
     unread = [
         name
         for name, flag in FLAGS.items()
@@ -54,14 +54,14 @@ def test_every_flag_is_used() -> None:
     assert unread == []
 
 
-def test_flags_listed_as_exceptions_are_not_read_elsewhere() -> None:
+def test_flags_exempt_from_the_unused_flag_check_still_need_their_exemption() -> None:
     for name in USED_OTHERWISE:
         assert not readers(FLAGS[name].field, in_config=False), name
     for name in READ_IN_CONFIG:
         assert readers(FLAGS[name].field, in_config=True), name
 
 
-def test_flags_without_effect_match_the_specification() -> None:
+def test_list_of_ignored_flags_matches_the_specification() -> None:
     """spec/config.md §8 marks them "skip" or doesn't list them."""
     assert {name for name, flag in FLAGS.items() if flag.warning} == {
         "backend-bbolt-freelist-type", "discovery-fallback", "memory-mlock",

@@ -43,7 +43,7 @@ def reads_on(loop: ManualLoop, **read_ahead: Any) -> SlicedReads:
     return SlicedReads(loop.scheduler.requests, ahead)
 
 
-def test_reads_share_one_slice_per_iteration() -> None:
+def test_all_reads_share_one_time_budget_per_event_loop_iteration() -> None:
     loop = ManualLoop()
     answered: list[str] = []
     reads = reads_on(loop, is_active=False)
@@ -58,7 +58,7 @@ def test_reads_share_one_slice_per_iteration() -> None:
     assert answered == [*map(str, range(10)), "long"]
 
 
-def test_long_reads_wait_while_many_are_under_way() -> None:
+def test_long_read_waits_while_too_many_other_long_reads_are_running() -> None:
     loop = ManualLoop()
     answered: list[str] = []
     reads = reads_on(loop, is_active=False)
@@ -88,7 +88,7 @@ def test_short_reads_do_not_keep_long_ones_waiting() -> None:
     assert not reads.is_full
 
 
-def test_reads_waiting_for_the_disk_count_towards_the_limit_of_long_reads() -> None:
+def test_reads_waiting_for_the_disk_count_towards_the_limit_on_concurrent_long_reads() -> None:
     # All running reads may be waiting for the disk while further reads wait for them.
     loop = ManualLoop()
     answered: list[str] = []
@@ -113,7 +113,7 @@ def test_reads_waiting_for_the_disk_count_towards_the_limit_of_long_reads() -> N
     assert len(answered) == LONG_READS_MAX + 1
 
 
-def test_new_long_read_does_not_overtake_one_that_waits() -> None:
+def test_new_long_read_does_not_start_before_a_long_read_that_is_already_waiting() -> None:
     loop = ManualLoop()
     answered: list[str] = []
     reads = reads_on(loop, is_active=False)

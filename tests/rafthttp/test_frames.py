@@ -78,7 +78,7 @@ APPENDS = [
 TYPES = [2, 1, 1, 2, 1]
 
 
-def test_entries_frame_is_only_used_for_consecutive_entries_of_one_term() -> None:
+def test_compact_append_frame_is_used_only_for_consecutive_entries_of_one_term() -> None:
     """The first frame of a stream is always a complete message (spec/peer.md case 4)."""
     writer = AppendWriter(EntryCache())
     assert [writer.encode(message)[0] for message in APPENDS] == TYPES
@@ -90,7 +90,7 @@ def test_entries_frame_is_only_used_for_consecutive_entries_of_one_term() -> Non
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 30, 10_000])
-def test_appends_survive_a_round_trip_through_a_msgapp_stream(size: int) -> None:
+def test_append_messages_are_unchanged_after_passing_through_a_msgapp_stream(size: int) -> None:
     """Both frame types decode to the original messages (spec/peer.md case 3)."""
     writer = AppendWriter(EntryCache())
     data = b"".join([writer.encode(m) + writer.heartbeat for m in APPENDS])
@@ -142,13 +142,13 @@ def test_stream_of_an_etcd_leader_is_decoded() -> None:
         "0808",
     ],
 )
-def test_link_heartbeats_of_every_release_are_dropped(heartbeat: str) -> None:
+def test_decoder_discards_the_link_heartbeats_of_every_etcd_release(heartbeat: str) -> None:
     """Link heartbeats of every release are dropped (spec/peer.md case 6)."""
     body = bytes.fromhex(heartbeat)
     assert MessageReader().feed(LENGTH.pack(len(body)) + body) == []
 
 
-def test_shared_entries_are_encoded_once() -> None:
+def test_entries_sent_to_several_peers_are_encoded_once() -> None:
     cache = EntryCache()
     entries = (entry(4), entry(5, data=b"x"))
     assert cache.encode(entries) is cache.encode(tuple(entries))

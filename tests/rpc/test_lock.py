@@ -46,7 +46,7 @@ def test_lock_without_a_lease_gets_a_60_second_lease(rpc_client: RpcClient) -> N
     assert granted.grantedTTL == 60
 
 
-def test_waiter_leaves_the_queue_at_its_deadline(rpc_client: RpcClient) -> None:
+def test_lock_waiter_leaves_the_queue_when_its_deadline_passes(rpc_client: RpcClient) -> None:
     """Its key is created and deleted; its lease stays (example 2, B5)."""
     first = lock(rpc_client, b"late", 0xDEF)
     before = rpc_client.revision()
@@ -61,7 +61,7 @@ def test_waiter_leaves_the_queue_at_its_deadline(rpc_client: RpcClient) -> None:
     assert rpc_client.revision() == before + 2
 
 
-def test_cancelled_waiter_leaves_the_queue(rpc_client: RpcClient) -> None:
+def test_cancelled_lock_waiter_leaves_the_queue(rpc_client: RpcClient) -> None:
     """See spec/concurrency.md B5."""
     lock(rpc_client, b"cancel", 0xABC)
     waiting = queue(rpc_client, b"cancel", 0xDEF)
@@ -77,7 +77,7 @@ def test_unlocking_twice_succeeds(rpc_client: RpcClient) -> None:
     assert unlock(rpc_client, locked.key) == locked.header.revision + 1
 
 
-def test_lock_errors_have_code_unknown_and_the_text_of_the_inner_call(
+def test_lock_errors_have_code_unknown_and_the_text_of_the_underlying_error(
     rpc_client: RpcClient,
 ) -> None:
     """See examples 4 and 5, and spec/wire-api.md §5.2."""
@@ -96,7 +96,7 @@ def test_locking_again_with_the_same_lease_succeeds(rpc_client: RpcClient) -> No
     assert first.header.revision == again.header.revision
 
 
-def test_lock_names_are_prefixes_of_their_keys(rpc_client: RpcClient) -> None:
+def test_lock_key_consists_of_the_lock_name_and_the_lease_id_in_hex(rpc_client: RpcClient) -> None:
     """See spec/concurrency.md example 9, B1."""
     assert lock(rpc_client, b"", 0xABC).key == b"/abc"
     assert lock(rpc_client, b"neg", -255).key == b"neg/-ff"
@@ -137,7 +137,7 @@ def test_lock_goes_to_the_next_waiter_when_the_holders_lease_expires(rpc_client:
     assert waiting.result().key == b"holder/abc"
 
 
-def test_queue_continues_if_a_waiter_in_the_middle_ends(rpc_client: RpcClient) -> None:
+def test_lock_queue_continues_if_a_waiter_in_the_middle_leaves(rpc_client: RpcClient) -> None:
     """Its successor then waits for the previous participant (example 25, B3)."""
     lock(rpc_client, b"middle", 0xABC)
     second, third = queue(rpc_client, b"middle", 0xDEF), queue(rpc_client, b"middle", 0x123)

@@ -62,7 +62,7 @@ async def test_control_frame_flood_ends_the_connection(
     await run.until(lambda: run.open_streams == 0)
 
 
-async def test_continuation_flood_is_stopped(run: Running) -> None:
+async def test_flood_of_http2_continuation_frames_is_stopped(run: Running) -> None:
     client = await RawClient.connect(run.port)
     client.send(frames.frame(frames.HEADERS, 0, 1, block()))
     for _ in range(200):
@@ -79,7 +79,7 @@ async def test_endless_header_block_is_stopped(run: Running) -> None:
     await expect_enhance_your_calm(client, b"header block too long")
 
 
-async def test_header_bomb_is_rejected_without_unpacking(run: Running) -> None:
+async def test_hpack_bomb_is_rejected_without_being_decompressed(run: Running) -> None:
     """The block refers to one 4 kB table entry 10,000 times."""
     client = await RawClient.connect(run.port)
     name, value = b"x" * 10, b"v" * 4000
@@ -91,7 +91,7 @@ async def test_header_bomb_is_rejected_without_unpacking(run: Running) -> None:
     await client.close()
 
 
-async def test_cancellations_are_allowed_in_proportion_to_finished_calls(run: Running) -> None:
+async def test_client_may_cancel_streams_in_proportion_to_its_finished_calls(run: Running) -> None:
     client = await RawClient.connect(run.port)
     for number in range(300):
         client.call(4 * number + 1, b"x")
@@ -101,7 +101,9 @@ async def test_cancellations_are_allowed_in_proportion_to_finished_calls(run: Ru
     await client.close()
 
 
-async def test_window_updates_are_allowed_in_proportion_to_sent_data(run: Running) -> None:
+async def test_client_may_send_window_updates_in_proportion_to_the_data_it_received(
+    run: Running,
+) -> None:
     run.service.chunks, run.service.chunk = 400, b"d" * 1019
     client = await RawClient.connect(run.port)
     client.send(opened(1, "Source"), frames.frame(frames.DATA, 1, 1, message(b"go")))
@@ -137,7 +139,7 @@ async def test_too_many_pings_with_a_stream_end_the_connection(run: Running) -> 
     await expect_enhance_your_calm(client, b"too_many_pings")
 
 
-async def test_pings_after_output_are_allowed(run: Running) -> None:
+async def test_client_pings_are_allowed_after_the_server_has_sent_data(run: Running) -> None:
     """Clients measure bandwidth with a ping per piece of received data."""
     client = await RawClient.connect(run.port)
     for number in range(20):
@@ -164,7 +166,7 @@ async def test_streams_beyond_the_maximum_are_refused() -> None:
 
 
 @pytest.mark.parametrize("sent", [b"", b"PRI * HTTP/2.0\r\n"])
-async def test_missing_preface_closes_the_connection(sent: bytes) -> None:
+async def test_missing_http2_preface_closes_the_connection(sent: bytes) -> None:
     async with running(TransportLimits(preface_seconds=0.05)) as run:
         client = await RawClient.connect(run.port, sent)
         await client.until_closed()

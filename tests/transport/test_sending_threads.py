@@ -154,7 +154,7 @@ async def test_disconnect_during_a_large_response_leaks_nothing(
         await run.until(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
 
-async def test_threads_get_no_more_parts_than_a_system_call_takes(
+async def test_sending_thread_gets_no_more_buffers_than_one_system_call_accepts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with sending(monkeypatch) as (run, _):
@@ -171,7 +171,7 @@ async def test_threads_get_no_more_parts_than_a_system_call_takes(
 
 
 @given(st.lists(st.binary()), st.data())
-def test_rest_of_removes_the_sent_bytes(parts: list[bytes], data: st.DataObject) -> None:
+def test_partial_send_leaves_only_the_unsent_bytes(parts: list[bytes], data: st.DataObject) -> None:
     sent = data.draw(st.integers(0, sum(map(len, parts))))
     rest = rest_of(list(parts), sent)
     assert b"".join(rest) == b"".join(parts)[sent:]
@@ -193,7 +193,7 @@ async def test_multi_part_response_is_sent_by_a_thread(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("resource", ["os.dup", "threading.Thread.start"])
-async def test_event_loop_sends_if_no_descriptor_or_thread_is_available(
+async def test_event_loop_sends_the_data_itself_if_no_thread_or_file_descriptor_is_available(
     monkeypatch: pytest.MonkeyPatch, resource: str
 ) -> None:
     def fails(*_: object) -> None:

@@ -75,7 +75,7 @@ class Waiting:
 
 @given(st.lists(st.floats(0.0, 100.0), max_size=30))
 @settings(deadline=None)
-def test_deadline_fires_at_most_one_slot_late(seconds: list[float]) -> None:
+def test_deadline_fires_at_most_one_timer_interval_late(seconds: list[float]) -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     calls = [(loop.now + delay, Waiting(loop)) for delay in seconds]
@@ -90,7 +90,9 @@ def test_deadline_fires_at_most_one_slot_late(seconds: list[float]) -> None:
 
 
 @pytest.mark.parametrize("late_seconds", [-0.0009, 0.004, 0.006, 0.009])
-def test_imprecise_timer_expires_no_call_early(late_seconds: float) -> None:
+def test_timer_that_fires_early_does_not_expire_a_call_before_its_deadline(
+    late_seconds: float,
+) -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     calls = [(loop.now + 1 + number / 2000, Waiting(loop)) for number in range(60)]
@@ -101,7 +103,7 @@ def test_imprecise_timer_expires_no_call_early(late_seconds: float) -> None:
     assert all(call.expired[0] >= deadline for deadline, call in calls)
 
 
-def test_ended_call_does_not_expire() -> None:
+def test_deadline_of_a_finished_call_does_not_fire() -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     ended, waiting = Waiting(loop), Waiting(loop)
@@ -111,7 +113,7 @@ def test_ended_call_does_not_expire() -> None:
     assert (len(ended.expired), len(waiting.expired)) == (0, 1)
 
 
-def test_call_can_be_added_while_others_expire() -> None:
+def test_deadline_can_be_added_while_other_deadlines_are_expiring() -> None:
     loop = FakeLoop()
     wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     second = Waiting(loop)
@@ -145,7 +147,7 @@ def test_call_can_be_added_while_others_expire() -> None:
         ([1, 30, 1, 30, 1], True, False, True),  # waiting doesn't reset strikes
     ],
 )
-def test_third_early_ping_ends_the_connection(
+def test_third_ping_that_comes_too_soon_ends_the_connection(
     gaps: list[float], has_streams: bool, without_stream: bool, expected: bool
 ) -> None:
     policy = PingPolicy(5.0, without_stream)
@@ -159,7 +161,7 @@ def test_third_early_ping_ends_the_connection(
     assert not any(results[:-1])
 
 
-def test_sent_data_resets_the_count_of_early_pings() -> None:
+def test_sending_data_resets_the_count_of_too_frequent_pings() -> None:
     policy = PingPolicy(5.0, False)
     assert [policy.too_many(1.0, n % 3 == 0, True) for n in range(12)] == [False] * 12
 
@@ -194,7 +196,7 @@ def test_keepalive_pings_an_idle_peer_and_drops_it_without_a_response() -> None:
 # Budgets
 
 
-def test_control_frame_debt_decreases_with_time_down_to_zero() -> None:
+def test_control_frame_flood_counter_decreases_with_time_down_to_zero() -> None:
     budget = ControlFrameLimiter(10, 1.0, now=0.0)
     for _ in range(10):
         assert not budget.add()
@@ -203,13 +205,13 @@ def test_control_frame_debt_decreases_with_time_down_to_zero() -> None:
     assert results == [False] * 10 + [True]
 
 
-def test_finished_work_reduces_control_frame_debt_once() -> None:
+def test_control_frame_limiter_credits_the_same_finished_work_only_once() -> None:
     budget = ControlFrameLimiter(10, 0.0, now=0.0)
     results = [budget.add() and budget.exceeded(1.0, 64 * 20, 30) for _ in range(61)]
     assert results == [False] * 60 + [True]
 
 
-def test_contradictory_limits_are_rejected() -> None:
+def test_contradictory_transport_limits_are_rejected() -> None:
     with pytest.raises(AssertionError):
         TransportLimits(stream_low_water_bytes=2, stream_high_water_bytes=1)
     with pytest.raises(AssertionError):
@@ -268,7 +270,9 @@ def test_messages_split_at_any_position_are_reassembled(
 
 @given(st.binary(max_size=200), st.sampled_from([b"identity", b"gzip", b"deflate"]))
 @settings(deadline=None)
-def test_random_bytes_give_messages_or_an_error(data: bytes, encoding: bytes) -> None:
+def test_parsing_random_bytes_yields_grpc_messages_or_an_error(
+    data: bytes, encoding: bytes
+) -> None:
     reader = framing.MessageReader(encoding, 100)
     try:
         messages = reader.feed(data)
@@ -289,7 +293,7 @@ def test_message_of_exactly_the_maximum_size_is_accepted() -> None:
 
 @given(st.text(max_size=60))
 @settings(deadline=None)
-def test_grpc_message_is_printable_and_reversible(message: str) -> None:
+def test_grpc_message_header_is_encoded_to_printable_text_and_decoded_back(message: str) -> None:
     from urllib.parse import unquote
 
     encoded = hpack_encoder.percent_encoded(message).decode("ascii")

@@ -1,4 +1,4 @@
-"""Decoders that make values readable, the most informative one first.
+"""Formats stored values for display, for example as JSON, YAML, text or a hex dump.
 
 Their output is only for display; editing starts from the original bytes. A page shows the first
 decoder that fits the value and links to the others.
@@ -89,7 +89,7 @@ def submitted_bytes(text: str, line_end: str = "\n") -> bytes:
 
 
 def why_not_editable(value: bytes) -> str:
-    """The reason why `editable_text` rejects a value, as part of a sentence."""
+    """Return a phrase that explains why a value can't be edited in a browser's text area."""
     try:
         value.decode()
     except UnicodeDecodeError as error:
@@ -166,8 +166,8 @@ class _Pairs(list[tuple[str, object]]):
 
 
 def _first(pieces: Iterator[str]) -> str:
-    """Join pieces of text until SHOWN_BYTES_MAX is exceeded. Indentation can make a deeply nested
-    value a thousand times as long."""
+    """Join pieces of text, but stop once SHOWN_BYTES_MAX is exceeded. Indentation can make a deeply
+    nested value a thousand times as long."""
     kept: list[str] = []
     size = 0
     for piece in pieces:

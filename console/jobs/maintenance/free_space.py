@@ -1,5 +1,5 @@
-"""Frees the space of a full cluster: compacts, defragments every member, disarms NOSPACE and proves
-that writes are accepted again."""
+"""The background job that recovers a cluster whose database is full. It compacts, defragments every
+member, disarms the NOSPACE alarm, and finally tests a write."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def free_space_dependencies(cluster: Cluster) -> FreeSpaceDependencies:
         maintenance.disarm(writer, alarm.kind, alarm.member_id)
 
     def test_write() -> None:
-        """Test that writes are accepted by granting a lease, which creates no key and no
-        revision."""
+        """Test that writes are accepted by granting a lease. A full cluster refuses that like a
+        put, but it creates no key and no revision."""
         writer.revoke_lease(writer.grant_lease(TEST_LEASE_SECONDS).id)
 
     return FreeSpaceDependencies(
@@ -160,7 +160,8 @@ class FreeSpace(Defragmentation):
 
 
 def _still_full(health: Health) -> int:
-    """Return the highest quota usage in percent if it would raise NOSPACE again, else 0."""
+    """Return how much of its quota the fullest member uses, in percent. Return 0 if every member
+    has enough room to avoid another NOSPACE alarm."""
     known = [row.member.status for row in health.rows if row.member.status]
     shares = [
         status.db_size_bytes / status.db_quota_bytes

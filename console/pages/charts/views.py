@@ -1,4 +1,5 @@
-"""Health over time: charts of the console's samples, with the actions on the cluster."""
+"""Views that chart a cluster's recorded health, with markers for audited actions and leader
+changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data about an import or a rewind for its page, for polling and for the WebSocket."""
+"""Prepares the progress of an import or rollback job for display and for live updates."""
 
 from __future__ import annotations
 
@@ -93,8 +93,8 @@ def _plan_url(job: Job) -> str:
 
 
 def _undo_url(job: Job) -> str | None:
-    """The page that undoes a rewind: it rewinds the same range to the revision at which the plan
-    was made."""
+    """Return the URL of the page that undoes a rollback job by restoring the keys to their state
+    before the job."""
     if job.kind != Job.Kind.REWIND:
         return None
     if _is_revert(job):  # other keys of the range must stay as they are

@@ -38,8 +38,9 @@ INTERVAL_SECONDS_MAX = 60
 
 
 def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
-    """Redraw the dashboard every `interval` seconds until interrupted; without a terminal, print it
-    once. `depth` is the number of levels in a key prefix."""
+    """Redraw the `kvctl top` dashboard every `interval` seconds until interrupted. If the output
+    isn't a terminal, print it once. Writes are grouped by the first `depth` path segments of their
+    keys."""
     connection = connect_to_all_members(settings)
     writes = WriteCounter(connection, max(depth, 1))
     threading.Thread(target=writes.run, daemon=True).start()
@@ -167,7 +168,8 @@ def tables(
 
 
 class EscapingTable(Table):
-    """A table that escapes control characters in its cells, so keys can't control the terminal."""
+    """A table that escapes control characters in its cells. It must do so itself, because it isn't
+    printed through the escaping `sys.stdout`."""
 
     def add_row(self, *cells: Any, **settings: Any) -> None:
         safe = (one_line(cell) if isinstance(cell, str) else cell for cell in cells)
@@ -229,8 +231,8 @@ def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
 
 
 def _request_table(before: Sample, after: Sample) -> Table:
-    """Return a table of the requests between two samples, by RPC method, summed over all
-    members."""
+    """Return a table of requests per second by RPC method, summed over all members. On a stream,
+    each message from the client counts as a request."""
     rates: Counter[str] = Counter()
     for name, now in after.metrics.items():
         then = before.metrics.get(name)

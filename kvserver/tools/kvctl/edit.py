@@ -1,4 +1,4 @@
-"""`kvctl edit`."""
+"""`kvctl edit`, which lets the user change a key's value in a text editor."""
 
 from __future__ import annotations
 
@@ -55,10 +55,11 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @contextmanager
 def draft(value: bytes, kind: str) -> Iterator[str]:
-    """Write `value` to a private temporary file for editing, and yield its path.
+    """Write `value` to a temporary file for editing, and yield its path.
 
-    The file is deleted afterwards. If the `with` block fails after the file was edited, the file is
-    kept and the error message includes its path."""
+    The file gets a private directory, because editors write backup copies next to it. Both are
+    deleted afterwards, unless the `with` block fails after the file was edited; the error message
+    then includes the path."""
     path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{kind or 'txt'}")
     on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
     is_kept = False
@@ -79,8 +80,9 @@ def draft(value: bytes, kind: str) -> Iterator[str]:
 
 
 def edited(path: str, before: bytes, kind: str) -> bytes:
-    """Run the user's editor on `path` and return the new text. If it is invalid, the user can
-    correct it. Raises CommandFailed if nothing should be stored."""
+    """Open the file `path` in the user's editor and return the edited text. If the text has a
+    syntax error, the user can edit it again. Raises CommandFailed if there is no new value to
+    store."""
     editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
     while True:
         try:

@@ -1,4 +1,4 @@
-"""Combines the renewals of a lease by many clients."""
+"""Lets the gRPC proxy combine many clients' keep-alives for the same lease into one request."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvserver.transport import StreamingCall
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 REUSE_SHARE = 0.1
-"""The fraction of a lease's TTL for which a renewal response is reused."""
+"""The fraction of a lease's TTL for which the proxy reuses a keep-alive response."""
 REUSE_SECONDS_MAX = 1.0
 ATTEMPT_SECONDS = 2.0
 """How long to wait for a member to renew a lease before trying the next member."""
@@ -24,7 +24,6 @@ class KeepAlives:
         self._replies: dict[tuple[int, Metadata], asyncio.Future[bytes]] = {}
 
     async def serve(self, stream: StreamingCall) -> None:
-        """Serve `LeaseKeepAlive`."""
         metadata = metadata_of(stream.metadata)
         async for body in stream:
             lease = rpc_pb2.LeaseKeepAliveRequest.FromString(body).ID
@@ -57,7 +56,8 @@ class KeepAlives:
         asyncio.get_running_loop().call_later(seconds, self._replies.pop, cache_key, None)
 
     async def _forward(self, lease: int, metadata: Metadata) -> bytes:
-        """Send one lease renewal to a member and return the serialized response."""
+        """Send one lease renewal to a member and return the serialized response. A unary call works
+        because on the wire it equals a stream with one message."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
         return await self._upstream.unary(
             PATH, request, metadata, is_repeatable=True, attempt_seconds=ATTEMPT_SECONDS

@@ -1,4 +1,5 @@
-"""Registers a gRPC proxy in the cluster and finds the others, with etcd's keys and values."""
+"""Registers a gRPC proxy under a key in the cluster, and lists the registered proxies. The keys
+have the same format as those of etcd's proxy."""
 
 from __future__ import annotations
 
@@ -72,7 +73,8 @@ class Registration:
         return found
 
     async def _call(self, path: str, body: bytes) -> bytes:
-        """Call the RPC method `path` on a member, with retries. Registering twice is harmless."""
+        """Call the RPC method `path` on a member. Retries are safe: an extra lease expires, and the
+        registered value is always the same."""
         try:
             async with asyncio.timeout(CALL_SECONDS_MAX):
                 return await self._upstream.unary(path, body, is_repeatable=True)

@@ -168,7 +168,9 @@ def test_tree_works_with_the_keyboard(tab: Visit, keys: Store) -> None:
     expect(page.locator(".cm-content")).to_have_text("last")
 
 
-def test_more_link_loads_the_rest_of_a_long_tree_level(tab: Visit, keys: Store) -> None:
+def test_more_link_in_the_key_tree_loads_the_rest_of_a_large_folder(
+    tab: Visit, keys: Store
+) -> None:
     page = tab.page
     tab.open("/c/local/keys?prefix=/tree/wide/")
     more = page.get_by_role("treeitem", name="more…")
@@ -182,7 +184,9 @@ def test_more_link_loads_the_rest_of_a_long_tree_level(tab: Visit, keys: Store) 
     expect(folders).to_have_count(130)
 
 
-def test_earlier_revision_is_selected_in_the_display_options(tab: Visit, keys: Store) -> None:
+def test_user_can_select_an_earlier_revision_in_the_display_options(
+    tab: Visit, keys: Store
+) -> None:
     page = tab.page
     old = keys.put(b"/tree/moving", b"before")
     keys.put(b"/tree/moving", b"after")
@@ -200,7 +204,7 @@ def test_earlier_revision_is_selected_in_the_display_options(tab: Visit, keys: S
     keys.delete(b"/tree/moving")
 
 
-def test_phone_shows_one_pane_at_a_time(
+def test_phone_shows_either_the_key_tree_or_the_key_but_not_both(
     chromium: Browser,
     served: ServeProcess,
     signed_in,
@@ -265,7 +269,7 @@ def test_search_runs_to_the_end_and_can_be_stopped(tab: Visit, keys: Store) -> N
     expect(page.locator("#scan-run")).to_have_count(0)
 
 
-def test_key_is_renamed_and_duplicated(tab: Visit, keys: Store) -> None:
+def test_user_can_rename_and_duplicate_a_key(tab: Visit, keys: Store) -> None:
     page = tab.page
     keys.put(b"/named/one", b"v")
     tab.open("/c/local/key?key=/named/one")
@@ -285,7 +289,7 @@ def test_key_is_renamed_and_duplicated(tab: Visit, keys: Store) -> None:
     assert keys.get(b"/named/one") is None
 
 
-def test_range_is_deleted_with_a_plan_and_restored(tab: Visit, keys: Store) -> None:
+def test_key_range_is_deleted_after_a_preview_and_then_restored(tab: Visit, keys: Store) -> None:
     page = tab.page
     for number in range(3):
         keys.put(b"/range/%d" % number, b"v")

@@ -48,7 +48,7 @@ def tool(server: ServerProcess) -> Etcdctl:
 
 @pytest.mark.parametrize("execute", [by_curl, by_python])
 @pytest.mark.parametrize("name", HOSTILE)
-def test_equivalent_get_command_finds_the_key(tool, store: Store, prefix, execute, name) -> None:
+def test_generated_code_for_a_get_finds_the_key(tool, store: Store, prefix, execute, name) -> None:
     old = store.put(prefix + name, b"one")
     store.put(prefix + name, name)
     [found] = execute(tool.get(prefix + name))
@@ -60,7 +60,7 @@ def test_equivalent_get_command_finds_the_key(tool, store: Store, prefix, execut
 
 
 @pytest.mark.parametrize("execute", [by_curl, by_python])
-def test_guarded_write_code_succeeds_only_at_the_expected_revision(
+def test_generated_code_for_a_conditional_write_succeeds_only_at_the_expected_revision(
     tool, store: Store, prefix, execute
 ) -> None:
     value = b"it's \xff\n"
@@ -72,7 +72,7 @@ def test_guarded_write_code_succeeds_only_at_the_expected_revision(
 
 
 @pytest.mark.parametrize("execute", [by_curl, by_python])
-def test_all_operations_and_compares_have_equivalent_calls(
+def test_every_txn_operation_and_compare_translates_to_a_gateway_call(
     tool, store: Store, prefix, execute
 ) -> None:
     lease = store.grant_lease(3600)
@@ -109,13 +109,13 @@ def test_commands_without_operands_have_equivalent_gateway_calls(tool, name) -> 
     assert "header" in answer
 
 
-def test_operands_become_fields_of_the_gateway_call(tool) -> None:
+def test_etcdctl_arguments_become_fields_of_the_json_gateway_request(tool) -> None:
     assert by_curl(tool.line("lease grant", "60"))[0]["TTL"] == "60"
 
 
 @pytest.mark.parametrize("name", ["it's", "-dash"])
 @pytest.mark.parametrize("key", [b"-dash", b"\xfe"])
-def test_permission_call_has_the_range_of_the_command(tool, name, key) -> None:
+def test_gateway_call_and_etcdctl_command_grant_the_same_range(tool, name, key) -> None:
     permission = Permission("read", key, b"\xff\xff")
     by_curl(tool.line("role add", name))
     by_curl(grant_permission(tool, name, permission))
@@ -142,7 +142,7 @@ def test_lease_ids_are_decimal_in_json(tool, store: Store, prefix) -> None:
     assert by_curl(tool.line("lease timetolive", lease))[0]["TTL"] == "-1"
 
 
-def test_equivalent_command_contains_no_secret_or_long_value() -> None:
+def test_generated_commands_contain_no_secrets_or_long_values() -> None:
     tool = Etcdctl(("http://h:1",), "rita")
     command = tool.put(b"k", b"x" * 100_000, base=0)
     for text in (command, command.python, command.curl):
@@ -157,7 +157,7 @@ def test_command_without_a_gateway_call_has_no_python_or_curl_code() -> None:
     assert Etcdctl(("http://h:1",)).line("snapshot save", "f").calls == ()
 
 
-def test_txn_has_the_danger_level_of_its_most_dangerous_operation() -> None:
+def test_txn_needs_the_same_confirmation_as_its_most_dangerous_operation() -> None:
     read, put, single, many = Get(b"a"), Put(b"a", b"v"), Delete(b"a"), Delete(b"a", b"b")
     assert danger(Txn((), (read,))) == 0
     assert danger(Txn((), (read, put))) == 1

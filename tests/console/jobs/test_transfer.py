@@ -63,7 +63,7 @@ def is_complete(job_page: Page) -> bool:
     return set(states(job_page)) == {"done", "batch-done"}
 
 
-def test_plan_of_a_large_import_is_computed_by_a_job(
+def test_preview_of_a_large_import_is_computed_by_a_job(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(views_import, "AT_ONCE_BYTES_MAX", 10)
@@ -97,7 +97,7 @@ def test_import_plan_is_visible_only_to_its_creator(
     assert as_admin.get(address, {"plan": "x"}).status_code == 404
 
 
-def test_plan_of_a_large_rewind_is_computed_by_a_job(
+def test_preview_of_a_large_rewind_to_a_revision_is_computed_by_a_job(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(views_rewind, "AT_ONCE_KEYS_MAX", 3)
@@ -152,7 +152,7 @@ def test_aborted_import_stops_after_the_current_batch(
 
 
 @pytest.mark.parametrize("loss", ["role", "read-only"])
-def test_revoked_permission_ends_the_job(
+def test_job_stops_when_its_account_loses_permission(
     as_editor, cluster: Cluster, store: Store, prefix, monkeypatch, loss: str
 ) -> None:
     real = write_job.write_batch
@@ -230,7 +230,9 @@ def test_only_one_write_job_runs_at_a_time(
     assert is_complete(apply(as_editor, plan))  # the file was kept
 
 
-def test_import_job_page_shows_failed_and_newest_batches(as_editor, store: Store, prefix) -> None:
+def test_import_job_page_lists_the_failed_batches_and_the_most_recent_ones(
+    as_editor, store: Store, prefix
+) -> None:
     plan = upload(as_editor, lines(prefix, 2 * DONE_SHOWN + 6))
     store.put(prefix + b"000", b"theirs")
     done = apply(as_editor, plan)
@@ -254,7 +256,7 @@ def test_job_list_links_to_the_job(as_admin, store, prefix) -> None:
     assert answer.headers["Location"] == reverse("key_job", args=["one", job.pk])
 
 
-def test_plan_stored_as_json_is_restored_except_for_large_values(prefix) -> None:
+def test_import_plan_survives_a_json_round_trip_except_for_large_values(prefix) -> None:
     # 64-bit numbers and binary data are restored exactly; large values aren't stored.
     plan = Plan(2**62 + 1)
     plan.add(b"\xff", "change", Change(b"\xff", 2**62 + 3, b"\x00", 2**62 + 5, keeps_lease=True))

@@ -42,7 +42,9 @@ class InlineExecutor(ThreadPoolExecutor):
         return map(work, *iterables)
 
 
-def test_every_member_has_a_sample_even_if_it_does_not_respond(offline_cluster: Cluster) -> None:
+def test_recorder_stores_a_sample_for_every_member_including_unresponsive_ones(
+    offline_cluster: Cluster,
+) -> None:
     record(offline_cluster, health(member(1), member(2, up=False)), NOW)
     record(
         offline_cluster, health(member(1), member(2, up=False)), NOW
@@ -72,7 +74,7 @@ def fine(cluster: Cluster, second: int, **fields) -> None:
     )
 
 
-def test_old_samples_are_thinned_to_their_worst_values(offline_cluster: Cluster) -> None:
+def test_old_samples_are_merged_and_keep_their_worst_values(offline_cluster: Cluster) -> None:
     old = NOW - FINE_KEPT_SECONDS - COARSE_SECONDS
     for i in range(5):
         fine(offline_cluster, old + 10 * i, db_size_bytes=i, applied_lag=9 - i, is_up=i > 2)
@@ -87,7 +89,7 @@ def test_old_samples_are_thinned_to_their_worst_values(offline_cluster: Cluster)
     assert not Sample.objects.exists()
 
 
-def test_unreachable_cluster_does_not_delay_other_samples(
+def test_unreachable_cluster_does_not_delay_the_sampling_of_other_clusters(
     cluster: Cluster, offline_cluster: Cluster, store, monkeypatch
 ) -> None:
     monkeypatch.setattr(recorder.connections, "close_all", lambda: None)
@@ -145,7 +147,7 @@ def test_chart_page_needs_a_fixed_number_of_queries(
         ("", 600, ""),
     ],
 )
-def test_duration_of_the_leadership_is_computed(
+def test_console_reports_how_long_the_leader_has_been_leading(
     offline_cluster: Cluster, before: str, age: int, expected: str
 ) -> None:
     now = 1_700_000_000  # 22:13:20 in UTC

@@ -31,7 +31,7 @@ async def read(response: FileDownload, blocks: int = 10**6) -> int:
     return total
 
 
-async def test_next_block_is_read_after_the_previous_one_was_sent() -> None:
+async def test_download_reads_the_next_block_only_after_sending_the_previous_one() -> None:
     taken: list[int] = []
     reasons: list[str] = []
     response = FileDownload(chunks(100, taken), 100 * 64 * 1024, "x.db", reasons.append)
@@ -41,7 +41,7 @@ async def test_next_block_is_read_after_the_previous_one_was_sent() -> None:
     assert reasons == [DISCONNECTED]
 
 
-async def test_complete_download_reports_its_end_once() -> None:
+async def test_complete_download_calls_its_completion_callback_once() -> None:
     reasons: list[str] = []
     response = FileDownload(chunks(5, []), 5 * 64 * 1024, "x.db", reasons.append)
     assert await read(response) == 5 * 64 * 1024
@@ -65,7 +65,7 @@ async def test_read_error_during_a_download_closes_the_connection() -> None:
     assert reasons == ["the data do not have the digest"]
 
 
-async def test_full_socket_pauses_the_response() -> None:
+async def test_server_pauses_a_response_while_the_socket_buffer_is_full() -> None:
     from twisted.internet.interfaces import IPushProducer
 
     from console.serving.server import FlowControl
@@ -139,7 +139,7 @@ async def test_next_download_block_waits_for_a_slow_browser() -> None:
     assert reader.got == [b"1", b"2", b"3"]
 
 
-async def test_short_response_is_sent_at_once() -> None:
+async def test_server_sends_a_short_response_without_waiting_for_flow_control() -> None:
     from console.serving.server import ConsoleServer
 
     reader = Reader()

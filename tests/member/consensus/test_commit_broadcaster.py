@@ -121,7 +121,7 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_commit_index_after_a_pause_is_sent_at_once(leader: Leader) -> None:
+def test_first_commit_index_after_an_idle_period_is_sent_at_once(leader: Leader) -> None:
     for _ in range(3):
         assert leader.wait(COMMIT_DELAY_SECONDS * 1.5) == []
         index = leader.put(SECOND)
@@ -137,7 +137,9 @@ def test_commit_index_is_not_sent_separately_if_entries_follow_soon(leader: Lead
     assert leader.node.committed == leader.node.last_index - 1, "the second one is not committed"
 
 
-def test_commit_index_without_new_entries_is_sent_after_the_delay(leader: Leader) -> None:
+def test_leader_sends_the_commit_index_after_a_delay_if_no_new_entries_follow(
+    leader: Leader,
+) -> None:
     leader.put(SECOND)
     index = leader.put(SECOND)
     assert leader.appends == []
@@ -148,7 +150,7 @@ def test_commit_index_without_new_entries_is_sent_after_the_delay(leader: Leader
     assert leader.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
 
 
-def test_commit_index_of_each_write_is_delayed_separately(leader: Leader) -> None:
+def test_delay_before_sending_the_commit_index_restarts_with_each_write(leader: Leader) -> None:
     """With sequential writes, some commit index is delayed most of the time, but none for long."""
     leader.put(SECOND)
     leader.loop.move(COMMIT_DELAY_SECONDS * 0.75)
@@ -174,7 +176,9 @@ def test_commit_index_for_a_member_with_waiting_clients_is_not_delayed(leader: L
     assert leader.appends == []
 
 
-def test_early_commit_hint_replaces_the_commit_index(leader: Leader) -> None:
+def test_follower_that_can_derive_the_commit_index_is_sent_it_only_after_a_delay(
+    leader: Leader,
+) -> None:
     """A member that gets a hint derives the commit index itself (raft/commits.py). The index is
     only sent to it if there was no hint, or after a longer delay."""
     leader.commits.expect(SECOND, supports_early_commit=True)
@@ -190,7 +194,7 @@ def test_early_commit_hint_replaces_the_commit_index(leader: Leader) -> None:
     assert leader.early_commit_index == [SECOND, SECOND], "it has no clients that wait"
 
 
-def test_early_commit_hint_with_four_voters_is_not_sent() -> None:
+def test_followers_may_not_commit_before_the_leader_in_a_cluster_of_four_voters() -> None:
     leader = Leader((OURS, SECOND, THIRD, 4))
     leader.commits.expect(SECOND, supports_early_commit=True)
     leader.node.propose([b"x"])
@@ -233,7 +237,7 @@ def test_stopped_member_sends_no_delayed_commit_index(leader: Leader) -> None:
     assert leader.wait(1) == []
 
 
-def test_only_voter_does_not_delay_the_commit_index() -> None:
+def test_sole_voter_does_not_delay_the_commit_index() -> None:
     leader = Leader((OURS,))
     leader.node.propose([b"x"])
     leader.turn()

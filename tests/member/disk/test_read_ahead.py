@@ -83,7 +83,7 @@ async def answers(member: Member) -> list[object]:
     return found
 
 
-async def test_answers_are_the_same_when_records_are_read_ahead(tmp_path: Path, disk: Disk) -> None:
+async def test_prefetching_records_does_not_change_responses(tmp_path: Path, disk: Disk) -> None:
     async with running(tmp_path) as member:
         for number in range(KEYS):
             key, value = b"k/%04d" % number, b"v%d" % (number % 7)
@@ -133,7 +133,7 @@ async def test_compaction_and_defragmentation_work_while_read_ahead_is_active(
         assert disk.jobs
 
 
-async def test_gets_waiting_for_the_disk_may_outnumber_lmdb_reader_slots(
+async def test_more_gets_than_lmdb_has_reader_slots_can_wait_for_the_disk_at_once(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delivered, run = threading.Event(), ReadAheadJob.run

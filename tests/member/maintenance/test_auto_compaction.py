@@ -18,7 +18,7 @@ def run_periodic(retention: float, seconds: float, *, is_leader: bool = True) ->
     return found
 
 
-def test_periodic_compactor_waits_one_retention_and_compacts_to_the_oldest_sample() -> None:
+def test_periodic_compactor_compacts_to_the_revision_of_one_retention_period_ago() -> None:
     """With a retention of 5 s, the startup revision is compacted after 5 s, and then a newer one
     every 5 s (A3)."""
     found = run_periodic(5.0, 16.0)
@@ -29,7 +29,7 @@ def test_periodic_compactor_waits_one_retention_and_compacts_to_the_oldest_sampl
         assert 5.0 <= time - (revision - 100) <= 6.5, "about eleven steps of half a second earlier"
 
 
-def test_long_retentions_compact_every_hour() -> None:
+def test_periodic_compactor_runs_hourly_if_the_retention_is_long() -> None:
     compactor = PeriodicCompactor(24 * 3600.0, now=0.0)
     assert compactor.step_seconds == 360.0
     found = []
@@ -63,7 +63,7 @@ def test_failed_compaction_is_retried() -> None:
     assert tries == [5.0, 5.5, 6.0, 6.5]
 
 
-def test_revision_mode_keeps_the_newest_revisions() -> None:
+def test_auto_compaction_in_revision_mode_keeps_the_newest_revisions() -> None:
     """A4: retention 10 at revision 51 compacts to 41 five minutes after the start."""
     compactor = RevisionCompactor(10, now=0.0)
     assert compactor.due(299.0, 51, True) is None

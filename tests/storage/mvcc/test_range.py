@@ -61,7 +61,7 @@ def test_inverted_range_is_empty(kv_store: MemoryStore, end: bytes) -> None:
     assert (keys(response), response.count) == ([], 0)
 
 
-def test_range_includes_its_key_and_excludes_its_end(kv_store: MemoryStore) -> None:
+def test_range_includes_its_start_key_and_excludes_its_end_key(kv_store: MemoryStore) -> None:
     # spec/kv.md K1 to K3
     assert keys(kv_store.range(b"b")) == [b"b"]
     assert keys(kv_store.range(b"b", b"c")) == [b"b", b"bb"]
@@ -72,7 +72,7 @@ def test_range_includes_its_key_and_excludes_its_end(kv_store: MemoryStore) -> N
 @pytest.mark.parametrize(
     ("limit", "returned", "more"), [(1, 1, True), (4, 4, False), (-1, 4, False), (0, 4, False)]
 )
-def test_limit_truncates_the_keys_and_sets_more(
+def test_limit_truncates_the_keys_and_sets_the_more_flag(
     kv_store: MemoryStore, limit: int, returned: int, more: bool
 ) -> None:
     # spec/kv.md case 5, R9
@@ -81,7 +81,7 @@ def test_limit_truncates_the_keys_and_sets_more(
 
 
 @pytest.mark.parametrize("options", [{"limit": 1}, {"min_mod_revision": 5}])
-def test_count_only_ignores_limit_and_filters(
+def test_count_only_range_ignores_the_limit_and_the_filters(
     kv_store: MemoryStore, options: dict[str, int]
 ) -> None:
     # spec/kv.md case 6, R5
@@ -89,7 +89,7 @@ def test_count_only_ignores_limit_and_filters(
     assert (list(response.kvs), response.more, response.count) == ([], False, 4)
 
 
-def test_filters_apply_before_the_limit(kv_store: MemoryStore) -> None:
+def test_range_applies_revision_filters_before_the_limit(kv_store: MemoryStore) -> None:
     # spec/kv.md case 7, R4, R9
     response = kv_store.all(min_mod_revision=5, limit=1)
     assert (keys(response), response.more, response.count) == ([b"bb"], True, 4)
@@ -114,7 +114,7 @@ def test_revision_filters_combine_and_do_not_change_the_count(
     assert (keys(response), response.count) == (expected, 4)
 
 
-def test_filtered_single_key_is_counted(kv_store: MemoryStore) -> None:
+def test_single_key_excluded_by_a_filter_is_still_counted(kv_store: MemoryStore) -> None:
     """Filtered single key is counted (spec/kv.md R13)."""
     response = kv_store.range(b"a", min_mod_revision=4)
     assert (keys(response), response.count) == ([], 1)
@@ -159,14 +159,14 @@ def test_range_with_a_filter_is_sorted_before_it_is_limited(kv_store: MemoryStor
         (VALUE, DESCEND, b"bb b a c"),
     ],
 )
-def test_range_is_sorted_by_target_and_order(
+def test_range_is_sorted_by_the_requested_field_and_direction(
     kv_store: MemoryStore, target: int, order: int, expected: bytes
 ) -> None:
     """Ties stay in ascending key order, even in a descending sort (R7, R8)."""
     assert keys(kv_store.all(sort_target=target, sort_order=order)) == expected.split()
 
 
-def test_equal_sort_values_are_in_key_order() -> None:
+def test_keys_with_equal_sort_values_are_returned_in_key_order() -> None:
     """Keys with the same mod revision are ties, although their sub revisions differ (R8)."""
     kv_store = MemoryStore()
     run_txn(kv_store.store, txn(*(Put(key=key) for key in (b"c", b"a", b"b"))))
@@ -174,7 +174,7 @@ def test_equal_sort_values_are_in_key_order() -> None:
         assert keys(kv_store.all(sort_target=MOD, sort_order=order)) == [b"a", b"b", b"c"]
 
 
-def test_keys_only_sorts_by_the_real_values() -> None:
+def test_keys_only_range_can_be_sorted_by_the_values_that_it_omits() -> None:
     # spec/kv.md case 11, R7, R11
     kv_store = MemoryStore()
     for key, value in ((b"a", b"2"), (b"b", b"1"), (b"c", b""), (b"bb", b"x")):
@@ -185,7 +185,7 @@ def test_keys_only_sorts_by_the_real_values() -> None:
 
 
 @pytest.mark.parametrize(("target", "lease"), [(KEY, 0), (MOD, 0), (VALUE, 7)])
-def test_keys_only_leaves_the_lease_out(target: int, lease: int) -> None:
+def test_keys_only_range_omits_the_lease_id(target: int, lease: int) -> None:
     """The lease is only included if the range is sorted by value (R11)."""
     kv_store = MemoryStore(7)
     kv_store.put(b"a", b"value", lease=7)
@@ -218,7 +218,9 @@ def test_range_at_a_future_or_compacted_revision_is_rejected(kv_store: MemorySto
     assert keys(kv_store.all(revision=4)) == [b"a", b"b"]
 
 
-def test_range_at_an_old_revision_returns_keys_deleted_since(kv_store: MemoryStore) -> None:
+def test_range_at_an_old_revision_returns_keys_that_were_deleted_later(
+    kv_store: MemoryStore,
+) -> None:
     # R3
     kv_store.delete(b"b")
     kv_store.delete(b"a")
@@ -259,7 +261,9 @@ def many() -> MemoryStore:
     return kv_store
 
 
-def test_long_range_takes_several_steps_at_one_revision(many: MemoryStore) -> None:
+def test_long_range_is_read_in_several_steps_that_all_use_the_same_revision(
+    many: MemoryStore,
+) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.delete(b"k", b"l")
@@ -271,7 +275,7 @@ def test_long_range_takes_several_steps_at_one_revision(many: MemoryStore) -> No
     assert response.count == 5000
 
 
-def test_removals_wait_for_reads_below_the_compact_revision(many: MemoryStore) -> None:
+def test_compaction_waits_for_running_reads_below_the_compact_revision(many: MemoryStore) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.delete(b"k", b"l")
@@ -284,7 +288,7 @@ def test_removals_wait_for_reads_below_the_compact_revision(many: MemoryStore) -
     assert many.store.index.dead.keys(b"", None) == [b"k%04d" % number for number in range(5000)]
 
 
-def test_abandoned_read_does_not_delay_removals(many: MemoryStore) -> None:
+def test_abandoned_read_does_not_delay_the_removal_of_compacted_records(many: MemoryStore) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.put(b"zz")
@@ -371,7 +375,7 @@ def test_record_missing_from_the_backend_is_fatal(end: bytes) -> None:
         kv_store.store.kv_at(b"k", 3)
 
 
-def test_changes_of_one_revision_are_read_by_their_order() -> None:
+def test_each_of_300_keys_put_in_one_revision_returns_its_own_value() -> None:
     """Only the first change of a revision is kept as a number in the index."""
     kv_store = MemoryStore()
     values = [b"%d" % number for number in range(300)]
@@ -382,7 +386,7 @@ def test_changes_of_one_revision_are_read_by_their_order() -> None:
 
 
 @pytest.mark.parametrize(("count", "value_bytes"), [(10_000, 800), (1000, 10_000)])
-def test_large_response_is_never_joined_as_a_whole(count: int, value_bytes: int) -> None:
+def test_large_response_is_never_copied_into_a_single_buffer(count: int, value_bytes: int) -> None:
     kv_store = MemoryStore()
     for number in range(count):
         kv_store.put(b"k%05d" % number, bytes(value_bytes))

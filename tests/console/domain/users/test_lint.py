@@ -47,14 +47,14 @@ def test_unusual_permission_ranges_are_reported(key: bytes, end: bytes, rule: st
     assert (found and found[0]) == rule
 
 
-def test_prefix_without_a_separator_lists_what_else_it_covers() -> None:
+def test_lint_warns_that_a_prefix_without_a_trailing_separator_covers_other_keys() -> None:
     found = unusual_range(permission(b"/app", b"/apq"))
     assert found is not None
     assert "/app2, /app-old" in found[2]
     assert "the prefix /app/" in found[3]
 
 
-def test_correct_role_causes_no_finding() -> None:
+def test_correct_role_causes_no_warning() -> None:
     assert of_role(permission(b"/a/", b"/a0"), permission(b"/b/", b"/b0", "readwrite")) == set()
 
 
@@ -69,7 +69,7 @@ def test_redundant_and_overlapping_permissions_are_reported() -> None:
     )
 
 
-def test_questionable_roles_are_reported() -> None:
+def test_lint_reports_roles_that_are_empty_unused_named_guest_or_cover_all_keys() -> None:
     assert of_role() == {"no-permissions"}
     assert of_role(permission(b"/a/", b"/a0"), held=False) == {"unused"}
     assert of_role(permission(b"\x00", b"\x00")) == {"reads-everything"}
@@ -77,7 +77,7 @@ def test_questionable_roles_are_reported() -> None:
     assert of_role(permission(b"/a/", b"/a0"), name="guest") == {"guest"}
 
 
-def test_permissions_of_the_root_role_have_no_effect() -> None:
+def test_permissions_of_the_root_role_are_reported_as_having_no_effect() -> None:
     # Newer servers list one permission with an empty key (spec/auth.md §3 "Role name root").
     users = (ROOT_USER,)
     granted = EtcdRole("root", (permission(b"/a", b""),))
@@ -86,7 +86,7 @@ def test_permissions_of_the_root_role_have_no_effect() -> None:
     assert rules(Directory(users, (listed,))) == set()
 
 
-def test_questionable_users_are_reported() -> None:
+def test_lint_reports_a_missing_root_user_and_users_with_no_roles_or_redundant_roles() -> None:
     reader = EtcdRole("r", (permission(b"/a/", b"/a0"),))
 
     def of(*users: EtcdUser) -> set[str]:
@@ -111,6 +111,6 @@ def test_disabled_auth_is_reported_and_findings_are_sorted_by_severity() -> None
     assert rules(Directory((), ()), is_enabled=False) == set()
 
 
-def test_incomplete_user_list_causes_no_finding() -> None:
+def test_incomplete_user_list_causes_no_false_warning() -> None:
     directory = Directory((EtcdUser("u"),), (EtcdRole("r", (permission(b"/a/", b"/a0"),)),), 5)
     assert rules(directory) == {"no-roles"}

@@ -106,7 +106,7 @@ def test_permission_decisions_match_the_reference_model(held, wire, right: str) 
 
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
-def test_pieces_of_a_permission_decision_cover_the_whole_range(held, wire, right: str) -> None:
+def test_allowed_and_denied_subranges_cover_the_requested_range(held, wire, right: str) -> None:
     span = span_of(*wire)
     decision = decide(held, right, span)
     at: bytes | None = span.start
@@ -145,14 +145,14 @@ def test_readable_ranges_contain_exactly_the_readable_keys(held, wire) -> None:
 
 @NO_DEADLINE
 @given(st.lists(wires(), max_size=6), keys)
-def test_merged_ranges_contain_the_same_keys(several, key: bytes) -> None:
+def test_merging_key_ranges_neither_adds_nor_loses_keys(several, key: bytes) -> None:
     spans = [span_of(*wire) for wire in several]
     assert any(key in span for span in union(spans)) == any(key in span for span in spans)
 
 
 @NO_DEADLINE
 @given(wires())
-def test_range_converted_to_a_shape_and_back_has_the_same_keys(wire) -> None:
+def test_range_converted_to_form_fields_and_back_has_the_same_keys(wire) -> None:
     span = span_of(*wire)
     assert span_of(*request_range(span)) == span
     fields = shape_fields(span)
@@ -174,7 +174,7 @@ def test_range_converted_to_a_shape_and_back_has_the_same_keys(wire) -> None:
         ("all", b"ignored", b"", (b"\x00", b"\x00")),
     ],
 )
-def test_each_range_shape_has_the_expected_key_and_range_end(
+def test_each_way_to_enter_a_range_gives_the_expected_key_and_range_end(
     shape: str, key: bytes, end: bytes, wire
 ) -> None:
     assert bounds(shape, key, end) == wire
@@ -210,7 +210,7 @@ def test_adjacent_ranges_of_two_roles_are_combined_and_a_gap_is_reported() -> No
     assert gap.nearest_missing == Span(b"c", b"d")
 
 
-def test_permission_with_the_farthest_end_is_chosen() -> None:
+def test_decision_cites_the_permission_with_the_highest_range_end_when_several_overlap() -> None:
     held = [role("near", ("read", b"a", b"c")), role("far", ("read", b"a", b"e"))]
     decision = decide(held, READ, Span(b"b", b"d"))
     assert [(piece.span, piece.grant and piece.grant.role) for piece in decision.pieces] == [
@@ -218,7 +218,7 @@ def test_permission_with_the_farthest_end_is_chosen() -> None:
     ]
 
 
-def test_write_permission_does_not_allow_reading_and_is_shown_as_a_hint() -> None:
+def test_denied_read_mentions_a_write_only_permission_on_the_same_keys() -> None:
     held = [role("w", ("write", b"k", b""))]
     decision = decide(held, READ, span_of(b"k", b""))
     assert not decision.is_allowed
@@ -234,7 +234,7 @@ def test_root_may_do_everything_without_a_permission() -> None:
     assert readable([EtcdRole("root")]) == (Span(b"", None),)
 
 
-def test_previous_value_requires_read_permission() -> None:
+def test_request_with_prev_kv_requires_read_permission() -> None:
     held = [role("w", ("write", b"k", b""))]
     span = span_of(b"k", b"")  # spec/auth.md case 7
     assert evaluate(held, requirements_of("put", span)).is_allowed
@@ -267,7 +267,7 @@ def test_txn_requires_permissions_for_its_compares_and_both_branches() -> None:
     "text",
     ["", "  \n", "frob a", "put", "put a b", "get a b c", "get b a", "get \\", "get a\n" * 65],
 )
-def test_invalid_transaction_is_explained(text: str) -> None:
+def test_permission_tester_says_why_a_transaction_text_is_invalid(text: str) -> None:
     with pytest.raises(NotATransaction, match=r"."):
         requirements_of_txn(text)
 
@@ -278,7 +278,7 @@ def test_roles_that_would_allow_a_denied_request_are_suggested() -> None:
     assert sufficient_roles(held, others, requirements_of("read", Span(b"a", b"e"))) == ("right",)
 
 
-def test_users_with_access_to_a_range_are_determined() -> None:
+def test_access_query_returns_the_users_who_can_access_a_key_range() -> None:
     directory = Directory(
         users=(
             EtcdUser("root", ("root",)),
@@ -311,7 +311,7 @@ def test_users_with_access_to_a_range_are_determined() -> None:
         *[("3.7.0-rc.1", False), ("3.7.1", True), ("3.8.0", True), ("", True), ("who knows", True)],
     ],
 )
-def test_permission_for_an_open_ended_watch_depends_on_the_release(
+def test_permission_for_an_open_ended_watch_depends_on_the_etcd_version(
     version: str, checks_range: bool
 ) -> None:
     # spec/watch.md A2

@@ -30,7 +30,7 @@ def test_kubernetes_object_is_shown_as_yaml() -> None:
     assert decoded.html is not None
 
 
-def test_values_of_a_secret_are_shown_only_on_request() -> None:
+def test_values_of_a_kubernetes_secret_are_shown_only_on_request() -> None:
     data = {"password": "aHVudGVyMg==", "key": "//4="}
     secret = {"kind": "Secret", "apiVersion": "v1", "metadata": {"name": "db"}, "data": data}
     secret["metadata"]["annotations"] = {"last-applied-configuration": "aHVudGVyMg=="}
@@ -76,7 +76,7 @@ def test_text_and_truncated_data_are_not_decoded_as_messages() -> None:
 
 @settings(deadline=None, derandomize=True)
 @given(st.one_of(st.binary(max_size=200), st.binary(max_size=60).map(lambda b: b"k8s\x00" + b)))
-def test_matching_decoders_accept_arbitrary_bytes(value: bytes) -> None:
+def test_decoders_offered_for_random_bytes_never_raise(value: bytes) -> None:
     found = fitting(value)
     assert found[-1].name == "hex"
     for decoder in found:

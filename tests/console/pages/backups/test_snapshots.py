@@ -256,7 +256,9 @@ def test_snapshot_job_reports_missing_disk_space_before_writing(
     assert files(directory) == []
 
 
-def test_revoked_role_stops_manual_but_not_scheduled_snapshots(cluster, olga, directory) -> None:
+def test_revoking_an_accounts_role_stops_its_manual_snapshot_but_not_a_scheduled_one(
+    cluster, olga, directory
+) -> None:
     ClusterGrant.objects.update(role=Role.EDITOR)
     assert save(cluster, olga, FakeStream([b"a" * 132])).state == "stopped"
     assert save(cluster, olga, FakeStream([b"a" * 132]), is_scheduled=True).state == "done"
@@ -313,7 +315,7 @@ def aged(*days: int) -> list[SavedSnapshot]:
         ([], 3, 3, []),
     ],
 )
-def test_retention_deletes_by_number_and_age_but_never_the_last(kept, count, days, removed) -> None:
+def test_retention_by_count_and_age_never_deletes_all_snapshots(kept, count, days, removed) -> None:
     assert to_remove(kept, count, days, DAY) == removed
 
 
@@ -426,7 +428,7 @@ def test_failed_scheduled_snapshot_is_retried_before_the_next_interval(cluster, 
     assert schedule.next_at < now() + timedelta(minutes=16)
 
 
-def test_archive_rejects_paths_outside_its_directory(tmp_path) -> None:
+def test_snapshot_archive_rejects_paths_outside_its_directory(tmp_path) -> None:
     archive = Archive(tmp_path / "kept")
     for name in ("../outside.db", "/etc/passwd", "one/../../outside.db"):
         with pytest.raises(ArchiveError, match="not in the snapshot directory"):
@@ -495,7 +497,7 @@ def test_snapshot_of_a_real_member_passes_the_integrity_check(
 
 
 @pytest.mark.also_on_etcd
-def test_snapshot_from_an_address_with_a_different_member_id_is_rejected(cluster) -> None:
+def test_snapshot_download_fails_when_another_member_answers_at_the_address(cluster) -> None:
     found = Reader(cluster).health().rows[0].member
     wrong = Member(77, "m", False, (), found.status, reached_at=found.reached_at)
     with pytest.raises(ClusterError, match="answers, not 4d"):

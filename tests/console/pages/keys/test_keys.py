@@ -79,7 +79,7 @@ def test_all_pages_of_a_key_list_show_the_same_revision(as_viewer, store: Store,
     assert seen == [show(name) for name in names]
 
 
-def test_pinned_revision_is_shown_with_a_link_to_the_newest(as_viewer, store, prefix):
+def test_key_list_at_a_fixed_revision_links_to_the_newest_revision(as_viewer, store, prefix):
     for number in range(PAGE_KEYS + 1):
         store.put(prefix + b"%03d" % number, b"v")
     first = listed(as_viewer, prefix)
@@ -95,7 +95,9 @@ def test_pinned_revision_is_shown_with_a_link_to_the_newest(as_viewer, store, pr
 
 
 @pytest.mark.also_on_etcd
-def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, prefix) -> None:
+def test_key_list_shows_an_explanation_when_its_revision_is_compacted(
+    as_viewer, store: Store, prefix
+) -> None:
     for number in range(3):
         store.put(prefix + b"%d" % number, b"v")
     old = store.revision() - 1
@@ -110,7 +112,9 @@ def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, pref
     assert "rev=" not in restart["href"]
 
 
-def test_prefix_shows_its_exact_range_and_count(as_viewer, store, prefix) -> None:
+def test_key_list_shows_the_range_bounds_and_key_count_of_a_prefix(
+    as_viewer, store, prefix
+) -> None:
     stem = prefix + b"app"
     for name in (stem, stem + b"/x", stem + b"le"):
         store.put(name, b"v")
@@ -148,7 +152,7 @@ def test_empty_key_list_offers_key_creation_only_to_editors(
     assert "create this key" in listed(as_editor, prefix)
 
 
-def test_invalid_prefix_is_explained(as_viewer) -> None:
+def test_key_list_shows_an_error_for_an_invalid_prefix(as_viewer) -> None:
     response = as_viewer.get(reverse("keys", args=["one"]), {"prefix": "\\"})
     assert response.status_code == 400
     assert errors(response) == {"prefix"}
@@ -227,7 +231,9 @@ def test_missing_key_page_suggests_a_next_step(as_viewer, prefix) -> None:
     )
 
 
-def test_downloads_are_attachments_in_a_sandbox(as_viewer, store, prefix) -> None:
+def test_value_download_is_sent_as_an_attachment_with_a_sandbox_csp(
+    as_viewer, store, prefix
+) -> None:
     store.put(prefix + b'a"b\r\n<x>.html', b"<script>alert(1)</script>")
     response = page_of(as_viewer, prefix + b'a"b\r\n<x>.html', "key_raw")
     assert response["Content-Disposition"] == 'attachment; filename="a_b___x_.html"'
@@ -236,7 +242,7 @@ def test_downloads_are_attachments_in_a_sandbox(as_viewer, store, prefix) -> Non
     assert response["X-Content-Type-Options"] == "nosniff"
 
 
-def test_equivalent_command_is_shown(as_viewer, server, store, prefix) -> None:
+def test_page_shows_the_equivalent_etcdctl_command(as_viewer, server, store, prefix) -> None:
     store.put(prefix, b"v")
     text = plain(page_of(as_viewer, prefix).text)
     assert f"etcdctl --endpoints={server.client_url} get {show(prefix)}" in text
@@ -358,7 +364,7 @@ def edit(browser: Browser, key: bytes, value: str, base: int, step: str = "put",
     return post_to(browser, key, "edit_key", fields)
 
 
-def test_editing_shows_the_diff_and_then_puts(as_editor, store, prefix) -> None:
+def test_edit_shows_a_diff_before_it_writes_the_value(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"one\ntwo\n")
     form = page_of(as_editor, prefix, "edit_key").text
     assert f'name="base" value="{base}"' in form
@@ -400,7 +406,7 @@ def test_edit_keeps_the_lease(as_editor, store, prefix) -> None:
     assert (found.value, found.lease) == (b"two", lease)
 
 
-def test_lease_is_detached_only_if_selected(as_editor, store, prefix) -> None:
+def test_edit_detaches_the_lease_only_when_the_user_asks_for_it(as_editor, store, prefix) -> None:
     lease = store.grant_lease(3600)
     base = store.put(prefix, b"one", lease)
     assert "Detach it" in page_of(as_editor, prefix, "edit_key").text
@@ -410,7 +416,7 @@ def test_lease_is_detached_only_if_selected(as_editor, store, prefix) -> None:
     assert store.get(prefix).lease == 0
 
 
-def test_concurrent_change_is_a_conflict_with_three_versions(as_editor, store, prefix) -> None:
+def test_edit_conflict_shows_the_old_current_and_edited_value(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"base line\n")
     theirs = store.put(prefix, b"their line\n")
     response = edit(as_editor, prefix, "your line\n", base)
@@ -425,7 +431,9 @@ def test_concurrent_change_is_a_conflict_with_three_versions(as_editor, store, p
     assert (row.outcome, row.revision_before) == ("conflict", base)
 
 
-def test_overwriting_after_a_conflict_is_guarded_too(as_editor, store, prefix) -> None:
+def test_overwriting_after_an_edit_conflict_fails_if_the_key_changed_again(
+    as_editor, store, prefix
+) -> None:
     base = store.put(prefix, b"base\n")
     store.put(prefix, b"theirs\n")
     text = edit(as_editor, prefix, "yours\n", base).text
@@ -445,7 +453,9 @@ def test_edit_of_a_concurrently_deleted_key_does_not_recreate_it(as_editor, stor
 
 
 @pytest.mark.also_on_etcd
-def test_conflict_with_a_compacted_original_is_shown(as_editor, store, prefix) -> None:
+def test_edit_conflict_is_shown_even_if_the_old_value_is_compacted(
+    as_editor, store, prefix
+) -> None:
     base = store.put(prefix, b"base")
     store.put(prefix, b"theirs")
     store.compact(store.revision())
@@ -501,7 +511,7 @@ def test_undo_reverts_the_creation_and_the_deletion_of_a_key(as_editor, store, p
     assert store.get(prefix).value == b"\xff binary"
 
 
-def test_undo_does_nothing_after_another_change(as_editor, store, prefix) -> None:
+def test_undo_writes_nothing_if_the_key_was_changed_again(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"one")
     edit(as_editor, prefix, "two", base)
     page = page_of(as_editor, prefix).text
@@ -528,7 +538,7 @@ def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
     assert store.raft_index() == before
 
 
-def test_reader_has_no_write_methods() -> None:
+def test_read_only_cluster_client_has_no_write_methods() -> None:
     writes = set(vars(Writer)) - set(vars(Reader)) - {"__doc__", "__module__"}
     assert {"put", "delete"} <= writes
     assert not any(hasattr(Reader, name) for name in ("put", "delete", "_guarded"))
@@ -537,7 +547,7 @@ def test_reader_has_no_write_methods() -> None:
     assert ".write(" not in inspect.getsource(Reader)
 
 
-def test_rules_and_owner_of_a_key_are_shown(as_viewer, store: Store, prefix) -> None:
+def test_key_page_shows_its_prefix_rules_and_owner(as_viewer, store: Store, prefix) -> None:
     rule = b"keydeck/rules/shown"
     store.put(prefix + b"a", b"1")
     store.put(rule, b"{prefix: %s, format: json, owner: payments, note: ask first}" % prefix)

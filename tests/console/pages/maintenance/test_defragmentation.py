@@ -97,7 +97,7 @@ def test_member_is_defragmented_and_sizes_are_shown(as_operator, store) -> None:
     assert "1 of 1 member" in plain(text)
 
 
-def test_defragmentation_in_production_requires_the_cluster_name(
+def test_defragmentation_requires_typing_the_name_of_a_production_cluster(
     as_operator, cluster: Cluster, store
 ) -> None:
     cluster.environment = "production"
@@ -118,7 +118,7 @@ def test_defragmentation_of_an_unknown_member_is_rejected(as_operator) -> None:
         assert response.status_code == 400
 
 
-def test_defragmentation_skips_members_below_the_threshold(as_operator, store) -> None:
+def test_defragmentation_skips_members_with_too_little_space_to_free(as_operator, store) -> None:
     form = {"step": "start", "threshold": "100"}
     as_operator.post(reverse("defragment_all", args=["one"]), form)
     job = Job.objects.get()

@@ -7,6 +7,7 @@ import re
 import signal
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 
 import grpc
@@ -23,14 +24,14 @@ from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
-from kvserver.client import Client, ClientConfig
+from kvserver.client import Client
 from kvserver.client.observer import Observer
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import cell, plain
-from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.clusters import running_cluster
+from tests.console.support.store import CALL_SECONDS_MAX
+from tests.support.clusters import ClusterMember, running_cluster
 from tests.support.observations import health_of, responding
 from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess, kinds, wait_until
@@ -38,7 +39,7 @@ from tests.support.servers import ServerProcess, kinds, wait_until
 pytestmark = pytest.mark.also_on_etcd
 
 
-def test_sole_healthy_member_is_shown(as_viewer, store) -> None:
+def test_overview_shows_a_healthy_single_member_cluster(as_viewer, store) -> None:
     text = as_viewer.get(reverse("overview", args=["one"])).text
     assert "1 of 1 healthy" in plain(text)
     assert "Leader m0, term" in plain(text)
@@ -52,7 +53,7 @@ def test_revision_is_read_from_status_and_not_from_the_member_list(as_viewer, st
     assert cell(text, "Revision") == [str(revision)]
 
 
-def test_member_id_is_complete_and_hexadecimal(as_viewer, store) -> None:
+def test_overview_shows_the_full_member_id_in_hexadecimal(as_viewer, store) -> None:
     from kvserver.proto import rpc_pb2
 
     response = store.client.read(
@@ -62,7 +63,7 @@ def test_member_id_is_complete_and_hexadecimal(as_viewer, store) -> None:
     assert cell(text, "ID") == [f"{response.members[0].ID:x}"]
 
 
-def test_overview_poll_returns_only_the_live_region(as_viewer) -> None:
+def test_overview_poll_returns_only_the_updating_part_of_the_page(as_viewer) -> None:
     page = as_viewer.get(reverse("overview", args=["one"])).text
     part = as_viewer.get(reverse("overview_live", args=["one"])).text
     assert 'id="health-sentence"' in part
@@ -91,7 +92,7 @@ def dead_cluster(db) -> Cluster:
     return Cluster.objects.create(slug="dead", name="dead", endpoints=endpoints)
 
 
-def test_unreachable_cluster_is_explained(dead_cluster: Cluster) -> None:
+def test_overview_explains_that_the_cluster_is_unreachable(dead_cluster: Cluster) -> None:
     browser = browser_of(make_account("eddie", dead_cluster, Role.EDITOR))
     overview = browser.get(reverse("overview", args=["dead"]))
     assert overview.status_code == 200
@@ -195,9 +196,8 @@ def test_stopped_member_does_not_delay_pages(
     endpoints = "\n".join(server.client_url for server in (*three[number:], *three[:number]))
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     browser = browser_of(make_account("eddie", cluster, Role.EDITOR))
-    client = Client(ClientConfig(tuple(server.client_endpoint for server in three)))
-    revision = Store(client).put(b"/app/a", b"v")
-    client.close()
+    with closing(ClusterMember(three[0])) as member:
+        revision = member.put(b"/app/a", b"v")  # is repeated after an election
     assert browser.get("/c/three/keys").status_code == 200  # connects to all members
     process = three[number].process
     assert process
@@ -265,7 +265,7 @@ def operations_page(browser: Browser, name: str, slug: str):
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("production_timeouts")
-def test_operations_pages_wait_only_once_for_a_stopped_member(
+def test_only_the_first_page_load_waits_for_a_stopped_member_to_time_out(
     db, three: list[ServerProcess], monkeypatch
 ) -> None:
     """Only the first page waits for the timeout. Later pages show the last known status."""
@@ -339,7 +339,7 @@ def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
         assert "The cluster has no leader" in response.text
 
 
-def test_concurrent_pages_share_one_poll(cluster: Cluster, monkeypatch) -> None:
+def test_concurrent_pages_share_one_cluster_status_poll(cluster: Cluster, monkeypatch) -> None:
     from console.monitoring import sampler as module
 
     calls = []
@@ -353,7 +353,7 @@ def test_concurrent_pages_share_one_poll(cluster: Cluster, monkeypatch) -> None:
     assert len(calls) == 2
 
 
-def test_alarms_are_shown_from_status(as_viewer, store) -> None:
+def test_overview_shows_the_alarms_of_the_status_response(as_viewer, store) -> None:
     """Status includes the alarms, and an Alarm request would write to the Raft log
     (spec/maintenance.md §3)."""
     from kvserver.proto import rpc_pb2

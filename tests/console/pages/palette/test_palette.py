@@ -105,7 +105,7 @@ def test_palette_entry_must_match_every_word_of_the_query(as_admin) -> None:
         ("9223372036854775807", "Revision 9223372036854775807", "revision", 2**63 - 1),
     ],
 )
-def test_palette_links_numbers_to_revisions_and_leases(
+def test_palette_offers_revision_and_lease_links_for_a_typed_number(
     as_viewer, query, label, route, number
 ) -> None:
     assert options(as_viewer, query)[label] == reverse(route, args=["one", number])
@@ -180,7 +180,7 @@ def test_palette_is_a_full_page_without_scripts(as_viewer, store: Store, prefix:
     assert "No matches" in as_viewer.get(reverse("palette"), {"q": prefix.decode() + "zz"}).text
 
 
-def test_palette_without_a_cluster_has_few_entries(db) -> None:
+def test_palette_without_a_cluster_offers_only_the_cluster_list_and_password_change(db) -> None:
     account = make_account("nobody")
     assert [group.label for group in groups(account, [], None, "")] == ["Pages"]
     assert list(options(browser_of(account))) == ["Clusters", "Alerts", "Change password"]

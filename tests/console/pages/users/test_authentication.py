@@ -102,7 +102,7 @@ def test_console_user_is_reused_but_that_of_another_console_is_not(
     assert "auth-on" in states(admin.get(url("users")))
 
 
-def test_enabling_authentication_requires_a_reason_and_in_production_the_name(
+def test_enabling_auth_requires_a_reason_and_in_production_the_cluster_name(
     admin,
     auth_admin,
     cluster: Cluster,
@@ -251,7 +251,7 @@ def test_write_buttons_are_disabled_with_a_reason_without_write_permission(as_ri
     assert not select(as_rita.get(url("keys")), disabled)
 
 
-def test_key_browser_lists_no_readable_ranges_for_a_user_with_full_access(
+def test_key_browser_omits_the_list_of_permitted_ranges_for_a_user_with_full_access(
     admin, auth_admin
 ) -> None:
     auth_admin.enable()
@@ -366,7 +366,9 @@ def test_personal_password_is_encrypted_and_deleted_at_sign_out(
     ]
 
 
-def test_changed_connection_requires_a_new_login(vera: Browser, personal_cluster: Cluster) -> None:
+def test_user_must_log_in_to_etcd_again_after_the_endpoints_change(
+    vera: Browser, personal_cluster: Cluster
+) -> None:
     """A password that was entered for one endpoint must not be sent to another."""
     sign_in(vera, "rita", "rita's own")
     assert vera.get(url("own_access")).status_code == 200

@@ -90,7 +90,7 @@ def test_role_is_created_tested_and_used_for_a_login(
     assert not any("s3cret" in f"{row.__dict__}" for row in AuditRow.objects.all())
 
 
-def test_matrix_shows_roles_of_users_with_links(admin: Browser, auth_admin) -> None:
+def test_user_role_matrix_shows_roles_of_users_with_links(admin: Browser, auth_admin) -> None:
     auth_admin.role("reader", (0, b"/a/", b"/a0"))
     auth_admin.role("writer", (1, b"/a/", b"/a0"))
     auth_admin.user("amy", "reader")
@@ -119,7 +119,7 @@ def test_many_users_are_paginated(admin: Browser, auth_admin) -> None:
     assert texts(second, ".matrix tbody th a") == ["u50", "u51"]
 
 
-def test_many_users_are_read_in_parts_with_progress(
+def test_long_user_list_is_loaded_in_parts_and_shows_its_progress(
     admin: Browser, auth_admin, monkeypatch
 ) -> None:
     """etcd returns one user or role per call: each page reads a limited number and the next one
@@ -240,7 +240,7 @@ def test_existing_and_invalid_user_and_role_names_are_rejected(admin, auth_admin
 
 
 @pytest.mark.parametrize("page", ["etcd_user", "delete_user", "user_password"])
-def test_missing_user_is_explained(admin, auth_admin, page: str) -> None:
+def test_user_page_explains_that_the_user_does_not_exist(admin, auth_admin, page: str) -> None:
     response = admin.get(url(page, name="ghost"))
     assert response.status_code == 404
     assert "user name not found" in plain(response.text)
@@ -248,7 +248,7 @@ def test_missing_user_is_explained(admin, auth_admin, page: str) -> None:
     assert admin.get(url(page, name=r"\xff")).status_code == 400
 
 
-def test_deletion_on_production_requires_the_clusters_name(
+def test_deletion_requires_typing_the_name_of_a_production_cluster(
     admin, auth_admin, cluster: Cluster
 ) -> None:
     cluster.environment = "production"
@@ -291,7 +291,7 @@ def test_deleting_the_root_user_shows_the_servers_error(admin, auth_admin, clust
         ({"shape": "prefix", "key": r"\xff\x00"}, r"under \xff\x00", (b"\xff\0", b"\xff\1")),
     ],
 )
-def test_permission_of_every_range_shape_is_described_granted_and_revoked(
+def test_permission_for_every_kind_of_range_is_described_granted_and_revoked(
     admin, auth_admin, cluster, query, description: str, wire
 ) -> None:
     auth_admin.role("r")
@@ -337,7 +337,9 @@ def test_permission_with_an_invalid_range_is_rejected(admin, auth_admin, query) 
     assert not AuditRow.objects.exists()
 
 
-def test_permission_for_the_same_range_is_replaced_with_a_note(admin, auth_admin) -> None:
+def test_granting_a_permission_on_the_same_range_replaces_the_old_one_and_says_so(
+    admin, auth_admin
+) -> None:
     auth_admin.role("r", (0, b"/app", b"/apq"))
     query = {"name": "r", "shape": "prefix", "key": "/app"}
     shown = admin.get(url("grant_permission", kind="write", **query))
@@ -347,7 +349,7 @@ def test_permission_for_the_same_range_is_replaced_with_a_note(admin, auth_admin
     assert "unchanged" in states(admin.get(url("grant_permission", kind="read", **query)))
 
 
-def test_permission_tester_shows_the_deciding_and_the_missing_permissions(
+def test_permission_tester_shows_which_permissions_allow_a_request_and_which_are_missing(
     admin, auth_admin
 ) -> None:
     auth_admin.role("one", (0, b"a", b"c"))
