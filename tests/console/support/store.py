@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvserver.client import Client
+from kvserver.client import CallFailed, Client
 from kvserver.proto import rpc_pb2
 
 CALL_SECONDS_MAX = 30.0
@@ -50,6 +50,10 @@ class Store:
         return self.client.write(lambda s: s.lease.LeaseGrant, request, CALL_SECONDS_MAX).ID
 
     def compact(self, revision: int) -> None:
-        self.client.write(
-            lambda s: s.kv.Compact, rpc_pb2.CompactionRequest(revision=revision), CALL_SECONDS_MAX
-        )
+        """Compact up to `revision`, unless an earlier test on this cluster already has."""
+        request = rpc_pb2.CompactionRequest(revision=revision)
+        try:
+            self.client.write(lambda s: s.kv.Compact, request, CALL_SECONDS_MAX)
+        except CallFailed as error:
+            if not error.message.endswith("has been compacted"):
+                raise
