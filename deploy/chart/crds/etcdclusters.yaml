@@ -108,7 +108,7 @@ spec:
                     - rule: self.mode == oldSelf.mode
                       message: tls.mode can't be changed, because members with and without TLS can't reach each other
                 auth:
-                  description: Enables authentication. The Secret has the password of user root under "password".
+                  description: Enables authentication. The Secret has the password of user root under "password", and the label keydeck.dev/cluster with the cluster's name.
                   type: object
                   required: [rootSecret]
                   properties:
@@ -121,25 +121,42 @@ spec:
                     schedule:
                       description: In cron's format, in UTC.
                       type: string
-                      pattern: '^(\S+\s+){4}\S+$'
+                      maxLength: 100
+                      pattern: '^([0-9*,/-]+ ){2}[0-9*,/LW-]+ [0-9A-Za-z*,/-]+ [0-9A-Za-z*,/#-]+$'
+                      x-kubernetes-validations:
+                        - rule: >-
+                            !self.matches(r'^(\S*[,-])?([6-9]\d|\d{3})') &&
+                            !self.matches(r'^\S+ (\S*[,-])?(2[4-9]|[3-9]\d|\d{3})') &&
+                            !self.matches(r'^(\S+ ){2}(\S*[,-])?(0+\b|3[2-9]|[4-9]\d|\d{3})') &&
+                            !self.matches(r'^(\S+ ){3}(\S*[,-])?(0+\b|1[3-9]|[2-9]\d|\d{3})') &&
+                            !self.matches(r'^(\S+ ){4}(\S*[,-])?0*([89]|[1-9]\d)') &&
+                            !self.matches(r'/0+\b')
+                          message: the fields are minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7), and a step is at least 1
                     keep: {description: Number of backups; older ones are deleted., type: integer, minimum: 1, default: 14}
                     target:
-                      description: Where the files go.
+                      description: Where to store the files.
                       type: object
                       x-kubernetes-validations:
                         - rule: has(self.persistentVolumeClaim) != has(self.s3)
                           message: name either a persistentVolumeClaim or an s3 bucket
                       properties:
-                        persistentVolumeClaim: {type: string, minLength: 1}
+                        persistentVolumeClaim:
+                          description: A PersistentVolumeClaim in the same namespace, with the label keydeck.dev/backups=true.
+                          type: string
+                          pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                         s3:
+                          description: A bucket of Amazon S3 or a compatible server.
                           type: object
                           required: [bucket, secret]
                           properties:
-                            endpoint: {description: "Of another server than Amazon's, for example https://minio:9000.", type: string}
-                            bucket: {type: string, minLength: 1}
-                            prefix: {type: string}
-                            region: {type: string}
-                            secret: {description: "A Secret with accessKey and secretKey.", type: string, minLength: 1}
+                            endpoint: {description: "The URL of a server other than Amazon's, such as https://minio:9000.", type: string, pattern: '^https?://\S+$'}
+                            bucket: {description: The name of an existing bucket., type: string, minLength: 1}
+                            prefix: {description: The directory in the bucket., type: string}
+                            region: {description: The bucket's region. The default is us-east-1., type: string}
+                            secret:
+                              description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
+                              type: string
+                              pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 podTemplate:
                   description: Settings of the members' pods, as in a Pod.
                   type: object
@@ -165,27 +182,5 @@ spec:
                   required: [fromMember]
                   properties:
                     fromMember: {type: string, minLength: 1}
-                restoreFrom:
-                  description: The backup that a new cluster begins with. An EtcdRestore sets it.
-                  type: object
-                  required: [file]
-                  x-kubernetes-validations:
-                    - rule: has(self.persistentVolumeClaim) != has(self.s3)
-                      message: name either a persistentVolumeClaim or an s3 bucket
-                    - rule: self == oldSelf
-                      message: restoreFrom can't be changed; only a new cluster begins with a backup
-                  properties:
-                    persistentVolumeClaim: {type: string, minLength: 1}
-                    s3:
-                      type: object
-                      required: [bucket, secret]
-                      properties:
-                        endpoint: {description: "Of another server than Amazon's, for example https://minio:9000.", type: string}
-                        bucket: {type: string, minLength: 1}
-                        prefix: {type: string}
-                        region: {type: string}
-                        secret: {description: "A Secret with accessKey and secretKey.", type: string, minLength: 1}
-                    file: {type: string, minLength: 1}
-                    bumpRevision: {type: integer, minimum: 0, default: 0}
                 paused: {description: The operator changes nothing as long as this is true., type: boolean, default: false}
             status: {type: object, x-kubernetes-preserve-unknown-fields: true}

@@ -18,10 +18,18 @@ spec:
         - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
       schema:
         openAPIV3Schema:
+          description: >-
+            A one-time request to create an EtcdCluster from a backup. If a deleted cluster of that name has left volumes,
+            they are kept, unused, with the label keydeck.dev/replaced-by. An EtcdRestore whose name was used before never
+            replaces volumes.
           type: object
           required: [spec]
+          x-kubernetes-validations:
+            - rule: size(self.metadata.name) <= 63
+              message: the name of a restore has at most 63 characters, because it is also a label value
           properties:
             spec:
+              description: What to restore, and the new cluster. It can't be changed.
               type: object
               required: [name, cluster]
               x-kubernetes-validations:
@@ -29,39 +37,75 @@ spec:
                 - {rule: has(self.backup) != has(self.source), message: name either a backup or a source}
               properties:
                 name:
-                  description: Of the EtcdCluster that is created. There must be none of this name.
+                  description: The name of the new EtcdCluster. To use the name of an existing cluster, delete that cluster first.
                   type: string
-                  minLength: 1
                   maxLength: 50
+                  pattern: '^[a-z]([a-z0-9-]*[a-z0-9])?$'
                 backup:
-                  description: An EtcdBackup in the same namespace.
+                  description: The EtcdBackup to restore, in the same namespace.
                   type: string
+                  pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 source:
-                  description: A file of `etcdctl snapshot save` on a volume.
+                  description: The file to restore, if there is no EtcdBackup. It may come from `etcdctl snapshot save`.
                   type: object
                   required: [file]
                   x-kubernetes-validations:
                     - rule: has(self.persistentVolumeClaim) != has(self.s3)
                       message: name either a persistentVolumeClaim or an s3 bucket
                   properties:
-                    persistentVolumeClaim: {type: string, minLength: 1}
+                    persistentVolumeClaim:
+                      description: A PersistentVolumeClaim in the same namespace, with the label keydeck.dev/backups=true.
+                      type: string
+                      pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                     s3:
+                      description: A bucket of Amazon S3 or a compatible server.
                       type: object
                       required: [bucket, secret]
                       properties:
-                        endpoint: {description: "Of another server than Amazon's, for example https://minio:9000.", type: string}
-                        bucket: {type: string, minLength: 1}
-                        prefix: {type: string}
-                        region: {type: string}
-                        secret: {description: "A Secret with accessKey and secretKey.", type: string, minLength: 1}
-                    file: {type: string, minLength: 1}
+                        endpoint: {description: "The URL of a server other than Amazon's, such as https://minio:9000.", type: string, pattern: '^https?://\S+$'}
+                        bucket: {description: The name of an existing bucket., type: string, minLength: 1}
+                        prefix: {description: The directory in the bucket., type: string}
+                        region: {description: The bucket's region. The default is us-east-1., type: string}
+                        secret:
+                          description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
+                          type: string
+                          pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                    file: {description: The path of the file in the volume or under the prefix., type: string, minLength: 1}
                 bumpRevision:
-                  description: Added to the backup's revision, so that clients with a newer revision notice the restore.
+                  description: >-
+                    A number to add to the backup's revision. Earlier revisions are marked as compacted, so that clients that have
+                    seen later ones read their keys again. Kubernetes needs this; 1000000000 is usual.
                   type: integer
+                  format: int64
                   minimum: 0
+                  maximum: 1000000000000000
                   default: 0
                 cluster:
-                  description: The spec of the new EtcdCluster.
+                  description: The spec of the new EtcdCluster; see `kubectl explain etcdcluster.spec`. If it is invalid, the restore fails.
                   type: object
+                  required: [image]
                   x-kubernetes-preserve-unknown-fields: true
-            status: {type: object, x-kubernetes-preserve-unknown-fields: true}
+                  properties:
+                    image: {description: As in an EtcdCluster., type: string, minLength: 1}
+                    replicas: {description: "As in an EtcdCluster, but at least 1.", type: integer, minimum: 1, maximum: 7}
+                    storage:
+                      description: As in an EtcdCluster.
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      properties:
+                        medium: {description: A backup can be restored only to a disk., type: string, enum: [Disk]}
+            status:
+              description: The progress and the result.
+              type: object
+              properties:
+                phase:
+                  description: Completed means that the file was verified and the new cluster serves its data. Completed and Failed are final.
+                  type: string
+                  enum: [Pending, Running, Completed, Failed]
+                message: {description: "What the operator is waiting for, or why the request failed.", type: string}
+                completed: {description: When the phase became Completed or Failed., type: string, format: date-time}
+                revision: {description: The latest revision in the backup., type: integer, format: int64}
+                keys: {description: The number of keys in the backup., type: integer, format: int64}
+                size: {description: The size of the backup's database in bytes., type: integer, format: int64}
+                hash: {description: The hash that `etcdutl snapshot status` prints for the backup., type: string}
+                clusterID: {description: The cluster ID in the restored data. The new cluster must report it., type: string}

@@ -22,6 +22,7 @@ from kvserver.tools.operator.lease import LeaderLease
 from kvserver.tools.operator.manifests import CLUSTER
 from kvserver.tools.operator.objects import FIELD_MANAGER, GROUP
 from kvserver.tools.operator.reconciler import Settings
+from kvserver.tools.operator.tasks import TASK
 
 STANDARD_ERROR = 2
 SECONDS_PER_DAY = 24 * 3600.0
@@ -121,8 +122,9 @@ def registry_for(controller: Controller) -> kopf.OperatorRegistry:
 
     @kopf.on.event("pods", labels={CLUSTER: kopf.PRESENT}, registry=registry)
     def on_pod(namespace: str | None, labels: Mapping[str, str], **_: Any) -> None:
-        controller.changed(namespace or "", labels[CLUSTER])
+        controller.pod_changed(namespace or "", labels[CLUSTER])
 
+    @kopf.on.event("pods", labels={TASK: kopf.PRESENT}, registry=registry)
     @kopf.on.event(GROUP, "etcdbackups", registry=registry)
     @kopf.on.event(GROUP, "etcdrestores", registry=registry)
     def on_backup(namespace: str | None, **_: Any) -> None:

@@ -1,139 +1,94 @@
-"""Reconciles EtcdBackup and EtcdRestore objects (spec/operator.md R11).
-
-A separate pod takes and verifies each backup, because only a pod can mount the target volume. The
-operator reads the result.
-"""
+"""Takes the backups that EtcdBackup objects and schedules ask for (spec/operator.md R11)."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from itertools import islice
 from typing import Any
 
-from cronsim import CronSim
-from lightkube.resources.core_v1 import Pod
+from cronsim import CronSim, CronSimError
 
-from kvserver.platform.clock import Clock, utc
-from kvserver.tools.operator.manifests import (
-    BACKUPS,
-    CERTIFICATES,
-    CLUSTER,
-    CONTAINER_SECURITY,
-    POD_SECURITY,
-    Manifest,
-    backup_environment,
-    backup_volume,
-)
+from kvserver.platform.clock import utc
+from kvserver.tools.operator import tasks
+from kvserver.tools.operator.manifests import CERTIFICATES, CLIENT_PORT, CLUSTER, MANAGED, Manifest
 from kvserver.tools.operator.objects import (
     GROUP,
     VERSION,
     EtcdBackup,
     EtcdCluster,
-    EtcdRestore,
     Objects,
+    Refused,
 )
-from kvserver.tools.operator.spec import BackupSchedule, BackupTarget
-from kvserver.tools.operator.status import timestamp
+from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, Task, Unfinished, phase_of
 
 SCHEDULED = "keydeck.dev/scheduled"
 """The label of backups created by a schedule. Only these are deleted automatically."""
-RESULT = "/dev/termination-log"
-RUNNING, COMPLETED, FAILED = "Running", "Completed", "Failed"
-SCHEDULED_FILES = "-????????-????.db"
-SCRIPT = f"""
-file={BACKUPS}/$1.db; shift
-for endpoint in "$@"; do
-  if kvctl --endpoints="$endpoint" snapshot save "$file.part"; then
-    kvutl snapshot status "$file.part" -w json > {RESULT}
-    mv "$file.part" "$file"
-    if [ -n "$S3_BUCKET" ]; then
-      if ! error=$(python -P -m kvserver.tools.operator.s3 put "$file" 2>&1); then
-        echo "$error" | tail -c 1000 > {RESULT}
-        exit 1
-      fi
-    elif [ -n "$KEEP" ]; then
-      ls {BACKUPS}/"$CLUSTER"{SCHEDULED_FILES} | sort -r | tail -n +$((KEEP + 1)) | xargs -r rm --
-    fi
-    exit
-  fi
+SCRIPT = """
+file=$BACKUPS/$FILE
+if [ -e "$file" ]; then echo "$FILE already exists, and a backup is never overwritten"; exit 1; fi
+trap 'rm -f "$file.new"' EXIT
+saved=
+for endpoint in $ENDPOINTS; do
+  if kvctl --endpoints="$endpoint" snapshot save "$file.new"; then saved=yes; break; fi
 done
-echo "no member has sent a snapshot" > {RESULT}
-exit 1
+[ -n "$saved" ]
+kvutl snapshot verify "$file.new"
+result=$(kvutl snapshot status "$file.new" -w json)
+mv "$file.new" "$file"
+if [ -n "$S3_BUCKET" ]; then
+  python -P -m kvserver.tools.operator.s3 put "$file"
+else
+  sync "$BACKUPS"
+  if [ -n "$KEEP" ]; then
+    ls -r "$BACKUPS/$CLUSTER"-????????-????.db | tail -n +$((KEEP + 1)) | xargs -r rm --
+  fi
+fi
+echo "$result" > "$RESULT"
 """
 
 
-def backup_pod(backup: Mapping[str, Any], cluster: Mapping[str, Any], tools_image: str) -> Manifest:
-    """Return the manifest of a pod that saves a snapshot of the cluster and verifies it. The
-    snapshot is taken from a healthy follower if there is one."""
-    name, spec = backup["metadata"]["name"], cluster["spec"]
-    cluster_name, namespace = cluster["metadata"]["name"], cluster["metadata"]["namespace"]
-    has_tls = spec.get("tls", {}).get("mode", "Enabled") == "Enabled"
-    scheme = "https" if has_tls else "http"
-    endpoints = [
-        f"{scheme}://{member}.{cluster_name}.{namespace}.svc:2379"
-        for member in _followers_first(cluster.get("status", {}))
-    ]
-    target = BackupTarget.parse(backup["spec"]["target"])
-    volumes: list[Manifest] = [backup_volume(target), {"name": "tmp", "emptyDir": {}}]
-    mounts: list[Manifest] = [
-        {"name": "backups", "mountPath": BACKUPS},
-        {"name": "tmp", "mountPath": "/tmp"},
-    ]
-    keep = ""
-    if SCHEDULED in (backup["metadata"].get("labels") or {}):
-        keep = str(spec.get("backup", {}).get("keep", ""))
-    environment: list[Manifest] = [
-        {"name": "CLUSTER", "value": cluster_name},
-        {"name": "KEEP", "value": keep},
-        *backup_environment(target),
-    ]
-    if has_tls:
-        volumes.append({"name": "tls", "secret": {"secretName": f"{cluster_name}-client-tls"}})
-        mounts.append({"name": "tls", "mountPath": CERTIFICATES, "readOnly": True})
-        files = {"CACERT": "ca.crt", "CERT": "tls.crt", "KEY": "tls.key"}
-        environment += [
-            {"name": f"ETCDCTL_{variable}", "value": f"{CERTIFICATES}/{file}"}
-            for variable, file in files.items()
-        ]
-    if "auth" in spec:
-        secret = {"name": spec["auth"]["rootSecret"], "key": "password"}
-        environment += [
-            {"name": "ETCDCTL_USER", "value": "root"},
-            {"name": "ETCDCTL_PASSWORD", "valueFrom": {"secretKeyRef": secret}},
-        ]
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "name": pod_name(name),
-            "namespace": namespace,
-            "labels": {"keydeck.dev/backup": name},
-            "ownerReferences": [_owner(backup)],
-        },
-        "spec": {
-            "restartPolicy": "Never",
-            "automountServiceAccountToken": False,
-            "enableServiceLinks": False,
-            "securityContext": POD_SECURITY,
-            "volumes": volumes,
-            "containers": [
-                {
-                    "name": "backup",
-                    "image": tools_image,
-                    "command": ["sh", "-eu", "-c", SCRIPT, "backup", name, *endpoints],
-                    "env": environment,
-                    "volumeMounts": mounts,
-                    "terminationMessagePath": RESULT,
-                    "securityContext": CONTAINER_SECURITY,
-                }
-            ],
-        },
+def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -> Manifest:
+    """Advance a backup and return the fields of its final status. Raises `Unfinished` or `Refused`
+    until it is complete."""
+    if (result := tasks.result(objects, backup)) is not None:
+        return {**result, "file": _file(backup), "verified": True, "message": ""}
+    name = backup["spec"]["cluster"]
+    cluster = objects.find(EtcdCluster, name)
+    if cluster is None:
+        raise Unfinished(FAILED, f"EtcdCluster {name} doesn't exist")
+    spec = ClusterSpec.parse(cluster, tools_image)
+    members = _followers_first(cluster.get("status") or {})
+    if not members:
+        raise Unfinished(PENDING, f"Waiting for a healthy member of {name}")
+    if spec.root_secret and not objects.secret(spec, spec.root_secret):
+        raise Refused(f"Secret {spec.root_secret} must exist and have the label {CLUSTER}={name}")
+    tasks.start(objects, backup, spec, backup_task(backup, spec, members))
+
+
+def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, members: Sequence[str]) -> Task:
+    """Return the task that saves a snapshot of the first of `members` that responds."""
+    is_scheduled = SCHEDULED in (backup["metadata"].get("labels") or {})
+    variables = {
+        "FILE": _file(backup),
+        "ENDPOINTS": " ".join(f"{spec.scheme}://{spec.host(m)}:{CLIENT_PORT}" for m in members),
+        "CLUSTER": spec.name,
+        "KEEP": str(spec.backup.keep) if is_scheduled and spec.backup else "",
     }
+    volumes, secrets = {}, {}
+    if spec.has_tls:
+        volumes[CERTIFICATES] = {"secret": {"secretName": f"{spec.name}-client-tls"}}
+        files = {"CACERT": "ca.crt", "CERT": "tls.crt", "KEY": "tls.key"}
+        variables |= {f"ETCDCTL_{name}": f"{CERTIFICATES}/{file}" for name, file in files.items()}
+    if spec.root_secret:
+        variables["ETCDCTL_USER"] = "root"
+        secrets["ETCDCTL_PASSWORD"] = (spec.root_secret, "password")
+    return Task("backup", SCRIPT, backup["spec"]["target"], variables, secrets, volumes)
 
 
-def pod_name(backup: str) -> str:
-    return f"backup-{backup}"[:63].rstrip("-.")
+def _file(backup: Mapping[str, Any]) -> str:
+    return f"{backup['metadata']['name']}.db"
 
 
 def _followers_first(status: Mapping[str, Any]) -> list[str]:
@@ -146,163 +101,76 @@ def _followers_first(status: Mapping[str, Any]) -> list[str]:
     return [str(member["name"]) for member in members]
 
 
-class Backups:
-    """Carries out the backups and restores of one namespace. Used by one thread."""
+# Schedules
 
-    def __init__(self, objects: Objects, tools_image: str, clock: Clock) -> None:
-        self._objects = objects
-        self._tools_image = tools_image
-        self._clock = clock
 
-    def reconcile_backup(self, backup: Mapping[str, Any]) -> None:
-        status = backup.get("status") or {}
-        name = backup["metadata"]["name"]
-        if status.get("phase") in (COMPLETED, FAILED):
-            return
-        pod = self._objects.find(Pod, pod_name(name))
-        if pod is None:
-            cluster = self._objects.find(EtcdCluster, backup["spec"]["cluster"])
-            if cluster is None:
-                self._end(name, FAILED, f"there is no EtcdCluster {backup['spec']['cluster']}")
-            elif _followers_first(cluster.get("status") or {}):
-                self._objects.create(backup_pod(backup, cluster, self._tools_image))
-                self._objects.set_status(EtcdBackup, name, {"phase": RUNNING})
-            elif not status:
-                message = "No member answers; the backup waits"
-                self._objects.set_status(EtcdBackup, name, {"phase": "Pending", "message": message})
-            return
-        message = _termination_message(pod)
-        if pod.status.phase == "Succeeded":
-            found = json.loads(message)
-            result = {
-                "revision": found["revision"],
-                "hash": f"{found['hash']:x}",
-                "keys": found["totalKey"],
-                "size": found["totalSize"],
-                "file": f"{name}.db",
-                "verified": True,
-            }
-            self._end(name, COMPLETED, "", result)
-        elif pod.status.phase == "Failed":
-            self._end(name, FAILED, message or "the pod failed; its log says why")
-
-    def _end(self, name: str, phase: str, message: str, result: Manifest | None = None) -> None:
-        ended = {"phase": phase, "message": message, "completed": timestamp(self._clock.wall())}
-        self._objects.set_status(EtcdBackup, name, {**ended, **(result or {})})
-        if phase == COMPLETED:
-            self._objects.delete(Pod, pod_name(name))
-
-    def schedule(self, cluster: Mapping[str, Any], backup: BackupSchedule) -> None:
-        """Create the EtcdBackup that is due, and delete scheduled ones beyond the retention limit.
-        A backup's name contains its due time, so it is created only once."""
-        meta = cluster["metadata"]
-        due = last_due(backup.schedule, self._clock.wall())
-        name = f"{meta['name']}-{due:%Y%m%d-%H%M}"
-        labels = {CLUSTER: meta["name"], SCHEDULED: "true"}
-        found = self._objects.list(EtcdBackup, labels)
-        created = datetime.fromisoformat(meta["creationTimestamp"])
-        if due >= created and name not in {existing.metadata.name for existing in found}:
-            self._objects.create(
-                {
-                    "apiVersion": f"{GROUP}/{VERSION}",
-                    "kind": "EtcdBackup",
-                    "metadata": {"name": name, "namespace": meta["namespace"], "labels": labels},
-                    "spec": {"cluster": meta["name"], "target": dict(backup.target)},
-                }
-            )
-        for old in expired(found, backup.keep):
-            self._objects.delete(EtcdBackup, old)
-
-    # Restores
-
-    def reconcile_restore(self, restore: Mapping[str, Any]) -> None:
-        status, spec = restore.get("status") or {}, restore["spec"]
-        name, phase = restore["metadata"]["name"], status.get("phase")
-        if phase in (COMPLETED, FAILED):
-            return
-        cluster = self._objects.find(EtcdCluster, spec["name"])
-        if phase == RUNNING:
-            conditions = ((cluster or {}).get("status") or {}).get("conditions", [])
-            if any(
-                condition["type"] == "Available" and condition["status"] == "True"
-                for condition in conditions
-            ):
-                self._set_restore(name, COMPLETED, f"EtcdCluster {spec['name']} is available")
-            return
-        if cluster is not None:
-            text = f"EtcdCluster {spec['name']} exists already; a restore never changes a cluster"
-            self._set_restore(name, FAILED, text)
-            return
-        source = spec.get("source") or self._source_of(spec["backup"])
-        if source is None:
-            self._set_restore(
-                name, FAILED, f"EtcdBackup {spec['backup']} isn't there or incomplete"
-            )
-            return
-        source = {**source, "bumpRevision": spec.get("bumpRevision", 0)}
-        self._objects.create(
+def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) -> None:
+    """Create the EtcdBackup that is due, and delete scheduled ones beyond the retention limit.
+    A backup's name contains its due time, so it is created only once."""
+    spec = ClusterSpec.parse(cluster)
+    if spec.backup is None or spec.is_paused or spec.replicas == 0:
+        return
+    due, _ = last_due(spec.backup.schedule, now)
+    name = f"{spec.name}-{due:%Y%m%d-%H%M}"
+    found = scheduled_backups(objects, spec)
+    created = datetime.fromisoformat(cluster["metadata"]["creationTimestamp"])
+    if due >= created and name not in {existing.metadata.name for existing in found}:
+        objects.create(
             {
                 "apiVersion": f"{GROUP}/{VERSION}",
-                "kind": "EtcdCluster",
-                "metadata": {
-                    "name": spec["name"],
-                    "namespace": restore["metadata"]["namespace"],
-                },
-                "spec": {**spec["cluster"], "restoreFrom": source},
+                "kind": "EtcdBackup",
+                "metadata": {"name": name, "namespace": spec.namespace, "labels": _labels(spec)},
+                "spec": {"cluster": spec.name, "target": dict(spec.backup.target)},
             }
         )
-        self._set_restore(name, RUNNING, f"EtcdCluster {spec['name']} begins with the backup")
-
-    def _source_of(self, backup: str) -> Manifest | None:
-        found = self._objects.find(EtcdBackup, backup)
-        if found is None or (found.get("status") or {}).get("phase") != COMPLETED:
-            return None
-        return {**found["spec"]["target"], "file": found["status"]["file"]}
-
-    def _set_restore(self, name: str, phase: str, message: str) -> None:
-        self._objects.set_status(EtcdRestore, name, {"phase": phase, "message": message})
+    for old in expired(found, spec.backup.keep):
+        objects.delete(EtcdBackup, old)
 
 
-def last_due(schedule: str, now: float) -> datetime:
-    """Return the last time up to `now` that matches a cron schedule. Raises `CronSimError`."""
-    return next(CronSim(schedule, utc(now + 1), reverse=True))
+def scheduled_backups(objects: Objects, spec: ClusterSpec) -> list[Any]:
+    """Return the backups that a cluster's schedule has created, newest first."""
+    found = objects.list(EtcdBackup, _labels(spec))
+    return sorted(found, key=lambda backup: str(backup.metadata.name), reverse=True)
 
 
-def is_fresh(schedule: str, backups: Sequence[Any], now: float) -> bool:
-    """Whether a backup was completed within the last two periods of the schedule."""
-    times = CronSim(schedule, utc(now + 1), reverse=True)
-    next(times)
-    before_last = next(times)
-    completed = [
-        datetime.fromisoformat(status["completed"])
-        for backup in backups
-        if (status := backup.get("status") or {}).get("phase") == COMPLETED
-    ]
-    return max(completed, default=utc(0)) >= before_last
+def _labels(spec: ClusterSpec) -> dict[str, str]:
+    return {CLUSTER: spec.name, SCHEDULED: "true", **MANAGED}
+
+
+def last_due(schedule: str, now: float) -> tuple[datetime, datetime]:
+    """Return the last two times up to `now` that match a cron schedule, the later one first.
+    Raises `Refused` if the schedule is invalid."""
+    try:
+        last, before_last = islice(CronSim(schedule, utc(now + 1), reverse=True), 2)
+    except CronSimError as error:
+        raise Refused(f"spec.backup.schedule is invalid: {error}") from None
+    except ValueError:
+        raise Refused("spec.backup.schedule is invalid: no date matches it") from None
+    return last, before_last
+
+
+def backup_problem(schedule: str, backups: Sequence[Any], now: float) -> str:
+    """Explain why none of `backups` (newest first) was completed within the last two periods of the
+    schedule. Return "" if one was."""
+    try:
+        _, before_last = last_due(schedule, now)
+    except Refused as error:
+        return str(error)
+    statuses = [(backup.metadata.name, backup.status) for backup in backups if backup.status]
+    for _, status in statuses:
+        is_complete = status.get("phase") == COMPLETED
+        if is_complete and datetime.fromisoformat(status["completed"]) >= before_last:
+            return ""
+    text = "No backup was completed in the last two periods"
+    return ". ".join([text, *(f"{name}: {found.get('message')}" for name, found in statuses[:1])])
 
 
 def expired(backups: Sequence[Any], keep: int) -> list[str]:
-    """Return the names of the completed backups except the newest `keep`."""
-    complete = [
-        backup for backup in backups if (backup.get("status") or {}).get("phase") == COMPLETED
+    """Return the names of the `backups` (newest first) that are no longer needed. Only the newest
+    pending one stays; otherwise all would run after an outage and displace the earlier files."""
+    limits = {COMPLETED: keep, FAILED: keep, PENDING: 1}
+    return [
+        str(old.metadata.name)
+        for phase, limit in limits.items()
+        for old in [backup for backup in backups if phase_of(backup) == phase][limit:]
     ]
-    complete.sort(key=lambda backup: str(backup.metadata.name), reverse=True)
-    return [str(backup.metadata.name) for backup in complete[keep:]]
-
-
-def _termination_message(pod: Any) -> str:
-    for container in pod.status.containerStatuses or []:
-        if container.state and container.state.terminated:
-            return (container.state.terminated.message or "").strip()
-    return ""
-
-
-def _owner(backup: Mapping[str, Any]) -> Manifest:
-    meta = backup["metadata"]
-    return {
-        "apiVersion": backup["apiVersion"],
-        "kind": backup["kind"],
-        "name": meta["name"],
-        "uid": meta["uid"],
-        "controller": True,
-    }

@@ -7,21 +7,25 @@ themselves, so a missed change only causes a delay of some seconds.
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import httpx2
-from lightkube import ApiError, Client
+from lightkube import Client
+from lightkube.resources.core_v1 import Pod
 from prometheus_client import Counter, Gauge
 
 from kvserver.client import CallFailed
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.tools.operator.backups import Backups
-from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, Objects
+from kvserver.tools.operator.backups import follow_schedule, take_backup
+from kvserver.tools.operator.manifests import Manifest
+from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, Objects, Refused
 from kvserver.tools.operator.reconciler import Reconciler, Settings
-from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.restores import restore_cluster
+from kvserver.tools.operator.status import failure_status, timestamp
+from kvserver.tools.operator.tasks import COMPLETED, FAILED, Unfinished, phase_of, pod_name
 
 RETRY_SECONDS = 3.0
 BACKUP_SECONDS = 5.0
@@ -59,7 +63,7 @@ class Controller:
             loop.start()
 
     def changed(self, namespace: str, name: str) -> None:
-        """Handle a new EtcdCluster, or a change to it or to one of its objects."""
+        """Handle a new or changed EtcdCluster."""
         with self._lock:
             loop = self._loops.get((namespace, name))
             if loop is None:
@@ -71,6 +75,13 @@ class Controller:
                     loop.start()
         loop.wake()
         self.backups_changed(namespace)
+
+    def pod_changed(self, namespace: str, cluster: str) -> None:
+        """Handle a change to a member's pod, which may outlive its EtcdCluster."""
+        with self._lock:
+            loop = self._loops.get((namespace, cluster))
+        if loop is not None:
+            loop.wake()
 
     def deleted(self, namespace: str, name: str) -> None:
         with self._lock:
@@ -125,26 +136,33 @@ class Loop:
     def _run(self) -> None:
         while not self._stopped.is_set():
             self._changed.clear()
-            try:
-                seconds = self.work()
-            except (ApiError, CallFailed, httpx2.HTTPError) as error:
-                self._log.warn("trying again", loop=self._thread.name, error=str(error))
-                self.failed(str(error))
-                seconds = RETRY_SECONDS
-            except Exception as error:  # doesn't affect the other clusters
-                self._log.error("unexpected error", loop=self._thread.name, exc=error)
-                self.failed(repr(error))
-                seconds = RETRY_SECONDS
-            self._changed.wait(seconds)
+            self._changed.wait(self.run_once())
         self.close()
+
+    def run_once(self) -> float:
+        """Call `work` and handle its errors; return the seconds until the next run."""
+        try:
+            return self.work()
+        except Exception as error:
+            self.failed(error)
+            return RETRY_SECONDS
 
     def work(self) -> float:
         """Reconcile once; return the seconds until the next run, unless the thread is woken
         earlier."""
         raise NotImplementedError
 
-    def failed(self, error: str) -> None:
-        """Handle an exception raised by `work`. A hook for subclasses."""
+    def describe(self, error: Exception) -> str:
+        """Log an error and return its text for a status."""
+        if isinstance(error, Refused | CallFailed | httpx2.HTTPError):  # ApiError is an HTTPError
+            self._log.warn("trying again", loop=self._thread.name, error=str(error))
+            return str(error)
+        self._log.error("unexpected error", loop=self._thread.name, exc=error)
+        return repr(error)
+
+    def failed(self, error: Exception) -> None:
+        """Handle an exception raised by `work`."""
+        self.describe(error)
 
     def close(self) -> None:
         """Release resources when the thread ends. A hook for subclasses."""
@@ -163,6 +181,7 @@ class ClusterLoop(Loop):
         super().__init__(f"{namespace}/{name}", log)
         self._objects = Objects(client, namespace, clock)
         self._namespace, self._name = namespace, name
+        self._clock = clock
         self._reconciler = Reconciler(client, namespace, settings, clock, log)
 
     def work(self) -> float:
@@ -171,10 +190,15 @@ class ClusterLoop(Loop):
             return BACKUP_SECONDS
         return self._reconciler.reconcile(cluster)
 
-    def failed(self, error: str) -> None:
+    def failed(self, error: Exception) -> None:
         FAILURES.labels(self._namespace, self._name).inc()
-        with suppress(httpx2.HTTPError):  # ApiError is one
-            self._objects.set_status(EtcdCluster, self._name, {"reason": error})
+        text = self.describe(error)
+        with suppress(httpx2.HTTPError):
+            status: Manifest = {"reason": text}
+            cluster = self._objects.find(EtcdCluster, self._name)
+            if cluster is not None and not isinstance(error, CallFailed):  # usual in an election
+                status = failure_status(cluster.status or {}, text, self._clock.wall())
+            self._objects.set_status(EtcdCluster, self._name, status)
 
     def close(self) -> None:
         self._reconciler.close()
@@ -188,16 +212,47 @@ class NamespaceLoop(Loop):
     ) -> None:
         super().__init__(f"{namespace}/backups", log)
         self._objects = Objects(client, namespace, clock)
+        self._namespace = namespace
         self._tools_image = settings.tools_image
-        self._backups = Backups(self._objects, settings.tools_image, clock)
+        self._clock = clock
 
     def work(self) -> float:
         for cluster in self._objects.list(EtcdCluster):
-            spec = ClusterSpec.parse(cluster, self._tools_image)
-            if spec.backup is not None and not spec.is_paused:
-                self._backups.schedule(cluster, spec.backup)
+            with self._isolated(cluster, cluster.metadata.name):
+                follow_schedule(self._objects, cluster, self._clock.wall())
         for backup in self._objects.list(EtcdBackup):
-            self._backups.reconcile_backup(backup)
+            with self._isolated(backup, backup.spec["cluster"]):
+                self._advance(backup, take_backup)
         for restore in self._objects.list(EtcdRestore):
-            self._backups.reconcile_restore(restore)
+            with self._isolated(restore, restore.spec["name"]):
+                self._advance(restore, restore_cluster)
         return BACKUP_SECONDS
+
+    @contextmanager
+    def _isolated(self, found: Any, cluster: str) -> Iterator[None]:
+        """Keep an error from affecting other objects, and show it in a request's status. The
+        condition BackupFresh reports a schedule that doesn't work."""
+        try:
+            yield
+        except Exception as error:
+            FAILURES.labels(self._namespace, cluster).inc()
+            status = {"phase": phase_of(found), "message": self.describe(error)}
+            if not isinstance(found, EtcdCluster):
+                with suppress(httpx2.HTTPError):
+                    self._objects.set_status(type(found), found.metadata.name, status)
+
+    def _advance(self, request: Any, step: Callable[[Objects, Any, str], Manifest]) -> None:
+        """Take the next step of a backup or restore and update its status. The pod of a failed
+        request is kept for its log."""
+        if phase_of(request) in (COMPLETED, FAILED) or request.metadata.deletionTimestamp:
+            return
+        try:
+            status = {**step(self._objects, request, self._tools_image), "phase": COMPLETED}
+        except Unfinished as unfinished:
+            status = {"phase": unfinished.phase, "message": str(unfinished)}
+        if status["phase"] in (COMPLETED, FAILED):
+            status["completed"] = timestamp(self._clock.wall())
+        if not status.items() <= (request.status or {}).items():
+            self._objects.set_status(type(request), request.metadata.name, status)
+        if status["phase"] == COMPLETED:
+            self._objects.delete(Pod, pod_name(request))

@@ -9,12 +9,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kvserver.tools.operator.spec import BackupTarget, ClusterSpec
+from kvserver.tools.operator.spec import ClusterSpec
 
 Manifest = dict[str, Any]
 
 CLUSTER = "keydeck.dev/cluster"
 """The label that holds the cluster's name on each of its Kubernetes objects."""
+MANAGED = {"app.kubernetes.io/managed-by": "keydeck-operator"}
+"""The label of every object that the operator creates. It changes no other objects."""
 JOINED = "keydeck.dev/joined"
 """The label that marks a volume whose member has joined the cluster at some time."""
 RETIRED = "keydeck.dev/retired"
@@ -30,7 +32,6 @@ LAST_IMAGE = "keydeck.dev/last-image"
 
 DATA = "/var/lib/etcd"
 CERTIFICATES = "/etc/etcd/tls"
-BACKUPS = "/backups"
 USER = 65532
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 PLACEHOLDER = "member"
@@ -94,9 +95,6 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     if start.converts_to_etcd:
         command = ["kvutl", "migrate", "--to", "etcd", "--data-dir", f"{DATA}/data"]
         before.append(_container("convert", spec.tools_image, command))
-    if start.is_new_cluster and spec.restore is not None:
-        volumes.append(backup_volume(spec.restore.place))
-        before.append(_restore(spec, name, start))
     for container in before:
         container["imagePullPolicy"] = spec.image_pull_policy
     passed = {
@@ -159,52 +157,6 @@ def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> 
         ],
         "securityContext": CONTAINER_SECURITY,
     }
-
-
-def _restore(spec: ClusterSpec, name: str, start: Start) -> Manifest:
-    """Return the init container that restores a backup to the first member's empty volume."""
-    assert spec.restore is not None
-    flags = [
-        f"--name={name}",
-        f"--initial-cluster={_initial_cluster(start)}",
-        f"--initial-advertise-peer-urls={spec.peer_url(name)}",
-        f"--initial-cluster-token={spec.uid}",
-    ]
-    if spec.restore.bump_revision:
-        flags += [f"--bump-revision={spec.restore.bump_revision}", "--mark-compacted"]
-    script = (
-        f"[ -d {DATA}/data ] && exit; rm -rf {DATA}/new\n"
-        'if [ -n "$S3_BUCKET" ]; then '
-        'python -P -m kvserver.tools.operator.s3 get "${1##*/}" "$1"; fi\n'
-        f'kvutl snapshot restore "$@" --data-dir {DATA}/new && mv {DATA}/new {DATA}/data'
-    )
-    file = f"{BACKUPS}/{spec.restore.file}"
-    container = _container(
-        "restore",
-        spec.tools_image,
-        ["sh", "-ec", script, "restore", file, *flags],
-        {"name": "backups", "mountPath": BACKUPS},
-    )
-    return {**container, "env": backup_environment(spec.restore.place)}
-
-
-def backup_volume(place: BackupTarget) -> Manifest:
-    """Return the volume for backup files. For S3, it is a temporary volume."""
-    if place.claim:
-        return {"name": "backups", "persistentVolumeClaim": {"claimName": place.claim}}
-    return {"name": "backups", "emptyDir": {}}
-
-
-def backup_environment(place: BackupTarget) -> list[Manifest]:
-    """Return the environment variables for `s3.py`: the backups' location and the credentials."""
-    known = {f"S3_{name.upper()}": value for name, value in place.s3.items() if name != "secret"}
-    variables: list[Manifest] = [{"name": "S3_BUCKET", "value": ""}] if not known else []
-    variables += [{"name": name, "value": value} for name, value in known.items()]
-    for name, key in (("AWS_ACCESS_KEY_ID", "accessKey"), ("AWS_SECRET_ACCESS_KEY", "secretKey")):
-        if place.s3:
-            secret = {"name": place.s3["secret"], "key": key}
-            variables.append({"name": name, "valueFrom": {"secretKeyRef": secret}})
-    return variables
 
 
 def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
@@ -323,9 +275,16 @@ def member_hosts(spec: ClusterSpec, member: str) -> list[str]:
     return [*hosts, *full, *short, "localhost", "127.0.0.1", "::1"]
 
 
+def authority_name(spec: ClusterSpec) -> str:
+    return f"{spec.name}-ca"
+
+
 def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
+    """Return the manifest of a Secret. The CA is retained with the volumes, so that the clients'
+    certificates stay valid if the EtcdCluster is created again."""
     data = {key: b64encode(value).decode() for key, value in content.items()}
-    metadata = _meta(spec, name)
+    is_retained = name == authority_name(spec) and spec.is_durable and not spec.deletes_volumes
+    metadata = _meta(spec, name, is_owned=not is_retained)
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
 
 
@@ -336,6 +295,7 @@ def issued_certificate(
     names = list(hosts)
     wanted = {
         "secretName": name,
+        "secretTemplate": {"labels": {CLUSTER: spec.name, **MANAGED}},
         "commonName": common_name[:64],
         "dnsNames": [host for host in names if ":" not in host and not host[0].isdigit()],
         "ipAddresses": [host for host in names if ":" in host or host[0].isdigit()],
@@ -358,7 +318,7 @@ def _meta(spec: ClusterSpec, name: str, *, is_owned: bool = True) -> Manifest:
         CLUSTER: spec.name,
         "app.kubernetes.io/name": "etcd",
         "app.kubernetes.io/instance": spec.name,
-        "app.kubernetes.io/managed-by": "keydeck-operator",
+        **MANAGED,
     }
     metadata: Manifest = {"name": name, "namespace": spec.namespace, "labels": labels}
     if is_owned:

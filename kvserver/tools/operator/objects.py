@@ -1,6 +1,7 @@
 """A cluster's objects in Kubernetes, read and changed through the API server.
 
-Every method raises lightkube's `ApiError` for an unexpected response.
+An object belongs to a cluster if it has the labels `MANAGED` and `CLUSTER`. A matching name is not
+enough. Every method raises lightkube's `ApiError` for an unexpected response.
 """
 
 from __future__ import annotations
@@ -21,10 +22,13 @@ from kvserver.tools.operator.manifests import (
     FORCED,
     JOINED,
     LAST_IMAGE,
+    MANAGED,
     RETIRED,
     REVISION,
     VOTER,
     Manifest,
+    authority_name,
+    certificate_name,
 )
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import Instance
@@ -40,6 +44,10 @@ FIELD_MANAGER = "keydeck-operator"
 NOT_FOUND, CONFLICT = 404, 409
 
 
+class Refused(Exception):
+    """The operator may not use or change an object. The message tells the user what to do."""
+
+
 class Objects:
     """Reads and changes the Kubernetes objects of one namespace."""
 
@@ -51,21 +59,29 @@ class Objects:
     # Reading
 
     def pods(self, spec: ClusterSpec) -> dict[str, Pod]:
-        found = self._client.list(Pod, namespace=self._namespace, labels={CLUSTER: spec.name})
-        return {str(pod.metadata.name): pod for pod in found if pod.metadata}
+        return self._of_cluster(spec, Pod)
 
     def volumes(self, spec: ClusterSpec) -> dict[str, Any]:
         """Return the PersistentVolumeClaims by member name. With ephemeral storage, ConfigMaps
         stand in for the claims."""
-        kind: Any = PersistentVolumeClaim if spec.is_durable else ConfigMap
-        found = self._client.list(kind, namespace=self._namespace, labels={CLUSTER: spec.name})
-        return {str(volume.metadata.name): volume for volume in found if volume.metadata}
+        return self._of_cluster(spec, PersistentVolumeClaim if spec.is_durable else ConfigMap)
 
-    def secret(self, name: str) -> dict[str, bytes]:
-        """The content of a Secret; empty if there is none."""
+    def _of_cluster(self, spec: ClusterSpec, kind: Any) -> dict[str, Any]:
+        """Return a cluster's objects by name, except those that Kubernetes is about to delete with
+        an earlier EtcdCluster of the same name."""
+        return {
+            found.metadata.name: found
+            for found in self.list(kind, {CLUSTER: spec.name, **MANAGED})
+            if _cluster_owners(found) <= {spec.uid}
+        }
+
+    def secret(self, spec: ClusterSpec, name: str) -> dict[str, bytes]:
+        """Return the content of a Secret; empty unless it has the cluster's label. Otherwise a user
+        who may create an EtcdCluster could have any Secret sent to an image of their choice."""
         found = self.find(Secret, name)
-        content = {} if found is None else found.data or {}
-        return {key: b64decode(value) for key, value in content.items()}
+        if found is None or labels_of(found).get(CLUSTER) != spec.name:
+            return {}
+        return {key: b64decode(value) for key, value in (found.data or {}).items()}
 
     def find(self, kind: Any, name: str) -> Any | None:
         try:
@@ -89,17 +105,41 @@ class Objects:
     # Changing
 
     def create(self, manifest: Manifest) -> None:
-        """Create an object unless one with the same name exists."""
+        """Create an object unless it exists. Raises `Refused` if another owner uses the name."""
+        resource: Any = from_dict(manifest)
         try:
-            resource: Any = from_dict(manifest)
             self._client.create(resource)
         except ApiError as error:
             if error.status.code != CONFLICT:
                 raise
+            self._refuse_foreign(type(resource), manifest["metadata"])
+
+    def dry_run(self, manifest: Manifest) -> Any:
+        """Return an object as the API server would create it, with its defaults."""
+        resource: Any = from_dict(manifest)
+        return self._client.create(resource, dry_run=True)
 
     def apply(self, manifest: Manifest) -> None:
+        """Create or update an object. Raises `Refused` if another owner uses the name."""
         resource: Any = from_dict(manifest)
+        self._refuse_foreign(type(resource), manifest["metadata"])
+        if isinstance(resource, Certificate):  # cert-manager would overwrite the Secret
+            self._refuse_foreign(Secret, manifest["metadata"])
         self._client.apply(resource, force=True)
+
+    def _refuse_foreign(self, kind: Any, metadata: Manifest) -> None:
+        found = self.find(kind, metadata["name"])
+        if found is not None and not _belongs_to(found, metadata.get("labels", {}).get(CLUSTER)):
+            raise Refused(
+                f"{kind.__name__} {metadata['name']} already exists and belongs to something else."
+                " Delete it, or choose another name"
+            )
+
+    def patch(self, kind: Any, name: str, changes: Manifest) -> None:
+        """Change an object with a JSON merge patch."""
+        self._client.patch(
+            kind, name, changes, namespace=self._namespace, patch_type=PatchType.MERGE
+        )
 
     def delete(self, kind: Any, name: str) -> None:
         try:
@@ -109,7 +149,29 @@ class Objects:
                 raise
 
     def delete_volume(self, spec: ClusterSpec, name: str) -> None:
+        """Delete the volume and the certificate of the former member `name`."""
+        for kind in (Certificate, Secret) if spec.issuer else (Secret,):
+            found = self.find(kind, certificate_name(name))
+            if found is not None and _belongs_to(found, spec.name):
+                self.delete(kind, certificate_name(name))
         self.delete(PersistentVolumeClaim if spec.is_durable else ConfigMap, name)
+
+    def follow_reclaim(self, spec: ClusterSpec, volumes: Mapping[str, Any]) -> None:
+        """Make the EtcdCluster an owner of its volumes and CA if and only if `storage.reclaim` is
+        Delete."""
+        outdated = [
+            volume
+            for volume in volumes.values()
+            if spec.is_durable and bool(_cluster_owners(volume)) != spec.deletes_volumes
+        ]
+        authority = self.find(Secret, authority_name(spec)) if outdated else None
+        if authority is not None and _belongs_to(authority, spec.name):
+            outdated.insert(0, authority)
+        for found in outdated:
+            owners = found.metadata.ownerReferences or []
+            wanted = [owner.to_dict() for owner in owners if owner.kind != "EtcdCluster"]
+            wanted += [dict(spec.owner)] if spec.deletes_volumes else []
+            self.patch(type(found), found.metadata.name, {"metadata": {"ownerReferences": wanted}})
 
     def label_volume(self, spec: ClusterSpec, name: str, labels: Mapping[str, str]) -> None:
         kind = PersistentVolumeClaim if spec.is_durable else ConfigMap
@@ -130,13 +192,7 @@ class Objects:
         self._client.set(Pod, name, namespace=self._namespace, labels=wanted)
 
     def set_status(self, kind: Any, name: str, status: Manifest) -> None:
-        self._client.patch(
-            kind.Status,
-            name,
-            {"status": status},
-            namespace=self._namespace,
-            patch_type=PatchType.MERGE,
-        )
+        self.patch(kind.Status, name, {"status": status})
 
     def record_event(self, about: Mapping[str, Any], reason: str, message: str, kind: str) -> None:
         """Record an event for `kubectl describe`. `kind` is Normal or Warning."""
@@ -163,6 +219,21 @@ class Objects:
         }
         resource: Any = Event.from_dict(event)
         self._client.create(resource)
+
+
+def labels_of(found: Any) -> Mapping[str, str]:
+    return found.metadata.labels or {}
+
+
+def _belongs_to(found: Any, cluster: str | None) -> bool:
+    labels = labels_of(found)
+    return MANAGED.items() <= labels.items() and labels.get(CLUSTER) == cluster
+
+
+def _cluster_owners(found: Any) -> set[str]:
+    """Return the UIDs of the EtcdClusters that own an object."""
+    owners = found.metadata.ownerReferences or []
+    return {owner.uid for owner in owners if owner.kind == "EtcdCluster"}
 
 
 def instances(

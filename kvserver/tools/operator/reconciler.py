@@ -17,12 +17,11 @@ from kvserver.kubernetes.quantity import to_integer
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests, steps
-from kvserver.tools.operator.backups import is_fresh
+from kvserver.tools.operator.backups import backup_problem, scheduled_backups
 from kvserver.tools.operator.certificates import KeyPair, issue, new_authority, renewal_due
 from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE, RETIRED, VOTER, Start
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, name_of
 from kvserver.tools.operator.objects import (
-    EtcdBackup,
     EtcdCluster,
     Objects,
     address_of,
@@ -128,7 +127,7 @@ class Reconciler:
             self._objects.apply(manifests.issued_certificate(spec, name, common_name, hosts))
             return
         now = self._clock.wall()
-        found = self._objects.secret(name)
+        found = self._objects.secret(spec, name)
         if found and not renewal_due(found["tls.crt"], now):
             return
         authority = self._authority(spec, now)
@@ -141,13 +140,13 @@ class Reconciler:
         self._objects.apply(manifests.secret(spec, name, content, "kubernetes.io/tls"))
 
     def _authority(self, spec: ClusterSpec, now: float) -> KeyPair:
-        name = f"{spec.name}-ca"
-        found = self._objects.secret(name)
+        name = manifests.authority_name(spec)
+        found = self._objects.secret(spec, name)
         if not found:
             pair = new_authority(spec.name, now)
             content = {"tls.crt": pair.certificate, "tls.key": pair.key}
             self._objects.create(manifests.secret(spec, name, content, "kubernetes.io/tls"))
-            found = self._objects.secret(name)  # another operator may have created it first
+            found = self._objects.secret(spec, name)  # another operator may have created it first
         return KeyPair(found["tls.crt"], found["tls.key"])
 
     # Observing
@@ -189,7 +188,8 @@ class Reconciler:
             can_free_space=report is not None and report.can_free_space(spec.quota_bytes),
             missing=""
             if has_password or not spec.root_secret
-            else f"Secret {spec.root_secret} has no password for user root",
+            else f"Secret {spec.root_secret} needs the key password"
+            f" and the label {manifests.CLUSTER}={spec.name}",
             wants_auth=has_password and report is not None and not report.has_auth,
         )
         return Snapshot(state, health, report, pods, volumes)
@@ -203,7 +203,7 @@ class Reconciler:
             for name, pod in pods.items()
             if (address := address_of(pod))
         }
-        tls = self._objects.secret(f"{spec.name}-client-tls") if spec.has_tls else {}
+        tls = self._objects.secret(spec, f"{spec.name}-client-tls") if spec.has_tls else {}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         if not endpoints or (spec.has_tls and not tls):  # cert-manager may not have issued it yet
             return diagnose_pods(spec, Observation(known), ready), None
@@ -220,7 +220,7 @@ class Reconciler:
     def _root_password(self, spec: ClusterSpec) -> str:
         if not spec.root_secret:
             return ""
-        return self._objects.secret(spec.root_secret).get("password", b"").decode()
+        return self._objects.secret(spec, spec.root_secret).get("password", b"").decode()
 
     def _is_stranded(self, pod: Pod, volume: Any) -> bool:
         """Whether a pod can't run because its volume is on a deleted node (spec/operator.md R6)."""
@@ -308,6 +308,7 @@ class Reconciler:
             if spec.has_tls:
                 hosts = manifests.member_hosts(spec, name)
                 self._certify(spec, manifests.certificate_name(name), name, hosts)
+        self._objects.follow_reclaim(spec, snapshot.volumes)
         for name, volume in snapshot.volumes.items():
             if spec.is_durable and _is_smaller(volume, spec.storage_size):
                 try:
@@ -342,9 +343,9 @@ class Reconciler:
             for name, pod in snapshot.pods.items()
         }
         generation = cluster["metadata"].get("generation", 0)
-        fresh = self._has_fresh_backup(spec)
+        backups = self._backup_problem(spec)
         status = new_status(
-            spec, generation, last, state, snapshot.health, snapshot.report, nodes, step, fresh
+            spec, generation, last, state, snapshot.health, snapshot.report, nodes, step, backups
         )
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)
@@ -356,11 +357,11 @@ class Reconciler:
                 self._log.info(str(step), cluster=spec.name)
         self._last_step = str(step)
 
-    def _has_fresh_backup(self, spec: ClusterSpec) -> bool | None:
+    def _backup_problem(self, spec: ClusterSpec) -> str | None:
         if spec.backup is None:
             return None
-        scheduled = self._objects.list(EtcdBackup, {manifests.CLUSTER: spec.name})
-        return is_fresh(spec.backup.schedule, scheduled, self._clock.wall())
+        scheduled = scheduled_backups(self._objects, spec)
+        return backup_problem(spec.backup.schedule, scheduled, self._clock.wall())
 
 
 def _member(

@@ -6,15 +6,18 @@ credentials are in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import click
 import obstore
-from obstore.store import S3Store
+from obstore.exceptions import BaseError
+from obstore.store import ObjectStore, S3Store
 
 SCHEDULED = re.compile(r"-\d{8}-\d{4}\.db$")
 
@@ -42,13 +45,28 @@ def main() -> None:
 def put(file: Path) -> None:
     """Upload a backup. If KEEP is set, only that many scheduled backups of CLUSTER are kept."""
     store = store_from_environment(os.environ)
-    obstore.put(store, file.name, file)
+    upload(store, file)
     keep, cluster = os.environ.get("KEEP", ""), os.environ.get("CLUSTER", "")
     if keep:
         for name in expired(
             [found["path"] for found in store.list().collect()], cluster, int(keep)
         ):
             obstore.delete(store, name)
+
+
+def upload(store: ObjectStore, file: Path) -> None:
+    """Store a file under a name that is not in use, and read it back to check it."""
+    with suppress(FileNotFoundError):  # not every S3 server supports conditional writes
+        store.head(file.name)
+        raise click.ClickException(f"{file.name} already exists, and a backup is never overwritten")
+    store.put(file.name, file)
+    stored = hashlib.sha256()
+    for chunk in store.get(file.name).stream():
+        stored.update(chunk)
+    with file.open("rb") as original:
+        if stored.digest() != hashlib.file_digest(original, "sha256").digest():
+            store.delete(file.name)
+            raise click.ClickException(f"the stored {file.name} differs from the backup")
 
 
 def expired(names: list[str], cluster: str, keep: int) -> list[str]:
@@ -71,4 +89,7 @@ def get(name: str, file: Path) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except (BaseError, OSError) as error:
+        raise SystemExit(f"Error: {str(error).splitlines()[0]}") from None

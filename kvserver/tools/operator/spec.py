@@ -15,28 +15,6 @@ _RELEASE = re.compile(r":v?(3\.\d+)\.\d+[^/]*$")
 
 
 @dataclass(frozen=True, slots=True)
-class BackupTarget:
-    """The location of backups: a volume or an S3 bucket."""
-
-    claim: str
-    s3: Mapping[str, str]
-    """The S3 settings; empty for a volume."""
-
-    @classmethod
-    def parse(cls, target: Mapping[str, Any]) -> BackupTarget:
-        return cls(target.get("persistentVolumeClaim", ""), target.get("s3", {}))
-
-
-@dataclass(frozen=True, slots=True)
-class RestoreSource:
-    """The backup from which a new cluster is restored."""
-
-    place: BackupTarget
-    file: str
-    bump_revision: int
-
-
-@dataclass(frozen=True, slots=True)
 class BackupSchedule:
     schedule: str
     keep: int
@@ -67,7 +45,6 @@ class ClusterSpec:
     pod_template: Mapping[str, Any]
     replace_after_seconds: float
     recover_from: str
-    restore: RestoreSource | None
     backup: BackupSchedule | None
     is_paused: bool
     tools_image: str
@@ -79,7 +56,7 @@ class ClusterSpec:
     def parse(cls, cluster: Mapping[str, Any], tools_image: str = "") -> ClusterSpec:
         spec, meta = cluster["spec"], cluster["metadata"]
         storage, tls = spec.get("storage", {}), spec.get("tls", {})
-        restore, backup = spec.get("restoreFrom"), spec.get("backup")
+        backup = spec.get("backup")
         return cls(
             name=meta["name"],
             namespace=meta["namespace"],
@@ -101,10 +78,6 @@ class ClusterSpec:
             pod_template=spec.get("podTemplate", {}),
             replace_after_seconds=spec.get("replaceAfterSeconds", 300),
             recover_from=spec.get("recovery", {}).get("fromMember", ""),
-            restore=restore
-            and RestoreSource(
-                BackupTarget.parse(restore), restore["file"], restore.get("bumpRevision", 0)
-            ),
             backup=backup
             and BackupSchedule(backup["schedule"], backup.get("keep", 14), backup["target"]),
             is_paused=spec.get("paused", False),

@@ -77,10 +77,10 @@ def new_status(
     report: Report | None,
     nodes: Mapping[str, str],
     step: Step,
-    has_fresh_backup: bool | None,
+    backup_problem: str | None,
 ) -> Manifest:
     """Build an EtcdCluster's `status`. Values that can't be observed now are copied from `last`,
-    the previous status. `has_fresh_backup` is None if there is no backup schedule."""
+    the previous status. `backup_problem` is None if there is no backup schedule."""
     members = last.get("members", [])
     if report is not None:
         members = [_member(row, state, nodes) for row in health.rows]
@@ -102,10 +102,9 @@ def new_status(
     if state.replicas and state.replicas % 2 == 0:
         text = f"{state.replicas} members tolerate no more failures than {state.replicas - 1}"
         conditions.set("EvenReplicas", True, "EvenReplicas", text)
-    if has_fresh_backup is not None:
-        text = "" if has_fresh_backup else "No backup was completed in the last two periods"
-        reason = "Fresh" if has_fresh_backup else "Old"
-        conditions.set("BackupFresh", has_fresh_backup, reason, text)
+    if backup_problem is not None:
+        reason = "Old" if backup_problem else "Fresh"
+        conditions.set("BackupFresh", not backup_problem, reason, backup_problem)
     sizes = [member.get("dbSize", 0) for member in members]
     return {
         "observedGeneration": generation,
@@ -124,6 +123,14 @@ def new_status(
         "reason": problem,
         "conditions": conditions.all,
     }
+
+
+def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
+    """Return the changes to the status of an EtcdCluster that the operator can't reconcile."""
+    conditions = _Conditions(last, now)
+    conditions.set("Degraded", True, "ReconcileFailed", error)
+    others = [found for found in last.get("conditions", []) if found["type"] != "Degraded"]
+    return {"reason": error, "conditions": [*others, *conditions.all]}
 
 
 def _member(row: MemberHealth, state: ClusterState, nodes: Mapping[str, str]) -> Manifest:

@@ -1,0 +1,203 @@
+"""Creates an EtcdCluster from a backup, as an EtcdRestore asks (spec/operator.md R15).
+
+A pod restores the backup to a new volume. Only then is the EtcdCluster created, paused, and the new
+volume takes the place of any that an earlier cluster of that name has left. The EtcdCluster itself
+says nothing about the backup, so applying it again can't repeat the restore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from lightkube import ApiError
+from lightkube.resources.core_v1 import ConfigMap, PersistentVolumeClaim, Pod
+
+from kvserver.membership.ids import cluster_id, member_id
+from kvserver.tools.operator import manifests, tasks
+from kvserver.tools.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAGED, Manifest
+from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, Objects
+from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, RUNNING, Task, Unfinished
+
+RESTORED_BY = "keydeck.dev/restored-by"
+"""The annotation of an EtcdCluster that holds the UID of the EtcdRestore that created it."""
+REPLACED_BY = "keydeck.dev/replaced-by"
+"""The label of a volume that is kept but no longer used. It holds the name of the EtcdRestore."""
+INVALID = (400, 422)
+SCRIPT = """
+file=$BACKUPS/$FILE
+if [ -n "$S3_BUCKET" ]; then
+  file=$BACKUPS/download.db
+  python -P -m kvserver.tools.operator.s3 get -- "$FILE" "$file"
+fi
+kvutl snapshot verify "$file"
+rm -rf "$DATA"
+kvutl snapshot restore "$file" --data-dir "$DATA" $FLAGS
+kvutl snapshot status "$file" -w json > "$RESULT"
+"""
+
+
+def restore_cluster(objects: Objects, restore: Mapping[str, Any], tools_image: str) -> Manifest:
+    """Advance a restore and return the fields of its final status. Raises `Unfinished` or `Refused`
+    until it is complete."""
+    name = restore["spec"]["name"]
+    is_handed_over = "clusterID" in (restore.get("status") or {})
+    cluster = objects.find(EtcdCluster, name)
+    annotations = (cluster.metadata.annotations if cluster is not None else None) or {}
+    if cluster is None or annotations.get(RESTORED_BY) != restore["metadata"]["uid"]:
+        if is_handed_over:
+            raise Unfinished(FAILED, f"EtcdCluster {name} was deleted before it became available")
+        _restore_to_volume(objects, restore, _admit(objects, restore, cluster, tools_image))
+        objects.create(_paused_cluster(restore))
+        raise Unfinished(RUNNING, f"Created EtcdCluster {name}")
+    spec = ClusterSpec.parse(cluster, tools_image)
+    if not is_handed_over:
+        _hand_over(objects, restore, spec)
+    return _check(restore, spec, cluster.get("status") or {})
+
+
+def _admit(
+    objects: Objects, restore: Mapping[str, Any], cluster: Any, tools_image: str
+) -> ClusterSpec:
+    """Return the spec of the new cluster. Raises `Unfinished` if the restore must not run."""
+    name, is_repeated = restore["spec"]["name"], _is_repeated(objects, restore)
+    if cluster is not None and cluster.metadata.deletionTimestamp is None:
+        text = "Delete it, then create an EtcdRestore with a new name"
+        raise Unfinished(FAILED, f"EtcdCluster {name} exists and was not changed. {text}")
+    pods = objects.list(Pod, {CLUSTER: name, **MANAGED})
+    if cluster is not None or any(pod.metadata.deletionTimestamp is None for pod in pods):
+        raise Unfinished(PENDING, f"Waiting for the old cluster {name} and its pods to be deleted")
+    try:
+        spec = ClusterSpec.parse(objects.dry_run(_paused_cluster(restore)), tools_image)
+    except ApiError as error:
+        if error.status.code in INVALID:
+            raise Unfinished(FAILED, str(error)) from None
+        raise
+    if is_repeated and (volumes := objects.volumes(spec)):
+        raise Unfinished(
+            FAILED,
+            "An EtcdRestore with this name was applied before, so the volumes"
+            f" {', '.join(sorted(volumes))} were not replaced. To continue with their data, apply"
+            f" EtcdCluster {name}. To replace them, create an EtcdRestore with a new name",
+        )
+    return spec
+
+
+def _is_repeated(objects: Objects, restore: Mapping[str, Any]) -> bool:
+    """Record the request in a ConfigMap that outlives it, and return whether an earlier EtcdRestore
+    had the same name. That is the case when manifests are deleted and applied again."""
+    meta = restore["metadata"]
+    name = f"etcdrestore-{meta['name']}"
+    if (record := objects.find(ConfigMap, name)) is not None:
+        return bool((record.data or {}).get("uid") != meta["uid"])
+    metadata = {"name": name, "namespace": meta["namespace"], "labels": MANAGED}
+    objects.create(
+        {
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": metadata,
+            "data": {"uid": meta["uid"]},
+        }
+    )
+    return False
+
+
+def _restore_to_volume(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) -> None:
+    """Restore the backup to the first member's volume. Raises `Unfinished` until that is done."""
+    source, expected_hash = _source(objects, restore["spec"])
+    name = _first_member(restore)
+    objects.create({**manifests.volume(spec, name), "metadata": tasks.owned_by(restore, name)})
+    result = tasks.result(objects, restore)
+    if result is None:
+        tasks.start(objects, restore, spec, restore_task(restore, spec, source))
+    if expected_hash not in ("", result["hash"]):
+        text = f"its hash is {result['hash']}, but the EtcdBackup recorded {expected_hash}"
+        raise Unfinished(FAILED, f"{source['file']} has been replaced: {text}")
+    objects.set_status(EtcdRestore, restore["metadata"]["name"], result)
+
+
+def _source(objects: Objects, wanted: Mapping[str, Any]) -> tuple[Manifest, str]:
+    """Return the location of the backup, and its hash if an EtcdBackup has recorded one."""
+    if "source" in wanted:
+        return wanted["source"], ""
+    backup = objects.find(EtcdBackup, wanted["backup"])
+    if backup is None or tasks.phase_of(backup) == FAILED:
+        text = "doesn't exist or has failed. To restore a file, use spec.source"
+        raise Unfinished(FAILED, f"EtcdBackup {wanted['backup']} {text}")
+    if tasks.phase_of(backup) != COMPLETED:
+        raise Unfinished(PENDING, f"Waiting for EtcdBackup {wanted['backup']} to complete")
+    return {**backup["spec"]["target"], "file": backup.status["file"]}, backup.status["hash"]
+
+
+def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest) -> Task:
+    """Return the task that writes the data directory of a cluster with one member."""
+    name = _first_member(restore)
+    flags = [
+        f"--name={name}",
+        f"--initial-cluster={name}={spec.peer_url(name)}",
+        f"--initial-advertise-peer-urls={spec.peer_url(name)}",
+        f"--initial-cluster-token={restore['metadata']['uid']}",
+    ]
+    if bump := restore["spec"].get("bumpRevision"):
+        flags += [f"--bump-revision={bump}", "--mark-compacted"]
+    variables = {"FILE": source["file"], "DATA": f"{DATA}/data", "FLAGS": " ".join(flags)}
+    volumes = {DATA: {"persistentVolumeClaim": {"claimName": name}}}
+    return Task("restore", SCRIPT, source, variables, volumes=volumes)
+
+
+def _paused_cluster(restore: Mapping[str, Any]) -> Manifest:
+    meta = restore["metadata"]
+    return {
+        "apiVersion": restore["apiVersion"],
+        "kind": "EtcdCluster",
+        "metadata": {
+            "name": restore["spec"]["name"],
+            "namespace": meta["namespace"],
+            "annotations": {RESTORED_BY: meta["uid"]},
+        },
+        "spec": {**restore["spec"]["cluster"], "paused": True},
+    }
+
+
+def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) -> None:
+    """Make the restored volume the paused cluster's only one, then let the cluster start. An
+    interrupted call can be repeated."""
+    name, volumes = _first_member(restore), objects.volumes(spec)
+    if name not in volumes:
+        for old in volumes:
+            labels = {CLUSTER: None, REPLACED_BY: restore["metadata"]["name"]}
+            objects.patch(PersistentVolumeClaim, old, {"metadata": {"labels": labels}})
+        metadata = {
+            "labels": {**manifests.volume(spec, name)["metadata"]["labels"], JOINED: "true"},
+            "annotations": {LAST_IMAGE: spec.tools_image},
+            "ownerReferences": None,
+        }
+        objects.patch(PersistentVolumeClaim, name, {"metadata": metadata})
+    is_paused = restore["spec"]["cluster"].get("paused", False)
+    objects.patch(EtcdCluster, spec.name, {"spec": {"paused": is_paused}})
+    status = {"clusterID": restored_cluster_id(restore, spec)}
+    objects.set_status(EtcdRestore, restore["metadata"]["name"], status)
+
+
+def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Manifest:
+    """Return the final status once the cluster serves the restored data."""
+    found, expected = status.get("clusterID"), restored_cluster_id(restore, spec)
+    if found and found != expected:
+        text = f"has the ID {found}, but the restored data has {expected}"
+        raise Unfinished(FAILED, f"EtcdCluster {spec.name} {text}")
+    if not (found and status.get("readyReplicas")):
+        text = f"Waiting for EtcdCluster {spec.name} to start. {status.get('reason', '')}"
+        raise Unfinished(RUNNING, text.strip())
+    return {"message": f"EtcdCluster {spec.name} serves the data of the backup"}
+
+
+def restored_cluster_id(restore: Mapping[str, Any], spec: ClusterSpec) -> str:
+    """Return the cluster ID in the restored data. It derives from the EtcdRestore's UID, so neither
+    old data nor a member that started empty has it."""
+    member = member_id([spec.peer_url(_first_member(restore))], restore["metadata"]["uid"])
+    return f"{cluster_id([member]):x}"
+
+
+def _first_member(restore: Mapping[str, Any]) -> str:
+    return f"{restore['spec']['name']}-{restore['metadata']['uid'][:5]}"

@@ -1,0 +1,191 @@
+"""The pods that carry out an EtcdBackup or an EtcdRestore, and the phases of these requests.
+
+The work needs a pod because only a pod can mount a volume. The pod runs a script that writes the
+output of `kvutl snapshot status` to its termination message.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from posixpath import basename
+from typing import Any, NoReturn
+
+from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod, Secret
+
+from kvserver.tools.operator.manifests import CONTAINER_SECURITY, MANAGED, POD_SECURITY, Manifest
+from kvserver.tools.operator.objects import GROUP, Objects, Refused, labels_of
+from kvserver.tools.operator.spec import ClusterSpec
+
+TASK = "keydeck.dev/task"
+"""The label of these pods; its value is `backup` or `restore`."""
+FOR_BACKUPS = "keydeck.dev/backups"
+"""The label with which users release a PersistentVolumeClaim or an S3 Secret for backups."""
+PENDING, RUNNING, COMPLETED, FAILED = "Pending", "Running", "Completed", "Failed"
+BACKUPS = "/backups"
+RESULT = "/dev/termination-log"
+RESOURCES = {"requests": {"cpu": "100m", "memory": "128Mi"}}
+TEMPLATE_FIELDS = ("imagePullSecrets", "nodeSelector", "priorityClassName", "tolerations")
+
+
+class Unfinished(Exception):
+    """A request has no result. `phase` says whether it is pending, running or has failed."""
+
+    def __init__(self, phase: str, message: str) -> None:
+        super().__init__(message)
+        self.phase = phase
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A script that reads or writes the backup $FILE, which is in $BACKUPS or in $S3_BUCKET."""
+
+    name: str
+    script: str
+    target: Mapping[str, Any]
+    """The location of the backups, in the format of an EtcdBackup's `spec.target`."""
+    variables: Mapping[str, str]
+    secrets: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    """The Secret and key of each environment variable that holds a credential."""
+    volumes: Mapping[str, Manifest] = field(default_factory=dict)
+    """Further volumes by mount path."""
+
+
+def start(objects: Objects, request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> NoReturn:
+    """Create the request's pod and raise `Unfinished`, or `Refused` for a forbidden target."""
+    _check_target(objects, task.target)
+    objects.create(task_pod(request, spec, task))
+    raise Unfinished(PENDING, f"Waiting for pod {pod_name(request)} to start")
+
+
+def result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
+    """Return `result_of` the request's pod, or None if there is no pod."""
+    found = objects.find(Pod, pod_name(request))
+    return None if found is None else result_of(found.to_dict())
+
+
+def _check_target(objects: Objects, target: Mapping[str, Any]) -> None:
+    """Raise `Refused` unless the target's volume or Secret is meant for backups. Mounting a volume
+    changes the group of its files, and a Secret's credentials may open other buckets."""
+    kind, name = (
+        (Secret, target["s3"]["secret"])
+        if "s3" in target
+        else (PersistentVolumeClaim, target["persistentVolumeClaim"])
+    )
+    found = objects.find(kind, name)
+    if found is None or labels_of(found).get(FOR_BACKUPS) != "true":
+        raise Refused(f"{kind.__name__} {name} must exist and have the label {FOR_BACKUPS}=true")
+
+
+def result_of(pod: Mapping[str, Any]) -> Manifest:
+    """Return the status fields that describe the backup. Raises `Unfinished` with the pod's own
+    reason unless the pod has succeeded."""
+    status, name = pod.get("status", {}), pod["metadata"]["name"]
+    state: Manifest = next(
+        (found.get("state", {}) for found in status.get("containerStatuses", [])), {}
+    )
+    ended = state.get("terminated", {})
+    if status.get("phase") == "Succeeded" and ended.get("message", "").startswith("{"):
+        found = json.loads(ended["message"])
+        return {
+            "revision": found["revision"],
+            "hash": f"{found['hash']:x}",
+            "keys": found["totalKey"],
+            "size": found["totalSize"],
+        }
+    scheduling = [
+        found for found in status.get("conditions", []) if found["type"] == "PodScheduled"
+    ]
+    causes = [status, state.get("waiting", {}), ended, *scheduling]
+    cause: Manifest = next((found for found in causes if found.get("reason")), {})
+    why = ": ".join(cause[key].strip()[-500:] for key in ("reason", "message") if cause.get(key))
+    if status.get("phase") in ("Succeeded", "Failed"):
+        raise Unfinished(FAILED, f"Pod {name} ended without a result. {why}".strip())
+    if status.get("phase") == "Running":
+        raise Unfinished(RUNNING, f"Pod {name} is running")
+    raise Unfinished(PENDING, f"Waiting for pod {name} to start. {why}".strip())
+
+
+def pod_name(request: Mapping[str, Any]) -> str:
+    """Return the name of a request's pod. The UID distinguishes requests with similar names."""
+    meta = request["metadata"]
+    return f"{request['kind'].lower()}-{meta['name'][:40].rstrip('.-')}-{meta['uid'][:8]}"
+
+
+def owned_by(request: Mapping[str, Any], name: str) -> Manifest:
+    """Return the metadata of an object that Kubernetes deletes along with the request."""
+    meta = request["metadata"]
+    owner = {"apiVersion": request["apiVersion"], "kind": request["kind"], "controller": True}
+    return {
+        "name": name,
+        "namespace": meta["namespace"],
+        "labels": dict(MANAGED),
+        "ownerReferences": [{**owner, "name": meta["name"], "uid": meta["uid"]}],
+    }
+
+
+def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manifest:
+    """Return the manifest of a task's pod. It follows the cluster's `podTemplate`, except for the
+    rules that keep members apart, which could leave no node for it."""
+    template = spec.pod_template
+    metadata = owned_by(request, pod_name(request))
+    labels = template.get("labels", {})
+    passed = {key: labels[key] for key in labels if not key.startswith(f"{GROUP}/")}
+    metadata["labels"] = {**passed, **MANAGED, TASK: task.name}
+    metadata["annotations"] = template.get("annotations", {})
+    claim = task.target.get("persistentVolumeClaim")
+    backups: Manifest = (
+        {"persistentVolumeClaim": {"claimName": claim}} if claim else {"emptyDir": {}}
+    )
+    volumes: Manifest = {BACKUPS: backups, "/tmp": {"emptyDir": {}}, **task.volumes}
+    container = {
+        "name": task.name,
+        "image": spec.tools_image,
+        "imagePullPolicy": spec.image_pull_policy,
+        "command": ["sh", "-euc", task.script],
+        "env": _environment(task),
+        "resources": template.get("resources") or RESOURCES,
+        "volumeMounts": [{"name": basename(path), "mountPath": path} for path in volumes],
+        "terminationMessagePath": RESULT,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "securityContext": CONTAINER_SECURITY,
+    }
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata,
+        "spec": {
+            **{key: template[key] for key in TEMPLATE_FIELDS if key in template},
+            "affinity": {"nodeAffinity": template.get("affinity", {}).get("nodeAffinity")},
+            "restartPolicy": "Never",
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "securityContext": POD_SECURITY,
+            "volumes": [{"name": basename(path), **source} for path, source in volumes.items()],
+            "containers": [container],
+        },
+    }
+
+
+def _environment(task: Task) -> list[Manifest]:
+    """Return a task's environment. Credentials come last, because Kubernetes expands `$(NAME)` in a
+    value to any earlier variable, and error messages would then show the credential."""
+    s3 = dict(task.target.get("s3", {}))
+    secrets = dict(task.secrets)
+    if secret := s3.pop("secret", ""):
+        secrets["AWS_ACCESS_KEY_ID"] = (secret, "accessKey")
+        secrets["AWS_SECRET_ACCESS_KEY"] = (secret, "secretKey")
+    variables = {"BACKUPS": BACKUPS, "RESULT": RESULT, "S3_BUCKET": "", **task.variables}
+    variables |= {f"S3_{key.upper()}": value for key, value in s3.items()}
+    return [
+        *({"name": name, "value": value} for name, value in variables.items()),
+        *(
+            {"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}
+            for name, (secret, key) in secrets.items()
+        ),
+    ]
+
+
+def phase_of(request: Mapping[str, Any]) -> str:
+    return str((request.get("status") or {}).get("phase", PENDING))

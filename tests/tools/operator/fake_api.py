@@ -1,0 +1,147 @@
+"""An API server in memory, with the methods of lightkube's client that the operator calls."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Mapping
+from copy import deepcopy
+from typing import Any
+
+from lightkube import ApiError
+from lightkube.codecs import from_dict
+from lightkube.models.meta_v1 import Status
+
+from kvserver.observability.logs import NULL_LOGGER
+from kvserver.platform.clock import SystemClock
+from kvserver.tools.operator import manifests
+from kvserver.tools.operator.controller import ClusterLoop, NamespaceLoop
+from kvserver.tools.operator.objects import Objects
+from kvserver.tools.operator.reconciler import Settings
+from kvserver.tools.operator.spec import ClusterSpec
+
+SETTINGS = Settings("tools", 3600.0)
+VERSIONS = {"Etcd": "keydeck.dev/v1alpha1", "PodD": "policy/v1", "Cert": "cert-manager.io/v1"}
+TARGET = {"persistentVolumeClaim": "backups"}
+HEALTHY = {"members": [{"name": "m", "healthy": True, "learner": False}]}
+
+
+class FakeApi:
+    """The objects of the namespace `n`. It has no validation, defaults or controllers."""
+
+    def __init__(self) -> None:
+        self.stored: dict[tuple[str, str], Any] = {}
+        self.writes_left = -1
+        """The number of changes that succeed before one fails; negative for no failure."""
+        self.rejected: dict[str, int] = {}
+        """The HTTP status with which to reject new objects, by the beginning of their name."""
+        self.objects = Objects(self._client, "n", SystemClock())
+
+    @property
+    def _client(self) -> Any:
+        return self
+
+    # For tests
+
+    def add(self, kind: str, name: str, labels: Mapping[str, str] = {}, **fields: Any) -> Any:
+        metadata = {"name": name, "namespace": "n", "labels": dict(labels)}
+        version = VERSIONS.get(kind[:4], "v1")
+        self.create(
+            from_dict({"apiVersion": version, "kind": kind, "metadata": metadata, **fields})
+        )
+        return self.stored[kind, name]
+
+    def add_cluster(self, name: str, status: Any = None, **spec: Any) -> ClusterSpec:
+        cluster = self.add("EtcdCluster", name, spec={"image": "i", **spec}, status=status or {})
+        return ClusterSpec.parse(cluster, SETTINGS.tools_image)
+
+    def add_volume(self, spec: ClusterSpec, name: str) -> None:
+        self.objects.create(manifests.volume(spec, name))
+
+    def names(self, kind: str) -> Any:
+        return sorted(name for other, name in self.stored if other == kind)
+
+    def status(self, kind: str, name: str) -> Any:
+        return self.stored[kind, name].get("status", {})
+
+    def reconcile_requests(self) -> None:
+        NamespaceLoop(self._client, "n", SETTINGS, SystemClock(), NULL_LOGGER).work()
+
+    def reconcile_cluster(self, name: str) -> None:
+        ClusterLoop(self._client, "n", name, SETTINGS, SystemClock(), NULL_LOGGER).run_once()
+
+    def finish_pods(self, hash: int = 0xABC) -> None:
+        """Let the pods of backups and restores succeed."""
+        found = json.dumps({"hash": hash, "revision": 9, "totalKey": 2, "totalSize": 4096})
+        container = {"name": "c", "image": "i", "imageID": "", "ready": False, "restartCount": 0}
+        container["state"] = {"terminated": {"exitCode": 0, "message": found}}
+        for name in self.names("Pod"):
+            if name.startswith(("etcdbackup-", "etcdrestore-")):
+                status = {"phase": "Succeeded", "containerStatuses": [container]}
+                self.stored["Pod", name]["status"] = status
+
+    # For the operator
+
+    def get(self, kind: Any, name: str, namespace: str = "") -> Any:
+        return from_dict(deepcopy(self._find(kind, name)))
+
+    def list(self, kind: Any, namespace: str, labels: Mapping[str, str]) -> Any:
+        found = [self.get(kind, name) for name in self.names(kind.__name__)]
+        return [item for item in found if labels.items() <= (item.metadata.labels or {}).items()]
+
+    def create(self, resource: Any, dry_run: bool = False) -> Any:
+        self._count_write()
+        new = deepcopy(resource.to_dict())
+        meta = new["metadata"]
+        meta |= {"uid": str(uuid.uuid4()), "creationTimestamp": "2020-01-01T00:00:00Z"}
+        key = (type(resource).__name__, meta.setdefault("name", meta["uid"]))
+        for prefix, code in self.rejected.items():
+            if key[1].startswith(prefix):
+                raise _error(code, f"{prefix} is rejected")
+        if key in self.stored:
+            raise _error(409, "already exists")
+        if not dry_run:
+            self.stored[key] = new
+        return from_dict(deepcopy(new))
+
+    def apply(self, resource: Any, force: bool) -> None:
+        if (type(resource).__name__, resource.metadata.name) not in self.stored:
+            self.create(resource)
+        self.patch(type(resource), resource.metadata.name, resource.to_dict())
+
+    def patch(self, kind: Any, name: str, changes: Any, **_: Any) -> None:
+        self._count_write()
+        _merge(self._find(kind, name), deepcopy(changes))
+
+    def set(self, kind: Any, name: str, namespace: str, **metadata: Any) -> None:
+        self.patch(kind, name, {"metadata": metadata})
+
+    def delete(self, kind: Any, name: str, **_: Any) -> None:
+        self._count_write()
+        self._find(kind, name)
+        del self.stored[kind.__name__, name]
+
+    def _find(self, kind: Any, name: str) -> Any:
+        try:
+            return self.stored[kind.__name__.removesuffix("Status"), name]
+        except KeyError:
+            raise _error(404, "not found") from None
+
+    def _count_write(self) -> None:
+        self.writes_left -= 1
+        if self.writes_left == -1:
+            raise _error(503, "unavailable")
+
+
+def _merge(target: Any, changes: Any) -> None:
+    for key, value in changes.items():
+        if value is None:
+            target.pop(key, None)
+        elif isinstance(value, dict):
+            _merge(target.setdefault(key, {}), value)
+        else:
+            target[key] = value
+
+
+def _error(code: int, message: str) -> ApiError:
+    return ApiError(status=Status(code=code, message=message))

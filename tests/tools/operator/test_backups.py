@@ -1,0 +1,247 @@
+"""Backups, their schedules, and the pods of backups and restores."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+import yaml
+from lightkube.codecs import from_dict
+from obstore.store import MemoryStore
+from prometheus_client import REGISTRY
+
+from kvserver.proto import rpc_pb2
+from kvserver.tools.operator import backups, s3
+from kvserver.tools.operator.manifests import CLUSTER, VOTER
+from kvserver.tools.operator.tasks import FOR_BACKUPS, Unfinished, result_of
+from tests.support.etcd_binaries import REPOSITORY
+from tests.support.servers import keydeck_server, running
+from tests.tools.operator.fake_api import HEALTHY, TARGET, FakeApi
+
+
+def with_target() -> FakeApi:
+    api = FakeApi()
+    api.add("PersistentVolumeClaim", "backups", {FOR_BACKUPS: "true"})
+    return api
+
+
+def failures(cluster: str) -> float:
+    labels = {"namespace": "n", "cluster": cluster}
+    return REGISTRY.get_sample_value("keydeck_operator_reconcile_failures_total", labels) or 0
+
+
+def test_bad_objects_show_their_errors_and_do_not_stop_other_backups() -> None:
+    api = with_target()
+    api.add_cluster("a", backup={"schedule": "0 0 31 2 *", "target": TARGET})
+    api.add_cluster("b", HEALTHY)
+    for name in ("bad", "good"):
+        api.add("EtcdBackup", name, spec={"cluster": "b", "target": TARGET})
+    api.rejected["etcdbackup-bad"] = 403
+    before = failures("a"), failures("b")
+    api.reconcile_requests()
+    assert (failures("a"), failures("b")) == (before[0] + 1, before[1] + 1)
+    api.finish_pods()
+    api.reconcile_requests()
+    api.reconcile_cluster("a")
+    assert api.status("EtcdBackup", "good")["phase"] == "Completed"
+    assert api.status("EtcdBackup", "bad")["message"] == "etcdbackup-bad is rejected"
+    conditions = {found["type"]: found for found in api.status("EtcdCluster", "a")["conditions"]}
+    assert "spec.backup.schedule is invalid" in conditions["BackupFresh"]["message"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "target", "spec", "label"),
+    [
+        ("PersistentVolumeClaim", {"persistentVolumeClaim": "x"}, {}, (FOR_BACKUPS, "true")),
+        ("Secret", {"s3": {"bucket": "b", "secret": "x"}}, {}, (FOR_BACKUPS, "true")),
+        ("Secret", TARGET, {"auth": {"rootSecret": "x"}}, (CLUSTER, "c")),
+    ],
+)
+def test_backup_waits_until_its_volume_or_secret_is_labeled(
+    kind: str, target: Any, spec: Any, label: tuple[str, str]
+) -> None:
+    api = with_target()
+    api.add_cluster("c", HEALTHY, **spec)
+    used = api.add(kind, "x", data={"password": "cA=="})
+    api.add("EtcdBackup", "b", spec={"cluster": "c", "target": target})
+    api.reconcile_requests()
+    assert "=".join(label) in api.status("EtcdBackup", "b")["message"] and not api.names("Pod")
+    used["metadata"]["labels"] = dict([label])
+    api.reconcile_requests()
+    assert api.names("Pod")
+
+
+def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
+    api = with_target()
+    api.add("Secret", "s3", {FOR_BACKUPS: "true"})
+    if request == "EtcdBackup":
+        api.add_cluster("c", HEALTHY, **spec)
+        api.add(request, "x" * 39 + "." + "x" * 23, spec={"cluster": "c", "target": target})
+    else:
+        source = {**target, "file": "f"}
+        api.add(
+            request, "r", spec={"name": "c", "source": source, "cluster": {"image": "i", **spec}}
+        )
+    api.reconcile_requests()
+    (name,) = api.names("Pod")
+    assert len(name) <= 63 and ".-" not in name
+    return api.stored["Pod", name]
+
+
+@pytest.mark.parametrize("request_kind", ["EtcdBackup", "EtcdRestore"])
+def test_pod_has_default_requests_and_follows_the_pod_template(request_kind: str) -> None:
+    (container,) = pod_of(request_kind)["spec"]["containers"]
+    assert set(container["resources"]["requests"]) == {"cpu", "memory"}
+    passed = {
+        "imagePullSecrets": [{"name": "registry"}],
+        "nodeSelector": {"disk": "fast"},
+        "priorityClassName": "high",
+        "tolerations": [{"key": "etcd"}],
+    }
+    nodes: Any = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": []}}
+    template = {
+        **passed,
+        "affinity": {"nodeAffinity": nodes, "podAntiAffinity": {}},
+        "resources": {"limits": {"memory": "1Gi"}},
+        "labels": {"team": "a", CLUSTER: "c", VOTER: "true"},
+        "annotations": {"note": "b"},
+    }
+    pod = pod_of(request_kind, podTemplate=template, imagePullPolicy="Never")
+    (container,) = pod["spec"]["containers"]
+    assert passed.items() <= pod["spec"].items()
+    assert pod["spec"]["affinity"] == {"nodeAffinity": nodes}
+    assert (container["resources"], container["imagePullPolicy"]) == (
+        template["resources"],
+        "Never",
+    )
+    assert {"team", CLUSTER, VOTER} & set(pod["metadata"]["labels"]) == {"team"}
+    assert pod["metadata"]["annotations"] == {"note": "b"}
+
+
+def test_values_of_the_user_cannot_expand_to_credentials() -> None:
+    target = {"s3": {"bucket": "$(AWS_SECRET_ACCESS_KEY)", "secret": "s3"}}
+    (container,) = pod_of("EtcdRestore", target)["spec"]["containers"]
+    is_secret = ["valueFrom" in variable for variable in container["env"]]
+    assert any(is_secret) and is_secret == sorted(is_secret)
+
+
+def container(**state: Any) -> Any:
+    return {"containerStatuses": [{"state": state}]}
+
+
+@pytest.mark.parametrize(
+    ("pod_phase", "status", "phase", "text"),
+    [
+        ("Pending", container(waiting={"reason": "ErrImagePull"}), "Pending", "ErrImagePull"),
+        (
+            "Pending",
+            {
+                "conditions": [
+                    {"type": "PodScheduled", "reason": "Unschedulable", "message": "full"}
+                ]
+            },
+            "Pending",
+            "Unschedulable: full",
+        ),
+        ("Failed", {"reason": "Evicted", "message": "no memory"}, "Failed", "Evicted: no memory"),
+        ("Failed", container(terminated={"reason": "OOMKilled"}), "Failed", "OOMKilled"),
+        ("Succeeded", {}, "Failed", "without a result"),
+    ],
+)
+def test_request_without_a_result_shows_the_reason_of_its_pod(
+    pod_phase: str, status: Any, phase: str, text: str
+) -> None:
+    with pytest.raises(Unfinished, match=text) as raised:
+        result_of({"metadata": {"name": "p"}, "status": {"phase": pod_phase, **status}})
+    assert raised.value.phase == phase
+
+
+def scheduled(*statuses: Any) -> list[Any]:
+    """Return EtcdBackups with the names 0, 1 and so on."""
+    common = {"apiVersion": "keydeck.dev/v1alpha1", "kind": "EtcdBackup"}
+    return [
+        from_dict({**common, "metadata": {"name": str(number)}, "status": status})
+        for number, status in enumerate(statuses)
+    ]
+
+
+def test_pending_and_failed_backups_neither_accumulate_nor_displace_completed_ones() -> None:
+    phases = ["Pending"] * 2 + ["Running"] + ["Failed"] * 3 + ["Completed"] * 3
+    found = scheduled(*({"phase": phase} for phase in phases))
+    assert sorted(backups.expired(found, keep=2)) == ["1", "5", "8"]
+
+
+def test_old_backups_are_explained_with_the_latest_failure() -> None:
+    failed = {"phase": "Failed", "message": "no space"}
+    found = scheduled(failed, {"phase": "Completed", "completed": "1970-01-01T01:00:30Z"})
+    assert backups.backup_problem("0 * * * *", found, 2.5 * 3600) == ""
+    assert backups.backup_problem("0 * * * *", found, time.time()).endswith("0: no space")
+
+
+def test_upload_never_overwrites_and_detects_a_damaged_copy(tmp_path: Path) -> None:
+    class Truncating(MemoryStore):
+        def put(self, path: str, file: Any, **_: Any) -> Any:
+            return super().put(path, file.read_bytes()[:-1])
+
+    file, store = tmp_path / "b.db", MemoryStore()
+    file.write_bytes(b"good")
+    s3.upload(store, file)
+    file.write_bytes(b"damaged")
+    with pytest.raises(click.ClickException, match="already exists"):
+        s3.upload(store, file)
+    assert bytes(store.get("b.db").bytes()) == b"good"
+    with pytest.raises(click.ClickException, match="differs"):
+        s3.upload(Truncating(), file)
+
+
+@pytest.mark.processes
+def test_backup_script_keeps_earlier_files_unless_a_verified_one_replaces_them(
+    tmp_path: Path,
+) -> None:
+    target = tmp_path / "backups"
+    target.mkdir()
+    for name in ("c-20200101-0000.db", "c-20200102-0000.db", "manual.db"):
+        (target / name).write_text("old")
+
+    def run(file: str, kvctl: str = f'{sys.executable} -m kvserver.tools.kvctl "$@"') -> Any:
+        tools = (
+            f'kvctl() {{ {kvctl}; }}; kvutl() {{ {sys.executable} -m kvserver.tools.kvutl "$@"; }}'
+        )
+        variables = {"BACKUPS": str(target), "RESULT": str(tmp_path / "result"), "S3_BUCKET": ""}
+        variables |= {"FILE": file, "CLUSTER": "c", "KEEP": "2", "ENDPOINTS": server.client_url}
+        done = subprocess.run(
+            ["sh", "-euc", tools + backups.SCRIPT],
+            env=os.environ | variables,
+            cwd=REPOSITORY,
+            check=False,
+        )
+        return done.returncode, sorted(path.name for path in target.iterdir())
+
+    with running(keydeck_server(tmp_path / "data")) as server, closing(server.client()) as client:
+        client.write(lambda stubs: stubs.kv.Put, rpc_pb2.PutRequest(key=b"k"), 60)
+        before = sorted(path.name for path in target.iterdir())
+        assert run("manual.db") == (1, before)
+        damaging = f'{sys.executable} -m kvserver.tools.kvctl "$@"; truncate -s -32 "$4"'
+        assert run("c-20200103-0000.db", damaging) == (1, before)
+        assert run("c-20200103-0000.db") == (0, [before[1], "c-20200103-0000.db", "manual.db"])
+    assert (target / "manual.db").read_text() == "old"
+    assert json.loads((tmp_path / "result").read_text())["totalKey"] == 1
+
+
+@pytest.mark.parametrize("plural", ["etcdbackups", "etcdrestores"])
+def test_every_field_has_a_description(plural: str) -> None:
+    def check(path: str, schema: Any) -> None:
+        assert schema.get("description"), path
+        for name, field in schema.get("properties", {}).items():
+            check(f"{path}.{name}", field)
+
+    definition = yaml.safe_load((REPOSITORY / f"deploy/chart/crds/{plural}.yaml").read_text())
+    check(plural, definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"])

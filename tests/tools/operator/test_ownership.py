@@ -1,0 +1,104 @@
+"""The operator changes only its own objects and reads only Secrets that are meant for it."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from kvserver.observability.logs import NULL_LOGGER
+from kvserver.platform.clock import SystemClock
+from kvserver.tools.operator import manifests
+from kvserver.tools.operator.controller import CLUSTERS, Controller
+from kvserver.tools.operator.manifests import CLUSTER, MANAGED
+from kvserver.tools.operator.objects import Refused
+from tests.tools.operator.fake_api import SETTINGS, FakeApi
+
+ISSUER = {"tls": {"issuerRef": {"name": "issuer"}}}
+
+
+@pytest.mark.parametrize("labels", [{}, {CLUSTER: "other", **MANAGED}])
+@pytest.mark.parametrize(
+    ("kind", "name", "spec"),
+    [
+        ("Service", "shop", {}),
+        ("Service", "shop-client", {}),
+        ("PodDisruptionBudget", "shop", {}),
+        ("Secret", "shop-ca", {}),
+        ("Secret", "shop-client-tls", {}),
+        ("Secret", "shop-client-tls", ISSUER),
+        ("Certificate", "shop-client-tls", ISSUER),
+    ],
+)
+def test_foreign_object_is_unchanged_and_named_in_the_status(
+    kind: str, name: str, spec: Any, labels: dict[str, str]
+) -> None:
+    api = FakeApi()
+    before = deepcopy(api.add(kind, name, labels))
+    api.add_cluster("shop", **spec)
+    api.reconcile_cluster("shop")
+    assert api.stored[kind, name] == before
+    (degraded,) = api.status("EtcdCluster", "shop")["conditions"]
+    assert (degraded["type"], degraded["status"]) == ("Degraded", "True")
+    assert f"{kind} {name} already exists" in degraded["message"]
+
+
+def test_foreign_pods_and_volumes_are_not_members() -> None:
+    api = FakeApi()
+    spec = api.add_cluster("shop")
+    api.add("Pod", "shop-a", {CLUSTER: "shop"})
+    api.add("PersistentVolumeClaim", "shop-a", {CLUSTER: "shop"})
+    assert not api.objects.pods(spec) and not api.objects.volumes(spec)
+    with pytest.raises(Refused, match="PersistentVolumeClaim shop-a"):
+        api.add_volume(spec, "shop-a")
+
+
+def test_secret_is_read_only_if_it_has_the_label_of_the_cluster() -> None:
+    api = FakeApi()
+    spec = api.add_cluster("shop")
+    for name, labels in {"no": {}, "other": {CLUSTER: "other"}, "yes": {CLUSTER: "shop"}}.items():
+        api.add("Secret", name, labels, data={"password": "cA=="})
+        assert api.objects.secret(spec, name) == ({"password": b"p"} if name == "yes" else {})
+
+
+def test_new_cluster_ignores_volumes_that_are_deleted_with_its_predecessor() -> None:
+    api = FakeApi()
+    old = api.add_cluster("shop", storage={"reclaim": "Delete"})
+    api.add_volume(old, "shop-a")
+    assert list(api.objects.volumes(old)) == ["shop-a"]
+    assert not api.objects.volumes(replace(old, uid="new"))
+
+
+@pytest.mark.parametrize("policies", [("Retain", "Delete"), ("Delete", "Retain")])
+def test_volumes_and_authority_follow_the_reclaim_policy(policies: tuple[str, str]) -> None:
+    api = FakeApi()
+    api.add_cluster("shop")
+    for policy in policies:
+        api.stored["EtcdCluster", "shop"]["spec"]["storage"] = {"reclaim": policy}
+        api.reconcile_cluster("shop")
+        (volume,) = api.names("PersistentVolumeClaim")
+        for key in (("PersistentVolumeClaim", volume), ("Secret", "shop-ca")):
+            assert bool(api.stored[key]["metadata"].get("ownerReferences")) == (policy == "Delete")
+
+
+def test_key_of_a_removed_member_is_deleted_with_its_volume() -> None:
+    api = FakeApi()
+    spec = api.add_cluster("shop", **ISSUER)
+    api.objects.apply(manifests.issued_certificate(spec, "shop-a-tls", "a", []))
+    template = api.stored["Certificate", "shop-a-tls"]["spec"]["secretTemplate"]
+    api.add("Secret", "shop-a-tls", template["labels"])
+    api.add("Secret", "shop-b-tls")
+    api.objects.delete_volume(spec, "shop-a")
+    api.objects.delete_volume(spec, "shop-b")
+    assert (api.names("Secret"), api.names("Certificate")) == (["shop-b-tls"], [])
+
+
+def test_pod_of_a_deleted_cluster_does_not_count_as_a_cluster() -> None:
+    client: Any = FakeApi()
+    controller = Controller(client, SETTINGS, SystemClock(), NULL_LOGGER)
+    controller.changed("n", "shop")
+    controller.deleted("n", "shop")
+    controller.pod_changed("n", "shop")
+    assert [sample.value for metric in CLUSTERS.collect() for sample in metric.samples] == [0]
