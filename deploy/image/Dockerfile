@@ -25,12 +25,18 @@ LABEL org.opencontainers.image.title="Keydeck" \
 RUN apt-get update -qq \
     && apt-get install -y -qq --no-install-recommends ca-certificates python3-minimal libpython3-stdlib \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/* \
-    && install -d -o 65532 -g 65532 -m 700 /var/lib/etcd /var/lib/keydeck
+    && groupadd --gid 65532 keydeck \
+    && useradd --no-log-init --uid 65532 --gid 65532 --home-dir /var/lib/keydeck keydeck \
+    && install -d -o 65532 -g 65532 -m 755 /var/lib/etcd \
+    && install -d -o 65532 -g 65532 -m 700 /var/lib/keydeck
 COPY --from=build /opt/keydeck /opt/keydeck
-# Manifests and scripts for etcd work when only their image is changed.
-RUN cd /opt/keydeck/bin && ln -s kvserver etcd && ln -s kvctl etcdctl && ln -s kvutl etcdutl
-ENV PATH=/opt/keydeck/bin:$PATH PYTHONDONTWRITEBYTECODE=1 KEYDECK_DATA_DIR=/var/lib/keydeck ETCD_DATA_DIR=/var/lib/etcd
-USER 65532:65532
+# Manifests and scripts for etcd work when only their image is changed: the programs have etcd's
+# paths, the user is root (kubeadm's files belong to root), and no ETCD_ variable is set, because
+# one would conflict with its flag. The chart and the operator run their pods as user 65532.
+RUN ln -s /opt/keydeck/bin/kvserver /usr/local/bin/etcd \
+    && ln -s /opt/keydeck/bin/kvctl /usr/local/bin/etcdctl \
+    && ln -s /opt/keydeck/bin/kvutl /usr/local/bin/etcdutl
+ENV PATH=/opt/keydeck/bin:$PATH PYTHONDONTWRITEBYTECODE=1 KEYDECK_DATA_DIR=/var/lib/keydeck
 WORKDIR /var/lib/etcd
 EXPOSE 2379 2380 8000
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["etcdctl", "endpoint", "health"]

@@ -93,18 +93,20 @@ def test_container_image_has_all_programs_and_serves_requests(builder: Builder) 
     def inside(*command: str) -> str:
         return builder.run("buildah", "run", container, "--", *command)
 
-    assert "uid=65532 gid=65532" in inside("id")
+    assert "uid=0(root)" in inside("id")
+    assert "uid=65532(keydeck) gid=65532(keydeck)" in inside("id", "keydeck")
     assert "Run" in inside("python", "-m", "kvserver.tools.operator", "--help")
     assert "serve" in inside("keydeck", "--help")
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     flags = [
+        "--data-dir=/var/lib/etcd",
         f"--listen-client-urls={client}",
         f"--advertise-client-urls={client}",
         f"--listen-peer-urls={peer}",
         f"--initial-advertise-peer-urls={peer}",
         f"--initial-cluster=default={peer}",
     ]
-    server = builder.start("buildah", "run", container, "--", "etcd", *flags)
+    server = builder.start("buildah", "run", container, "--", "/usr/local/bin/etcd", *flags)
     try:
         health = ("etcdctl", f"--endpoints={client}", "endpoint", "health")
 

@@ -8,7 +8,7 @@ import signal
 import socket
 import threading
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import click
 import kopf
@@ -93,6 +93,8 @@ def main(
             clusterwide=not namespaces,
             namespaces=namespaces,
             standalone=True,
+            # By default kopf looks up the user's name, which an arbitrary user ID doesn't have.
+            identity=cast("Any", identity),
             liveness_endpoint=f"http://{listen}:{health_port}/healthz",
         )
     )
