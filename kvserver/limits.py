@@ -121,6 +121,8 @@ PEER_FOREIGN_PROPOSALS_MAX: Final = 4096
 """Maximum number of proposals from other members that are kept while no leader is known."""
 READ_RETRY_SECONDS: Final = 0.5
 JOIN_SECONDS_MAX: Final = 10.0
+"""The timeout of a joining member's requests, and how long it retries the first one."""
+JOIN_RETRY_SECONDS: Final = 0.5
 PRESENCE_SECONDS_MAX: Final = 1.0
 VERSION_POLL_SECONDS: Final = 4.0
 LEADER_ASK_SECONDS: Final = 0.05

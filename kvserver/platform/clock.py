@@ -19,6 +19,7 @@ class Clock(Protocol):
 class SystemClock:
     monotonic = staticmethod(time.monotonic)
     wall = staticmethod(time.time)
+    sleep = staticmethod(time.sleep)
 
 
 def thread_cpu_seconds(native_id: int) -> float:

@@ -9,10 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from kvserver.errors import FatalError
-from kvserver.limits import JOIN_SECONDS_MAX, PRESENCE_SECONDS_MAX
+from kvserver.limits import JOIN_RETRY_SECONDS, JOIN_SECONDS_MAX, PRESENCE_SECONDS_MAX
 from kvserver.membership import Member
 from kvserver.membership.codec import member_of
 from kvserver.membership.ids import format_id, parse_id
+from kvserver.platform.clock import SystemClock
 from kvserver.platform.json_object import JsonObject
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreachable
@@ -85,18 +86,27 @@ def join(
 ) -> JoinedCluster:
     """Look up this member in an existing cluster, and check that it is compatible with the cluster
     (spec/cluster.md §2.2)."""
-    for url in (url for other, urls in cluster.items() if other != name for url in urls):
-        found = fetch_members(url, JOIN_SECONDS_MAX, tls)
-        if found is not None:
-            joined = match_members(name, cluster, *found)
-            others = [member for member in joined.members if member.id != joined.member_id]
-            _check_versions(others, tls)
-            if sum(member.is_learner for member in joined.members) > learners_max:
-                raise FatalError(
-                    "membership: too many learner members in cluster: --max-learners must be the "
-                    "same on all members"
-                )
-            return joined
+    urls = [url for other, urls in cluster.items() if other != name for url in urls]
+    joined = match_members(name, cluster, *_await_members(urls, tls))
+    _check_versions([member for member in joined.members if member.id != joined.member_id], tls)
+    if sum(member.is_learner for member in joined.members) > learners_max:
+        raise FatalError(
+            "membership: too many learner members in cluster: --max-learners must be the same on "
+            "all members"
+        )
+    return joined
+
+
+def _await_members(urls: Sequence[str], tls: ClientTls | None) -> tuple[int, tuple[Member, ...]]:
+    """Repeat `fetch_members` until one of `urls` responds. Peers reject this member's certificate
+    until its DNS name resolves, which on Kubernetes can be after its start."""
+    clock = SystemClock()
+    deadline = clock.monotonic() + JOIN_SECONDS_MAX
+    while urls and clock.monotonic() < deadline:
+        for url in urls:
+            if found := fetch_members(url, JOIN_SECONDS_MAX, tls):
+                return found
+        clock.sleep(JOIN_RETRY_SECONDS)
     raise FatalError(NOT_FETCHED)
 
 

@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import count
 from pathlib import Path
 from threading import Thread
 
@@ -98,11 +99,15 @@ def test_joining_member_finds_itself_in_the_member_list_by_resolving_its_peer_ur
 
 
 @contextmanager
-def other_member(answers: dict[str, object]) -> Iterator[str]:
-    """Serve the given responses by path as a fake member, and yield its peer URL."""
+def other_member(answers: dict[str, object], rejections: int = 0) -> Iterator[str]:
+    """Serve the given responses by path as a fake member, and yield its peer URL. The first
+    `rejections` connections are closed without a response."""
+    requests = count()
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
+            if next(requests) < rejections:
+                return
             body = json.dumps(answers[self.path]).encode()
             self.send_response(200)
             self.send_header("X-Etcd-Cluster-ID", "9")
@@ -152,6 +157,24 @@ def test_member_refuses_to_join_with_an_incompatible_version_or_too_many_learner
         cluster = {name: (peer_urls,) for name, peer_urls in urls.items()}
         with pytest.raises(FatalError, match=refusal) if refusal else nullcontext():
             assert join("b", cluster, None, learners_max=1).member_id == 1
+
+
+def test_joining_member_retries_while_its_peers_reject_it() -> None:
+    answers: dict[str, object] = {"/version": {"etcdcluster": "3.7.0"}}
+    with other_member(answers, rejections=2) as url:
+        cluster = {"old": (url,), "new": ("http://127.0.0.1:1",)}
+        answers["/members"] = [
+            {"id": number, "peerURLs": urls} for number, urls in enumerate(cluster.values(), 1)
+        ]
+        assert join("new", cluster, None, learners_max=1).member_id == 2
+
+
+def test_joining_member_gives_up_if_its_peers_keep_rejecting_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvserver.rafthttp.joining.JOIN_SECONDS_MAX", 0.1)
+    with other_member({}, rejections=1000) as url, pytest.raises(FatalError, match="cannot fetch"):
+        join("new", {"old": (url,), "new": ("http://127.0.0.1:1",)}, None, learners_max=1)
 
 
 async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> None:
