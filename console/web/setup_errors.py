@@ -41,6 +41,7 @@ def _proxy_error(request: HttpRequest) -> HttpResponse | None:
         text = (
             f"The console doesn't accept requests for {request.headers.get('Host', '')[:260]}."
             " Add the host name, without the port, to KEYDECK_ALLOWED_HOSTS and restart it."
+            " The Helm chart's setting is console.hosts."
         )
         return _page("host", "Host name not allowed", text, 400)
     headers = request.headers

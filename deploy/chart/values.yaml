@@ -1,41 +1,55 @@
-# Of the operator, the console and the cluster below.
+# The image of the operator, the console and the members of `cluster`. `make image` builds it.
 image: keydeck:0.1.0
 imagePullPolicy: IfNotPresent
+# As in a Pod: [{name: my-registry}]
 imagePullSecrets: []
+# The user and group ID of this chart's pods. The members of an EtcdCluster always use 65532.
+userId: 65532
 
-# Creates and looks after clusters that are described by objects of kind EtcdCluster.
+# The operator manages EtcdCluster, EtcdBackup and EtcdRestore objects.
 operator:
   enabled: true
-  # One namespace, or empty for all. With one, a Role is enough and no ClusterRole is created.
+  # The only namespace that the operator may access. If this is empty, the operator gets a
+  # ClusterRole with which it can read Secrets and create pods in all namespaces.
   namespace: ""
+  # One replica is active, and the others stand by.
   replicas: 1
   resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 512Mi}}
 
-# The web console, for any number of clusters.
+# The web console, for any number of Keydeck or etcd clusters.
 console:
   enabled: false
-  # Client addresses of the first cluster, with commas in between. Others are added in the console.
+  # The client URLs of the first cluster, separated by commas. Add other clusters in the console.
   endpoints: ""
   # A Secret with ca.crt, tls.crt and tls.key for these endpoints, such as CLUSTER-client-tls.
   clientCertificate: ""
-  # Names under which browsers reach the console.
-  hosts: [localhost]
-  # true behind an Ingress with TLS.
+  # The host names of your Ingress. localhost and the names of the Service are always allowed.
+  hosts: []
+  # Set this behind an Ingress that terminates TLS and sets X-Forwarded-Proto. Plain HTTP, as
+  # through `kubectl port-forward`, is then redirected to HTTPS.
   https: false
+  # More environment variables, as in a Pod. console/settings.py lists the console's settings.
+  env: []
+  # An empty storageClassName selects the default class.
   storage: {size: 2Gi, storageClassName: ""}
   resources: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}
 
-# Members without the operator. It can't replace members; use an EtcdCluster if there is an operator.
+# A cluster without the operator, as a StatefulSet. It doesn't replace members that lose their data.
 cluster:
   enabled: false
+  # The number of members. It can't be changed later.
   replicas: 3
-  # A Secret with ca.crt, tls.crt and tls.key; without a name, Helm creates one that is valid for ten years.
+  # A Secret with ca.crt, tls.crt and tls.key for members and clients. If this is empty, Helm
+  # creates keydeck-tls, which is valid for ten years. Set it if you deploy the output of
+  # `helm template`, which would contain a new certificate every time.
   certificate: ""
   storage: {size: 8Gi, storageClassName: ""}
+  # Flags of the server, without the leading dashes. Values are strings.
   options: {auto-compaction-retention: 1h, quota-backend-bytes: "4294967296"}
   resources: {requests: {cpu: 250m, memory: 512Mi}}
 
-# Needs the Prometheus operator: ServiceMonitors, alert rules and a dashboard for Grafana's sidecar.
+# Scrape targets and alert rules for the Prometheus operator, and a dashboard for Grafana's sidecar.
 monitoring:
   enabled: false
+  # The labels by which your Prometheus selects these objects.
   labels: {}

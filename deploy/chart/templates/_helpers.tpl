@@ -2,7 +2,6 @@
 app.kubernetes.io/name: {{ .part }}
 app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 {{- end }}
 
 {{- define "keydeck.selector" -}}
@@ -12,9 +11,10 @@ app.kubernetes.io/instance: {{ .root.Release.Name }}
 
 {{- define "keydeck.podSecurity" -}}
 runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-fsGroup: 65532
+runAsUser: {{ int64 .Values.userId }}
+runAsGroup: {{ int64 .Values.userId }}
+fsGroup: {{ int64 .Values.userId }}
+fsGroupChangePolicy: OnRootMismatch
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
 

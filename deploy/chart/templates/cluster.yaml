@@ -8,6 +8,11 @@
 {{- range until (int $cluster.replicas) }}
 {{- $members = append $members (printf "keydeck-%d=https://keydeck-%d.%s:2380" . . $domain) }}
 {{- end }}
+{{- $size := toString (len $members) }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace "keydeck" | dig "metadata" "annotations" "keydeck.dev/members" $size }}
+{{- if ne $installed $size }}
+{{- fail (printf "cluster.replicas must stay %s: a StatefulSet can't add or remove members. Use an EtcdCluster for that." $installed) }}
+{{- end }}
 {{- if not $cluster.certificate }}
 {{- $found := lookup "v1" "Secret" .Release.Namespace $secret }}
 apiVersion: v1
@@ -76,6 +81,7 @@ metadata:
   name: keydeck
   namespace: {{ .Release.Namespace }}
   labels: {{- include "keydeck.labels" $labels | nindent 4 }}
+  annotations: {keydeck.dev/members: {{ quote $size }}}
 spec:
   replicas: {{ $cluster.replicas }}
   serviceName: keydeck-members
@@ -119,7 +125,7 @@ spec:
             - --{{ $prefix }}client-cert-auth
             {{- end }}
             {{- range $name, $value := $cluster.options }}
-            - --{{ $name }}={{ $value }}
+            - {{ printf "--%s=%s" $name $value | quote }}
             {{- end }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

@@ -1,12 +1,16 @@
 {{- if .Values.console.enabled }}
 {{- $labels := dict "part" "keydeck-console" "root" . }}
 {{- $console := .Values.console }}
+{{- $service := printf "keydeck-console.%s" .Release.Namespace }}
+{{- $hosts := list "localhost" "127.0.0.1" "[::1]" "keydeck-console" $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: keydeck-console
   namespace: {{ .Release.Namespace }}
   labels: {{- include "keydeck.labels" $labels | nindent 4 }}
+  # It holds the accounts, the audit log and saved backups.
+  annotations: {helm.sh/resource-policy: keep}
 spec:
   accessModes: [ReadWriteOnce]
   {{- with $console.storage.storageClassName }}
@@ -48,15 +52,19 @@ spec:
           image: {{ .Values.image }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [keydeck, serve, --no-member, --console-host=0.0.0.0, --console-port=8000]
-          args: [--endpoints={{ required "console.endpoints names the first cluster's members" $console.endpoints }}]
+          args: [{{ required "set console.endpoints to the client URL of a cluster" $console.endpoints | printf "--endpoints=%s" | quote }}]
           env:
-            - {name: KEYDECK_ALLOWED_HOSTS, value: {{ join "," $console.hosts | quote }}}
+            - {name: KEYDECK_ALLOWED_HOSTS, value: {{ concat $hosts $console.hosts | join "," | quote }}}
             - {name: KEYDECK_HTTPS, value: {{ ternary "1" "0" $console.https | quote }}}
+            - {name: KEYDECK_BEHIND_PROXY, value: {{ ternary "1" "0" $console.https | quote }}}
             {{- if $console.clientCertificate }}
             - {name: KEYDECK_CLUSTER_CERTIFICATES, value: /etc/etcd/tls}
             {{- end }}
-            - {name: KEYDECK_BEHIND_PROXY, value: {{ ternary "1" "0" $console.https | quote }}}
+            {{- range $console.env }}
+            - {{ toJson . }}
+            {{- end }}
           ports: [{name: http, containerPort: 8000}]
+          startupProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 2, failureThreshold: 300, timeoutSeconds: 5}
           readinessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
           livenessProbe: {tcpSocket: {port: http}, periodSeconds: 20, failureThreshold: 6}
           resources: {{ toJson $console.resources }}
@@ -71,6 +79,6 @@ spec:
         - {name: data, persistentVolumeClaim: {claimName: keydeck-console}}
         - {name: tmp, emptyDir: {}}
         {{- with $console.clientCertificate }}
-        - {name: tls, secret: {secretName: {{ . }}}}
+        - {name: tls, secret: {secretName: {{ . }}, defaultMode: 0440}}
         {{- end }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{- if .Values.monitoring.enabled }}
 {{- $labels := dict "part" "keydeck" "root" . }}
 {{- $extra := .Values.monitoring.labels }}
-# Members of every EtcdCluster: the operator labels their Services.
+# The members of every EtcdCluster.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -67,7 +67,11 @@ metadata:
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    verbs: [get, create, update, patch]
+    verbs: [create]
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: [keydeck-operator]
+    verbs: [get, update, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -93,6 +97,7 @@ spec:
       labels: {{- include "keydeck.selector" $labels | nindent 8 }}
     spec:
       serviceAccountName: keydeck-operator
+      enableServiceLinks: false
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       securityContext: {{- include "keydeck.podSecurity" . | nindent 8 }}
       containers:
@@ -109,6 +114,7 @@ spec:
           ports:
             - {name: metrics, containerPort: 8080}
             - {name: health, containerPort: 8081}
+          startupProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, failureThreshold: 150, timeoutSeconds: 5}
           livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 10, failureThreshold: 6, timeoutSeconds: 5}
           resources: {{ toJson .Values.operator.resources }}
           securityContext: {{- include "keydeck.containerSecurity" . | nindent 12 }}
