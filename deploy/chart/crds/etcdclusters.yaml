@@ -22,13 +22,21 @@ spec:
         - {name: Reason, type: string, jsonPath: .status.reason}
       schema:
         openAPIV3Schema:
+          description: A cluster of Keydeck or etcd members that the operator runs.
           type: object
           required: [spec]
           x-kubernetes-validations:
             - rule: size(self.metadata.name) <= 50
               message: the name of a cluster has at most 50 characters, because the members' names begin with it
+            - rule: self.metadata.name.matches('^[a-z][a-z0-9-]*$')
+              message: the name of a cluster begins with a letter and has no dots, because it is also the name of a Service
+            - rule: >-
+                !has(self.spec.recovery) || (has(oldSelf.spec.recovery) && self.spec.recovery == oldSelf.spec.recovery) ||
+                (has(oldSelf.status) && has(oldSelf.status.outage) && self.spec.recovery.outage == oldSelf.status.outage)
+              message: a recovery can only be requested while the condition QuorumLost is true, and spec.recovery.outage must equal status.outage
           properties:
             spec:
+              description: The desired state of the cluster.
               type: object
               required: [image]
               x-kubernetes-validations:
@@ -49,22 +57,26 @@ spec:
                   maximum: 7
                   default: 3
                 image:
-                  description: Keydeck's image, or one of etcd 3.5 or later. A change replaces one member after the other.
+                  description: Keydeck's image, or one of etcd 3.5 or later. A new image is checked first, and then the members restart one at a time.
                   type: string
-                  minLength: 1
-                imagePullPolicy: {description: As in a Pod., type: string, enum: [Always, IfNotPresent, Never], default: IfNotPresent}
+                  pattern: '^[a-zA-Z0-9][a-zA-Z0-9._:/@-]*$'
+                imagePullPolicy: {description: When a node pulls the image of a member., type: string, enum: [Always, IfNotPresent, Never], default: IfNotPresent}
                 storage:
                   description: Where the members keep their data.
                   type: object
                   default: {size: 8Gi, medium: Disk, reclaim: Retain}
                   properties:
                     size:
-                      description: Of each member's volume. It can be raised if the storage class allows it.
+                      description: The size of each member's volume. It can be raised if the storage class allows it.
                       type: string
                       default: 8Gi
-                      pattern: '^[0-9]+([.][0-9]+)?(Ki|Mi|Gi|Ti|k|M|G|T)?$'
+                      maxLength: 16
+                      pattern: '^[0-9]+([.][0-9]+)?(Ki|Mi|Gi|Ti|k|M|G|T)$'
+                      x-kubernetes-validations:
+                        - rule: quantity(self).isGreaterThan(quantity('0'))
+                          message: must be greater than 0
                     storageClassName:
-                      description: Of the volumes. Without it they have the default class.
+                      description: The storage class of the volumes. Without it, they have the default class.
                       type: string
                       x-kubernetes-validations:
                         - rule: self == oldSelf
@@ -81,38 +93,52 @@ spec:
                       default: Retain
                 allowDataLoss: {description: Allows a single member that keeps its data in memory., type: boolean, default: false}
                 options:
-                  description: Flags of the server, without dashes, for example quota-backend-bytes.
+                  description: Flags of the server without the leading dashes, such as quota-backend-bytes. Sizes may have a unit, such as 4Gi.
                   type: object
                   maxProperties: 64
                   additionalProperties: {type: string, maxLength: 4096}
                   default: {}
                   x-kubernetes-validations:
                     - rule: >-
-                        self.all(name, !name.matches('^-|^(initial|listen|advertise|discovery|force)-|-(file|dir|tls|auth)$|^name$'))
+                        self.all(name, !name.matches('^-|^(initial|listen|advertise|discovery|force)-|-(file|dir|tls|auth)$|^(name|version|help)$'))
                       message: options can't set names, addresses, directories or certificates, because the operator sets them
+                    - rule: self.all(name, name.matches('^[a-z][a-z0-9-]*$'))
+                      message: the name of an option consists of lowercase letters, digits and dashes
+                    - rule: >-
+                        self.all(name, !name.endsWith('-bytes') || self[name].matches('^-?[0-9]{1,18}([.][0-9]{1,9})?([KMGT]i|[kMGT])?$'))
+                      message: an option that ends in -bytes takes a size, such as 4Gi
                 tls:
-                  description: Who issues the certificates. Without it the operator does.
+                  description: TLS between members and for clients. The operator issues the certificates unless issuerRef is set.
                   type: object
                   default: {mode: Enabled}
                   properties:
-                    mode: {description: Between members and for clients., type: string, enum: [Enabled, Disabled], default: Enabled}
+                    mode: {description: Whether the cluster uses TLS. It can't be changed., type: string, enum: [Enabled, Disabled], default: Enabled}
                     issuerRef:
-                      description: An issuer of cert-manager.
+                      description: The cert-manager issuer of the certificates.
                       type: object
                       required: [name]
                       properties:
-                        name: {type: string}
-                        kind: {type: string, default: Issuer}
-                        group: {type: string, default: cert-manager.io}
+                        name: {description: The issuer's name., type: string, minLength: 1}
+                        kind: {description: "The issuer's kind, such as Issuer or ClusterIssuer.", type: string, default: Issuer}
+                        group: {description: The issuer's API group., type: string, default: cert-manager.io}
                   x-kubernetes-validations:
                     - rule: self.mode == oldSelf.mode
                       message: tls.mode can't be changed, because members with and without TLS can't reach each other
+                    - rule: has(self.issuerRef) == has(oldSelf.issuerRef)
+                      message: tls.issuerRef can't be added or removed, because members with different CAs reject each other
+                    - rule: self.mode == 'Enabled' || !has(self.issuerRef)
+                      message: tls.issuerRef needs tls.mode Enabled
                 auth:
-                  description: Enables authentication. The Secret has the password of user root under "password", and the label keydeck.dev/cluster with the cluster's name.
+                  description: Enables authentication. Removing this field later doesn't disable it.
                   type: object
                   required: [rootSecret]
                   properties:
-                    rootSecret: {type: string, minLength: 1}
+                    rootSecret:
+                      description: >-
+                        A Secret with the password of user root under the key "password", and the label keydeck.dev/cluster with the
+                        cluster's name. If the password in it changes, the operator changes root's password.
+                      type: string
+                      pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 backup:
                   description: Regular backups. Each is an EtcdBackup and is verified.
                   type: object
@@ -162,25 +188,128 @@ spec:
                   type: object
                   default: {}
                   properties:
-                    labels: {type: object, additionalProperties: {type: string}}
-                    annotations: {type: object, additionalProperties: {type: string}}
-                    nodeSelector: {type: object, additionalProperties: {type: string}}
-                    priorityClassName: {type: string}
-                    imagePullSecrets: {type: array, items: {type: object, properties: {name: {type: string}}}}
-                    resources: {type: object, x-kubernetes-preserve-unknown-fields: true}
-                    affinity: {type: object, x-kubernetes-preserve-unknown-fields: true}
-                    tolerations: {type: array, items: {type: object, x-kubernetes-preserve-unknown-fields: true}}
-                    topologySpreadConstraints: {type: array, items: {type: object, x-kubernetes-preserve-unknown-fields: true}}
+                    labels:
+                      description: Additional labels of the pods.
+                      type: object
+                      maxProperties: 64
+                      additionalProperties: {type: string, maxLength: 63, pattern: '^(([A-Za-z0-9][A-Za-z0-9_.-]*)?[A-Za-z0-9])?$'}
+                      x-kubernetes-validations:
+                        - rule: self.all(key, !key.startsWith('keydeck.dev/'))
+                          message: the prefix keydeck.dev/ is reserved for the operator
+                    annotations:
+                      description: Additional annotations of the pods.
+                      type: object
+                      maxProperties: 64
+                      additionalProperties: {type: string}
+                      x-kubernetes-validations:
+                        - rule: self.all(key, !key.startsWith('keydeck.dev/'))
+                          message: the prefix keydeck.dev/ is reserved for the operator
+                    nodeSelector: {description: The labels that a node must have., type: object, additionalProperties: {type: string}}
+                    priorityClassName: {description: The pods' PriorityClass., type: string, pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'}
+                    imagePullSecrets:
+                      description: The credentials for the image's registry.
+                      type: array
+                      items: {type: object, required: [name], properties: {name: {description: The name of a Secret., type: string, pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'}}}
+                    resources:
+                      description: The resources of each container. The default is a request of 100m CPU and 256Mi of memory, without limits.
+                      type: object
+                      properties:
+                        requests:
+                          description: The reserved amounts, by resource name.
+                          type: object
+                          additionalProperties: {x-kubernetes-int-or-string: true, pattern: '^[0-9]+([.][0-9]+)?(m|[KMGT]i|[kMGT])?$', maxLength: 16}
+                        limits:
+                          description: The maximum amounts, by resource name.
+                          type: object
+                          additionalProperties: {x-kubernetes-int-or-string: true, pattern: '^[0-9]+([.][0-9]+)?(m|[KMGT]i|[kMGT])?$', maxLength: 16}
+                    affinity:
+                      description: As in a Pod. It replaces the default, which prefers different nodes and zones for the members.
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    tolerations:
+                      description: The node taints that the pods tolerate.
+                      type: array
+                      items:
+                        type: object
+                        properties:
+                          key: {description: The taint's key. Empty matches all keys., type: string}
+                          operator: {description: Whether the value must be equal or can be anything., type: string, enum: [Equal, Exists]}
+                          value: {description: The taint's value., type: string}
+                          effect: {description: The taint's effect. Empty matches all effects., type: string, enum: ["", NoSchedule, PreferNoSchedule, NoExecute]}
+                          tolerationSeconds: {description: How long a pod stays on a node with a NoExecute taint., type: integer}
+                    topologySpreadConstraints:
+                      description: As in a Pod.
+                      type: array
+                      items: {type: object, x-kubernetes-preserve-unknown-fields: true}
                 replaceAfterSeconds:
-                  description: How long a member whose volume is lost may be away before another takes its place.
+                  description: How long the operator waits before it replaces a member whose volume is gone, whose data is corrupt, or whose pod doesn't end.
                   type: integer
                   minimum: 0
                   default: 300
                 recovery:
-                  description: After the quorum was lost for good, continue with this member's data. Writes that only the others have are lost.
+                  description: >-
+                    A one-time request to continue with one member's data after a permanent loss of the quorum. Writes that only the
+                    other members have are lost. The request has no effect once the outage is over.
                   type: object
-                  required: [fromMember]
+                  required: [fromMember, outage]
                   properties:
-                    fromMember: {type: string, minLength: 1}
+                    fromMember: {description: The name of a voting member that still has its volume., type: string, minLength: 1, maxLength: 63}
+                    outage: {description: The value of status.outage., type: string, minLength: 1, maxLength: 63}
                 paused: {description: The operator changes nothing as long as this is true., type: boolean, default: false}
-            status: {type: object, x-kubernetes-preserve-unknown-fields: true}
+            status:
+              description: What the operator last observed.
+              type: object
+              properties:
+                observedGeneration: {description: The generation of the spec that this status refers to., type: integer}
+                formed: {description: Whether the first member has started. A cluster is formed only once., type: boolean}
+                clusterID: {description: The cluster's ID in hexadecimal., type: string}
+                version: {description: The lowest etcd version that the members report., type: string}
+                leader: {description: The name of the leader. Empty if none is known., type: string}
+                replicas: {description: "The number of members, including learners.", type: integer}
+                readyReplicas: {description: The number of healthy members., type: integer}
+                ready: {description: "The numbers of healthy and requested members, such as 2/3.", type: string}
+                selector: {description: The label selector of the members' pods., type: string}
+                endpoints: {description: The URLs for clients., type: array, items: {type: string}}
+                dbSize: {description: The size of the largest database., type: string}
+                reason: {description: What needs attention. Empty if nothing does., type: string}
+                outage:
+                  description: >-
+                    The ID of the current loss of the quorum, for spec.recovery.outage. It appears after 30 seconds without a quorum,
+                    and changes if the operator restarts.
+                  type: string
+                recoveredOutage: {description: The ID of the last outage that ended with a recovery., type: string}
+                members:
+                  description: The last known member list.
+                  type: array
+                  items:
+                    type: object
+                    properties:
+                      name: {description: "The name of the member, its pod and its volume.", type: string}
+                      id: {description: The member's ID in hexadecimal., type: string}
+                      node: {description: The node of the member's pod., type: string}
+                      learner: {description: Whether the member is still joining and doesn't vote., type: boolean}
+                      healthy:
+                        description: Whether the member responds and has a leader. If the operator can't ask the cluster, whether the pod is ready.
+                        type: boolean
+                      unhealthySince: {description: When the member became unhealthy., type: string, format: date-time}
+                      reason: {description: "The member's problem, with the pod's own reason if it has one.", type: string}
+                      version: {description: The etcd version that the member reports., type: string}
+                      dbSize: {description: The size of the database in bytes., type: integer}
+                      dbSizeInUse: {description: The size that the database would have after a defragmentation., type: integer}
+                conditions:
+                  description: >-
+                    Available: the cluster has a quorum. Progressing: it doesn't match the spec yet. Degraded: a member is unhealthy, or
+                    something needs attention. QuorumLost: there has been no quorum for 30 seconds. Recovery: spec.recovery is Running,
+                    Completed or Refused. BackupFresh: the scheduled backups are recent. EvenReplicas: the number of members is even.
+                  type: array
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [type]
+                  items:
+                    type: object
+                    required: [type, status]
+                    properties:
+                      type: {description: The name of the condition., type: string}
+                      status: {description: Whether the condition applies., type: string, enum: ["True", "False", Unknown]}
+                      reason: {description: The cause in one word., type: string}
+                      message: {description: The cause and what to do about it., type: string}
+                      lastTransitionTime: {description: When the condition's status last changed., type: string, format: date-time}

@@ -31,6 +31,10 @@ rules:
   - apiGroups: [""]
     resources: [pods, persistentvolumeclaims, configmaps, services, secrets]
     verbs: [get, list, watch, create, patch, delete]
+  # To read the output of `etcd --version` in a new image.
+  - apiGroups: [""]
+    resources: [pods/log]
+    verbs: [get]
   - apiGroups: [""]
     resources: [events]
     verbs: [create]

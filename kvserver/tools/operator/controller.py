@@ -14,7 +14,7 @@ from typing import Any
 import httpx2
 from lightkube import Client
 from lightkube.resources.core_v1 import Pod
-from prometheus_client import Counter, Gauge
+from prometheus_client import Gauge
 
 from kvserver.client import CallFailed
 from kvserver.observability.logs import Logger
@@ -22,18 +22,13 @@ from kvserver.platform.clock import Clock
 from kvserver.tools.operator.backups import follow_schedule, take_backup
 from kvserver.tools.operator.manifests import Manifest
 from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, Objects, Refused
-from kvserver.tools.operator.reconciler import Reconciler, Settings
+from kvserver.tools.operator.reconciler import FAILURES, Reconciler, Settings
 from kvserver.tools.operator.restores import restore_cluster
 from kvserver.tools.operator.status import failure_status, timestamp
 from kvserver.tools.operator.tasks import COMPLETED, FAILED, Unfinished, phase_of, pod_name
 
 RETRY_SECONDS = 3.0
 BACKUP_SECONDS = 5.0
-FAILURES = Counter(
-    "keydeck_operator_reconcile_failures_total",
-    "Reconciliations that failed and were tried again",
-    ["namespace", "cluster"],
-)
 CLUSTERS = Gauge("keydeck_operator_clusters", "EtcdClusters that the operator looks after")
 
 Key = tuple[str, str]

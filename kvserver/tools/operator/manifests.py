@@ -21,6 +21,8 @@ JOINED = "keydeck.dev/joined"
 """The label that marks a volume whose member has joined the cluster at some time."""
 RETIRED = "keydeck.dev/retired"
 """The label for the volume of a member that was dropped in a recovery from a lost quorum."""
+RECOVERING = "keydeck.dev/recovering"
+"""The label for the volume from which a cluster is being recovered."""
 VOTER = "keydeck.dev/voter"
 """The label that marks the pods of healthy voting members. Only they receive client traffic."""
 REVISION = "keydeck.dev/revision"
@@ -35,6 +37,7 @@ CERTIFICATES = "/etc/etcd/tls"
 USER = 65532
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 PLACEHOLDER = "member"
+VERSION_LIMITS = {"cpu": "1", "memory": "256Mi"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,29 +96,18 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     volumes.append({"name": "tmp", "emptyDir": {}})
     before = []
     if start.converts_to_etcd:
-        command = ["kvutl", "migrate", "--to", "etcd", "--data-dir", f"{DATA}/data"]
-        before.append(_container("convert", spec.tools_image, command))
+        script = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
+        before.append(_container("convert", spec.tools_image, ["sh", "-c", script, f"{DATA}/data"]))
     for container in before:
         container["imagePullPolicy"] = spec.image_pull_policy
-    passed = {
-        key: template[key]
-        for key in (
-            "affinity",
-            "imagePullSecrets",
-            "nodeSelector",
-            "priorityClassName",
-            "tolerations",
-            "topologySpreadConstraints",
-        )
-        if key in template
-    }
+        container["resources"] = spec.resources
     return {
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": metadata,
         "spec": {
             "affinity": _spread(spec),
-            **passed,
+            **placement(spec),
             "hostname": name,
             "subdomain": spec.name,
             "restartPolicy": "Always",
@@ -128,6 +120,48 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
             "volumes": volumes,
         },
     }
+
+
+def version_pod_name(spec: ClusterSpec) -> str:
+    return f"{spec.name}-version"
+
+
+def version_pod(spec: ClusterSpec) -> Manifest:
+    """Return the manifest of a pod that prints the version of the server in `spec.image`. It lacks
+    the cluster's label, which would make it a member's pod."""
+    container = {
+        "name": "etcd",
+        "image": spec.image,
+        "imagePullPolicy": spec.image_pull_policy,
+        "command": ["etcd", "--version"],
+        "resources": {"limits": VERSION_LIMITS, "requests": {"cpu": "10m", "memory": "64Mi"}},
+        "securityContext": CONTAINER_SECURITY,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+    metadata = {
+        **_meta(spec, version_pod_name(spec)),
+        "labels": MANAGED,
+        "annotations": {REVISION: revision(spec)},
+    }
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata,
+        "spec": {
+            **{key: value for key, value in placement(spec).items() if key != "affinity"},
+            "restartPolicy": "OnFailure",
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "securityContext": POD_SECURITY,
+            "containers": [container],
+        },
+    }
+
+
+def placement(spec: ClusterSpec) -> Manifest:
+    """Return the fields of `podTemplate` that are copied into a pod's spec."""
+    other = ("labels", "annotations", "resources")
+    return {key: value for key, value in spec.pod_template.items() if key not in other}
 
 
 POD_SECURITY: Manifest = {
@@ -155,6 +189,7 @@ def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> 
             {"name": "tmp", "mountPath": "/tmp"},
             *mounts,
         ],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": CONTAINER_SECURITY,
     }
 
@@ -194,7 +229,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
             {"name": "peer", "containerPort": PEER_PORT},
             {"name": "metrics", "containerPort": METRICS_PORT},
         ],
-        "resources": spec.pod_template.get("resources", {}),
+        "resources": spec.resources,
         "startupProbe": {**alive, "periodSeconds": 5, "failureThreshold": 120},
         "livenessProbe": {**alive, "periodSeconds": 10, "failureThreshold": 6},
         "readinessProbe": {**_probe("/health?exclude=NOSPACE"), "periodSeconds": 5},
@@ -279,11 +314,19 @@ def authority_name(spec: ClusterSpec) -> str:
     return f"{spec.name}-ca"
 
 
+def passwords_name(spec: ClusterSpec) -> str:
+    return f"{spec.name}-known-passwords"
+
+
+def retained_secrets(spec: ClusterSpec) -> tuple[str, ...]:
+    """Return the Secrets that are retained with the volumes. If the EtcdCluster is created again,
+    the clients' certificates stay valid, and the operator can still sign in."""
+    return authority_name(spec), passwords_name(spec)
+
+
 def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
-    """Return the manifest of a Secret. The CA is retained with the volumes, so that the clients'
-    certificates stay valid if the EtcdCluster is created again."""
     data = {key: b64encode(value).decode() for key, value in content.items()}
-    is_retained = name == authority_name(spec) and spec.is_durable and not spec.deletes_volumes
+    is_retained = name in retained_secrets(spec) and spec.is_durable and not spec.deletes_volumes
     metadata = _meta(spec, name, is_owned=not is_retained)
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
 

@@ -84,7 +84,6 @@ class Members:
             )
         )
         self._observer = Observer(self._client, known, self._locate)
-        self._root_password = root_password
         self._voters: list[Endpoint] = []
         """The voting members that responded when the operator last queried the cluster."""
 
@@ -161,12 +160,21 @@ class Members:
         with _ignoring("has a downgrade job in progress"):
             self._write(lambda stubs: stubs.maintenance.Downgrade, request)
 
-    def enable_auth(self) -> None:
+    def change_password(self, password: str) -> None:
+        request = rpc_pb2.AuthUserChangePasswordRequest(name="root", password=password)
+        self._write(lambda stubs: stubs.auth.UserChangePassword, request)
+
+    def enable_auth(self, password: str) -> None:
         """Create the user root with the root role, and enable authentication."""
-        user = rpc_pb2.AuthUserAddRequest(name="root", password=self._root_password)
+        user = rpc_pb2.AuthUserAddRequest(name="root", password=password)
+        try:
+            self._write(lambda stubs: stubs.auth.UserAdd, user)
+        except CallFailed as error:
+            if "already exists" not in error.message:
+                raise
+            self.change_password(password)
         grant = rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root")
         calls: list[tuple[Any, Any]] = [
-            (lambda stubs: stubs.auth.UserAdd, user),
             (lambda stubs: stubs.auth.RoleAdd, rpc_pb2.AuthRoleAddRequest(name="root")),
             (lambda stubs: stubs.auth.UserGrantRole, grant),
             (lambda stubs: stubs.auth.AuthEnable, rpc_pb2.AuthEnableRequest()),
@@ -248,6 +256,11 @@ def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection
         for member in observation.members
     )
     return diagnose(replace(observation, members=members))
+
+
+def is_rejected(observation: Observation) -> bool:
+    """Whether the members reject the operator's password."""
+    return any(member.cause is Cause.CREDENTIALS for member in observation.members)
 
 
 def name_of(spec: ClusterSpec, member: Member) -> str:

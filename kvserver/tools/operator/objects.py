@@ -19,20 +19,15 @@ from lightkube.types import PatchType
 from kvserver.platform.clock import Clock, utc
 from kvserver.tools.operator.manifests import (
     CLUSTER,
-    FORCED,
-    JOINED,
     LAST_IMAGE,
     MANAGED,
-    RETIRED,
-    REVISION,
     VOTER,
     Manifest,
-    authority_name,
     certificate_name,
+    retained_secrets,
+    version_pod_name,
 )
 from kvserver.tools.operator.spec import ClusterSpec
-from kvserver.tools.operator.state import Instance
-from kvserver.tools.operator.state import Pod as PodState
 
 GROUP, VERSION = "keydeck.dev", "v1alpha1"
 EtcdCluster = create_namespaced_resource(GROUP, VERSION, "EtcdCluster", "etcdclusters")
@@ -42,6 +37,7 @@ Certificate = create_namespaced_resource("cert-manager.io", "v1", "Certificate",
 
 FIELD_MANAGER = "keydeck-operator"
 NOT_FOUND, CONFLICT = 404, 409
+INVALID = (400, 422)
 
 
 class Refused(Exception):
@@ -93,6 +89,14 @@ class Objects:
 
     def list(self, kind: Any, labels: Mapping[str, str] | None = None) -> list[Any]:
         return list(self._client.list(kind, namespace=self._namespace, labels=dict(labels or {})))
+
+    def version_pod(self, spec: ClusterSpec) -> Any | None:
+        """Return the pod that checks the cluster's new image, if there is one."""
+        found = self.find(Pod, version_pod_name(spec))
+        return found if found is not None and spec.uid in _cluster_owners(found) else None
+
+    def log(self, pod: str) -> str:
+        return "".join(self._client.log(pod, namespace=self._namespace, tail_lines=20))
 
     def is_node_gone(self, name: str) -> bool:
         """Whether the node has been deleted; False if the operator may not read nodes."""
@@ -149,38 +153,43 @@ class Objects:
                 raise
 
     def delete_volume(self, spec: ClusterSpec, name: str) -> None:
-        """Delete the volume and the certificate of the former member `name`."""
-        for kind in (Certificate, Secret) if spec.issuer else (Secret,):
-            found = self.find(kind, certificate_name(name))
-            if found is not None and _belongs_to(found, spec.name):
-                self.delete(kind, certificate_name(name))
         self.delete(PersistentVolumeClaim if spec.is_durable else ConfigMap, name)
 
+    def delete_certificates(self, spec: ClusterSpec, keep: Collection[str]) -> None:
+        """Delete the certificates of all members except those in `keep`."""
+        used = {certificate_name(name) for name in (*keep, f"{spec.name}-client")}
+        for found in self.list(Secret, {CLUSTER: spec.name, **MANAGED}):
+            name = found.metadata.name
+            if name.endswith(certificate_name("")) and name not in used:
+                certificate = self.find(Certificate, name) if spec.issuer else None
+                if certificate is not None and _belongs_to(certificate, spec.name):
+                    self.delete(Certificate, name)
+                self.delete(Secret, name)
+
     def follow_reclaim(self, spec: ClusterSpec, volumes: Mapping[str, Any]) -> None:
-        """Make the EtcdCluster an owner of its volumes and CA if and only if `storage.reclaim` is
-        Delete."""
+        """Make the EtcdCluster an owner of its volumes and retained Secrets if and only if
+        `storage.reclaim` is Delete."""
         outdated = [
             volume
             for volume in volumes.values()
             if spec.is_durable and bool(_cluster_owners(volume)) != spec.deletes_volumes
         ]
-        authority = self.find(Secret, authority_name(spec)) if outdated else None
-        if authority is not None and _belongs_to(authority, spec.name):
-            outdated.insert(0, authority)
+        secrets = [self.find(Secret, name) for name in retained_secrets(spec)] if outdated else []
+        outdated[:0] = [found for found in secrets if found and _belongs_to(found, spec.name)]
         for found in outdated:
             owners = found.metadata.ownerReferences or []
             wanted = [owner.to_dict() for owner in owners if owner.kind != "EtcdCluster"]
             wanted += [dict(spec.owner)] if spec.deletes_volumes else []
             self.patch(type(found), found.metadata.name, {"metadata": {"ownerReferences": wanted}})
 
-    def label_volume(self, spec: ClusterSpec, name: str, labels: Mapping[str, str]) -> None:
+    def label_volume(self, spec: ClusterSpec, name: str, labels: Mapping[str, str | None]) -> None:
         kind = PersistentVolumeClaim if spec.is_durable else ConfigMap
-        self._client.set(kind, name, namespace=self._namespace, labels=dict(labels))
+        self.patch(kind, name, {"metadata": {"labels": dict(labels)}})
 
-    def note_image(self, spec: ClusterSpec, name: str) -> None:
-        """Annotate the volume of the member `name` with the member's current container image."""
+    def note_image(self, spec: ClusterSpec, name: str, image: str) -> None:
+        """Annotate the volume of the member `name` with the image that uses it."""
         kind = PersistentVolumeClaim if spec.is_durable else ConfigMap
-        annotations = {LAST_IMAGE: spec.image}
+        annotations = {LAST_IMAGE: image}
         self._client.set(kind, name, namespace=self._namespace, annotations=annotations)
 
     def resize_volume(self, name: str, size: str) -> None:
@@ -234,67 +243,6 @@ def _cluster_owners(found: Any) -> set[str]:
     """Return the UIDs of the EtcdClusters that own an object."""
     owners = found.metadata.ownerReferences or []
     return {owner.uid for owner in owners if owner.kind == "EtcdCluster"}
-
-
-def instances(
-    spec: ClusterSpec,
-    pods: Mapping[str, Pod],
-    volumes: Mapping[str, Any],
-    stranded: Collection[str] = (),
-) -> tuple[Instance, ...]:
-    """Combine pods and volumes into one `Instance` per member. `stranded` names the members whose
-    volume is on a deleted node."""
-    found = []
-    for name in sorted({*pods, *volumes}):
-        pod, volume = pods.get(name), volumes.get(name)
-        meta = volume.metadata if volume is not None else None
-        labels = (meta.labels if meta is not None else None) or {}
-        has_volume = meta is not None and meta.deletionTimestamp is None
-        has_joined = JOINED in labels
-        found.append(
-            Instance(
-                name=name,
-                created=meta.creationTimestamp.timestamp() if meta is not None else 0.0,
-                has_data=has_volume
-                and name not in stranded
-                and (spec.is_durable or pod is not None or not has_joined),
-                has_volume=has_volume,
-                has_run=LAST_IMAGE in ((meta.annotations if meta is not None else None) or {}),
-                has_joined=has_joined or meta is None,
-                is_retired=RETIRED in labels,
-                pod=None if pod is None else _pod_state(pod),
-            )
-        )
-    return tuple(found)
-
-
-def _pod_state(pod: Pod) -> PodState:
-    meta, status = pod.metadata, pod.status
-    assert meta is not None
-    annotations = meta.annotations or {}
-    conditions = (status.conditions if status is not None else None) or []
-    return PodState(
-        revision=annotations.get(REVISION, ""),
-        is_ready=any(
-            condition.type == "Ready" and condition.status == "True" for condition in conditions
-        ),
-        is_terminating=meta.deletionTimestamp is not None,
-        forces_new_cluster=FORCED in annotations,
-    )
-
-
-def is_ready(pod: Pod) -> bool:
-    """Whether the pod passes its readiness probe and isn't terminating."""
-    state = _pod_state(pod)
-    return state.is_ready and not state.is_terminating
-
-
-def is_unschedulable(pod: Pod) -> bool:
-    """Whether no node can run the pod, for example because its volume is on a deleted node."""
-    conditions = (pod.status.conditions if pod.status is not None else None) or []
-    return any(
-        condition.type == "PodScheduled" and condition.status == "False" for condition in conditions
-    )
 
 
 def address_of(pod: Pod) -> str:

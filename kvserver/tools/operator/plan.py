@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvserver.client.diagnosis import quorum
-from kvserver.tools.operator.state import ClusterState, Instance, Member
+from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member
 from kvserver.tools.operator.steps import (
     AddLearner,
     AnnounceDowngrade,
+    BeginRecovery,
+    ChangePassword,
     CreateVolume,
     DeleteVolume,
     EnableAuth,
@@ -31,6 +33,8 @@ from kvserver.tools.operator.steps import (
 
 START_SECONDS_MAX = 600.0
 """How long a new member may take to respond; it may have to wait for its image or volume."""
+RESTART_SECONDS_MAX = 30.0
+"""How long a member may be unhealthy for no known reason before that counts as a problem."""
 
 
 def plan(state: ClusterState) -> Step:
@@ -55,12 +59,10 @@ def _form(state: ClusterState) -> Step:
         return CreateVolume(state.new_name)
     first = min(candidates, key=lambda instance: (instance.created, instance.name))
     if first.pod is None:
-        return StartPod(first.name, founds_cluster=True)
+        return _start(state, first, founds_cluster=True) or _wait_for_image(state)
     if any(member.name == first.name and member.is_healthy for member in state.members or ()):
         return NoteFormed(first.name)
-    if _is_stuck(state, first):
-        return StopPod(first.name, "its settings have changed")
-    return Wait(f"Waiting for {first.name}, the first member")
+    return _restart(state, first) or Wait(f"Waiting for {first.name}, the first member")
 
 
 def _stop(state: ClusterState) -> Step:
@@ -74,69 +76,125 @@ def _stop(state: ClusterState) -> Step:
     return Wait("Waiting for the pods to end") if running else Step()
 
 
+def recovery_refusal(state: ClusterState) -> str:
+    """Return why the user's recovery request isn't carried out, or "" (spec/operator.md R7)."""
+    if state.recovery is None:
+        return ""
+    if not state.outage:
+        return "the cluster is not known to have lost its quorum. Remove the field"
+    if state.recovery.outage != state.outage:
+        return f"it names another outage than the current one, {state.outage}"
+    if not state.is_durable:
+        return "the members keep their data in memory, and a recovery restarts them"
+    usable = [found.name for found in state.instances if _has_member_data(found)]
+    usable = [name for name in usable if name in state.known_voters]
+    if state.recovery.member not in usable:
+        return f"fromMember must be a voter that has data: {', '.join(usable) or 'there is none'}"
+    return ""
+
+
+def _has_member_data(instance: Instance) -> bool:
+    has_run = instance.has_joined and bool(instance.image)
+    return instance.has_data and has_run and not instance.is_retired
+
+
 def _recover(state: ClusterState) -> Step | None:
     """Return the operator's next step in recovering from a lost quorum. The cluster is rebuilt from
     the data of one member, which the user has chosen (spec/operator.md R7)."""
-    name = state.recover_from
-    if not name or name == state.recovered_from:
-        return None
-    chosen = state.instance(name)
-    has_begun = chosen is not None and chosen.pod is not None and chosen.pod.forces_new_cluster
-    if not (state.is_quorum_lost or has_begun):
-        return None
-    if chosen is None or not chosen.has_data or chosen.is_retired:
-        left = ", ".join(other.name for other in state.instances if other.has_data)
-        text = (
-            f"spec.recovery.fromMember: {name} has no volume. Members with data: {left or 'none'}"
-        )
-        return Wait(text, True)
-    for instance in state.instances:
-        if instance is not chosen and instance.pod is not None and not instance.is_retired:
-            if instance.pod.is_terminating:
-                return Wait(f"Waiting for the pod of {instance.name} to end")
-            return StopPod(instance.name, f"the cluster continues with the data of {name}")
-    if chosen.pod is None:
-        return StartPod(name, forces_new_cluster=True)
-    if not chosen.pod.forces_new_cluster:
-        if chosen.pod.is_terminating:
-            return Wait(f"Waiting for the pod of {name} to end")
+    chosen = state.recovering
+    if chosen is None:
+        if state.recovery is None or recovery_refusal(state):
+            return None
+        return BeginRecovery(state.recovery.member)
+    name, pod = chosen.name, chosen.pod
+    others = {found.name: found.pod for found in state.instances if found is not chosen}
+    for other, other_pod in others.items():
+        if other_pod is not None and not other_pod.is_terminating:
+            return StopPod(other, f"the cluster continues with the data of {name}")
+    if pod is not None and not (pod.forces_new_cluster or pod.is_terminating):
         return StopPod(name, "it starts again as the only member")
-    if state.members is not None and [member.name for member in state.members] == [name]:
+    if any(other_pod and not other_pod.is_overdue for other_pod in others.values()):
+        return Wait("Waiting for the pods of the other members to end")
+    if pod is None:
+        return _start(state, chosen, forces_new_cluster=True) or _wait_for_image(state)
+    if pod.forces_new_cluster and [member.name for member in state.members or ()] == [name]:
         return NoteRecovered(name)
-    return Wait(f"Waiting for {name} to start as the only member")
+    return _restart(state, chosen) or Wait(f"Waiting for {name} to start as the only member")
 
 
 def _start_pods(state: ClusterState) -> Step | None:
-    """Return a step that restarts a member's missing pod on its volume (spec/operator.md R4)."""
+    """Return a step that starts a member's missing pod on its volume, or deletes a pod that has
+    ended (spec/operator.md R4)."""
     for instance in state.instances:
         pod = instance.pod
-        if pod is not None and pod.forces_new_cluster:
+        if pod is None:
+            if _may_start(state, instance) and (step := _start(state, instance)):
+                return step
+        elif pod.forces_new_cluster:
             if pod.is_terminating:
                 return Wait(f"Waiting for the pod of {instance.name} to end")
             return StopPod(instance.name, "it starts again without --force-new-cluster")
-        if pod is not None or instance.is_retired or not instance.has_joined:
-            continue
-        if instance.has_data and _may_start(state, instance):
-            return StartPod(instance.name)
+        elif pod.has_ended and not pod.is_terminating:
+            return _restart(state, instance)
     return None
 
 
+def _start(
+    state: ClusterState,
+    instance: Instance,
+    *,
+    founds_cluster: bool = False,
+    forces_new_cluster: bool = False,
+) -> StartPod | None:
+    """Return the step that starts a pod. As long as `spec.image` isn't usable, members keep the
+    previous image. Return None if that is unknown (spec/operator.md R8)."""
+    new = state.image
+    if new.is_usable or (instance.image == SEVERAL_IMAGES and new.program):
+        converts = new.program == "etcd" and instance.had_other_image(new.name)
+        return StartPod(instance.name, new.name, converts, founds_cluster, forces_new_cluster)
+    previous = {found.image for found in state.instances if not found.is_retired}
+    image = instance.image or min(previous - {"", SEVERAL_IMAGES}, default=SEVERAL_IMAGES)
+    if image == SEVERAL_IMAGES:
+        return None
+    return StartPod(instance.name, image, False, founds_cluster, forces_new_cluster)
+
+
+def _restart(state: ClusterState, instance: Instance | None) -> StopPod | None:
+    """Return a step that deletes a pod if a new one may do better: it has ended, or it is both
+    unready and outdated."""
+    if instance is None or instance.pod is None or instance.pod.is_terminating:
+        return None
+    pod = instance.pod
+    if pod.has_ended:
+        return StopPod(instance.name, f"it has ended ({pod.problem})")
+    if not pod.is_ready and pod.revision != state.revision and state.image.is_usable:
+        return StopPod(instance.name, "its settings have changed")
+    return None
+
+
+def _wait_for_image(state: ClusterState) -> Wait:
+    image = state.image
+    if image.problem:
+        return Wait(f"Image {image.name} is not used: {image.problem}", True)
+    return Wait(f"Checking image {image.name}")
+
+
 def _need_quorum(state: ClusterState) -> Step | None:
-    """Return the operator's next step if the cluster has no quorum, otherwise None. The step
+    """Return the operator's next step if it can't read the member list, otherwise None. The step
     replaces a pod that is both unready and outdated; if there is no such pod, it waits
     (spec/operator.md R7)."""
     if state.members is not None:
         return None
     for instance in state.instances:
-        if _is_stuck(state, instance) and state.is_durable:
-            return StopPod(instance.name, "its settings have changed")
+        if state.is_durable and instance.has_data and (step := _restart(state, instance)):
+            return step
     return Wait(state.problem, True)
 
 
 def _secure(state: ClusterState) -> Step | None:
-    if state.missing:
-        return Wait(state.missing, True)
-    return EnableAuth() if state.wants_auth else None
+    if state.wants_auth:
+        return Wait(state.missing, True) if state.missing else EnableAuth()
+    return ChangePassword() if state.wants_new_password else None
 
 
 def _clean_up(state: ClusterState) -> Step | None:
@@ -148,66 +206,94 @@ def _clean_up(state: ClusterState) -> Step | None:
         if instance.name in members:
             if not instance.has_joined:
                 return NoteJoined(instance.name)
-        elif instance.has_joined or len(members) >= state.replicas:
-            if instance.pod is not None:
-                if not instance.pod.is_terminating:
-                    return StopPod(instance.name, "it is no longer a member")
-            elif instance.has_volume:
-                return DeleteVolume(instance.name)
+        elif instance.has_joined or not instance.has_data or len(members) >= _size(state):
+            if instance.pod is None:
+                if instance.has_volume:
+                    return DeleteVolume(instance.name)
+            elif instance.pod.is_ready:  # it is about to exit, or the list is of another cluster
+                return Wait(f"{instance.name} is ready, but not in the member list")
+            elif not instance.pod.is_terminating:
+                return StopPod(instance.name, "it is no longer a member")
+    return None
+
+
+def loss(state: ClusterState, member: Member) -> str:
+    """Return why a member must be replaced if it stays as it is, or "" (spec/operator.md R6)."""
+    instance = state.instance(member.name)
+    if member.is_corrupt:
+        return "its data is corrupt"
+    if instance is None or not instance.has_data:
+        return "its volume is gone"
+    return "its pod doesn't end" if instance.pod and instance.pod.is_overdue else ""
+
+
+def _replace_lost(state: ClusterState) -> Step | None:
+    """Return a step that removes a lost member, after a delay. `_scale` then adds a new member
+    (spec/operator.md R6)."""
+    for member in state.voters:
+        if member.is_healthy or not (why := loss(state, member)):
+            continue
+        if _unhealthy_seconds(state, member) >= state.replace_after_seconds:
+            for learner in state.learners:
+                if not learner.is_healthy:  # it can only join with the list it was started with
+                    return RemoveMember(learner.name, learner.id, "the member list changes")
+            return _remove(state, member, why)
     return None
 
 
 def _join(state: ClusterState) -> Step | None:
-    """Return a step that adds or promotes one learner (spec/operator.md R3, R5)."""
+    """Return a step that promotes or removes a learner (spec/operator.md R3, R5)."""
     for learner in state.learners:
-        instance = state.instance(learner.name)
-        if instance is None or not instance.has_data:
-            return RemoveMember(learner.name, learner.id, "its volume is gone")
-        if len(state.members or ()) > state.replicas:
+        if why := loss(state, learner):
+            return RemoveMember(learner.name, learner.id, why)
+        if len(state.members or ()) > _size(state):
             return RemoveMember(learner.name, learner.id, "the cluster was made smaller")
         if learner.is_healthy and learner.has_caught_up:
             return Promote(learner.name, learner.id)
-        if _is_stuck(state, instance):
-            return StopPod(learner.name, "its settings have changed")
+        if step := _restart(state, state.instance(learner.name)):
+            return step
         if _unhealthy_seconds(state, learner) > max(state.replace_after_seconds, START_SECONDS_MAX):
             return RemoveMember(learner.name, learner.id, "it has never answered")
         return Wait(f"Waiting for {learner.name} to catch up")
-    for instance in state.instances:
-        if not instance.has_joined and instance.has_data:
-            return AddLearner(instance.name)
     return None
 
 
-def _replace_lost(state: ClusterState) -> Step | None:
-    """Return a step that removes a member whose data is lost or corrupt, after a delay. `_scale`
-    then adds a new member (spec/operator.md R6)."""
+def _repair_pods(state: ClusterState) -> Step | None:
+    """Return a step that replaces the outdated pod of an unhealthy member."""
     for member in state.voters:
-        instance = state.instance(member.name)
-        is_lost = instance is None or not instance.has_data
-        if not (member.is_corrupt or (is_lost and not member.is_healthy)):
-            continue
-        why = "its data is corrupt" if member.is_corrupt else "its volume is gone"
-        left = state.replace_after_seconds - _unhealthy_seconds(state, member)
-        if left > 0:
-            return Wait(f"{member.name}: {why}. It will be replaced in {left:.0f} s", True)
-        return _remove(state, member, why)
+        may_restart = state.is_durable and not (member.is_healthy or loss(state, member))
+        if may_restart and (step := _restart(state, state.instance(member.name))):
+            return step
     return None
+
+
+def _size(state: ClusterState) -> int:
+    """The number of members to have now. A running member whose volume is being deleted gets its
+    successor first, because it may have the only copy of the data."""
+    is_leaving = any(member.is_healthy and loss(state, member) for member in state.voters)
+    return state.replicas + is_leaving
 
 
 def _scale(state: ClusterState) -> Step | None:
-    """Return a step that adds or removes a member to reach the requested size. Unhealthy members
-    are removed first, then the youngest, and the leader last (spec/operator.md R5)."""
-    count = len(state.members or ())
-    if count < state.replicas:
-        return CreateVolume(state.new_name)
+    """Return a step that adds or removes a member to reach the requested size. Unhealthy and lost
+    members are removed first, then the youngest, and the leader last (spec/operator.md R5)."""
+    count = len(state.voters)
+    if count < _size(state):
+        if not all(member.is_healthy for member in state.voters):
+            return None  # the cluster would reject a new member
+        spare = [found for found in state.instances if found.has_data and not found.has_joined]
+        spare = [found for found in spare if not found.is_retired]
+        return AddLearner(spare[0].name) if spare else CreateVolume(state.new_name)
     if count == state.replicas:
         return None
 
-    def order(member: Member) -> tuple[bool, bool, float]:
+    def order(member: Member) -> tuple[bool, bool, bool, float]:
         instance = state.instance(member.name)
-        return member.is_healthy, member.id == state.leader, -(instance.created if instance else 0)
+        age = -(instance.created if instance else 0)
+        return member.is_healthy, not loss(state, member), member.id == state.leader, age
 
-    return _remove(state, min(state.voters, key=order), "the cluster was made smaller")
+    member = min(state.voters, key=order)
+    return _remove(state, member, loss(state, member) or "the cluster was made smaller")
 
 
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
@@ -221,6 +307,12 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     return RemoveMember(member.name, member.id, reason)
 
 
+def _announce_downgrade(state: ClusterState) -> Step | None:
+    is_possible = all(member.is_healthy for member in state.voters)
+    version = state.image.downgrade_to
+    return AnnounceDowngrade(version) if version and is_possible else None
+
+
 def _replace_pods(state: ClusterState) -> Step | None:
     """Return a step that replaces one pod whose settings are outdated. The leader's pod is replaced
     last (spec/operator.md R8)."""
@@ -232,16 +324,11 @@ def _replace_pods(state: ClusterState) -> Step | None:
     ]
     if not outdated:
         return None
-    if state.change_refused:
-        return Wait(state.change_refused, True)
-    if state.downgrade_to:
-        return AnnounceDowngrade(state.downgrade_to)
-    for member, instance in outdated:
-        if not member.is_healthy and _is_stuck(state, instance) and state.is_durable:
-            return StopPod(instance.name, "its settings have changed")
+    if not state.image.is_usable:
+        return _wait_for_image(state)
     for member, voter_instance in voters:
         if not (member.is_healthy and member.has_caught_up and _is_running(voter_instance)):
-            is_late = _unhealthy_seconds(state, member) > state.replace_after_seconds
+            is_late = _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
             return Wait(f"Waiting for {member.name} before the next pod is replaced", is_late)
     member, next_instance = min(
         outdated, key=lambda pair: (pair[0].id == state.leader, pair[0].name)
@@ -267,18 +354,29 @@ def _report_full(state: ClusterState) -> Step | None:
     return Wait(f"{text} or raise the option quota-backend-bytes", True)
 
 
+def _report_unhealthy(state: ClusterState) -> Step | None:
+    for member in state.voters:
+        if not (member.is_healthy and _is_running(state.instance(member.name))):
+            is_late = _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
+            return Wait(f"Waiting for {member.name}", is_late)
+    return Wait(state.missing, True) if state.missing else None
+
+
 RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _recover,
     _start_pods,
     _need_quorum,
     _secure,
     _clean_up,
-    _join,
     _replace_lost,
+    _repair_pods,
+    _join,
     _free_space,
     _scale,
+    _announce_downgrade,
     _replace_pods,
     _report_full,
+    _report_unhealthy,
 )
 
 
@@ -286,24 +384,14 @@ def _may_start(state: ClusterState, instance: Instance) -> bool:
     """Whether the operator may start a member's pod. The member must be in the cluster's member
     list. If that list is unavailable, the member must have run before."""
     if state.members is None:
-        return instance.has_run
-    return any(member.name == instance.name for member in state.members)
-
-
-def _is_stuck(state: ClusterState, instance: Instance | None) -> bool:
-    """Whether a member's pod is both unready and outdated, so that replacing it may fix it."""
-    pod = instance.pod if instance else None
-    return (
-        pod is not None
-        and not pod.is_ready
-        and not pod.is_terminating
-        and pod.revision != state.revision
-    )
+        return _has_member_data(instance)
+    is_listed = any(member.name == instance.name for member in state.members)
+    return is_listed and instance.has_joined and instance.has_data and not instance.is_retired
 
 
 def _is_running(instance: Instance | None) -> bool:
     pod = instance.pod if instance else None
-    return pod is not None and pod.is_ready and not pod.is_terminating
+    return pod is not None and pod.is_ready
 
 
 def _unhealthy_seconds(state: ClusterState, member: Member) -> float:

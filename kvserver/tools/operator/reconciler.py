@@ -2,51 +2,40 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 from lightkube import ApiError, Client
 from lightkube.resources.core_v1 import Pod
+from prometheus_client import Counter
 
-from kvserver.client import Endpoint
-from kvserver.client.diagnosis import Health, MemberHealth
-from kvserver.client.observation import Observation
+from kvserver.client import CallFailed
 from kvserver.kubernetes.quantity import to_integer
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests, steps
 from kvserver.tools.operator.backups import backup_problem, scheduled_backups
 from kvserver.tools.operator.certificates import KeyPair, issue, new_authority, renewal_due
-from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE, RETIRED, VOTER, Start
-from kvserver.tools.operator.members import Members, Report, diagnose_pods, name_of
-from kvserver.tools.operator.objects import (
-    EtcdCluster,
-    Objects,
-    address_of,
-    instances,
-    is_ready,
-    is_unschedulable,
-    is_voter,
-)
+from kvserver.tools.operator.manifests import JOINED, RECOVERING, RETIRED, VOTER, Start
+from kvserver.tools.operator.members import name_of
+from kvserver.tools.operator.objects import INVALID, EtcdCluster, Objects, is_voter
+from kvserver.tools.operator.observer import ClusterObserver, Snapshot
 from kvserver.tools.operator.plan import plan
-from kvserver.tools.operator.spec import ClusterSpec, downgrade_target, refused_release
-from kvserver.tools.operator.state import ClusterState, Member
-from kvserver.tools.operator.status import (
-    is_quorum_lost,
-    known_members,
-    new_status,
-    problem_text,
-    unhealthy_since,
-)
+from kvserver.tools.operator.pods import is_ready
+from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.state import SEVERAL_IMAGES
+from kvserver.tools.operator.status import new_status
 from kvserver.tools.operator.steps import Step, Wait
 
-SELECTED_NODE = "volume.kubernetes.io/selected-node"
-"""The annotation in which Kubernetes records the node that a volume belongs to."""
 BUSY_SECONDS, IDLE_SECONDS = 1.0, 15.0
-NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
-"""The characters of random name suffixes; without vowels, so that they can't form words."""
+TOO_EARLY = ("unhealthy cluster", "in sync with leader")
+"""Parts of the errors with which a cluster postpones a membership change for a few seconds."""
+FAILURES = Counter(
+    "keydeck_operator_reconcile_failures_total",
+    "Reconciliations that failed and were tried again",
+    ["namespace", "cluster"],
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,17 +45,6 @@ class Settings:
     tools_image: str
     """The operator's own container image, which also runs backups and restores."""
     certificate_seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """The observed state of a cluster and its Kubernetes objects, before the operator acts."""
-
-    state: ClusterState
-    health: Health
-    report: Report | None
-    pods: Mapping[str, Pod]
-    volumes: Mapping[str, Any]
 
 
 class Reconciler:
@@ -79,16 +57,15 @@ class Reconciler:
         self._settings = settings
         self._clock = clock
         self._log = log
-        self._members: Members | None = None
-        self._members_key: object = None
-        self._last_step = ""
+        self._observer = ClusterObserver(self._objects, clock)
+        self._names: set[str] = set()
+        """The members that had a pod or a volume when unused certificates were last deleted."""
         self._applied: list[manifests.Manifest] = []
         self._apply_again = 0.0
         """The monotonic time at which the operator next re-applies even unchanged manifests."""
 
     def close(self) -> None:
-        if self._members is not None:
-            self._members.close()
+        self._observer.close()
 
     def reconcile(self, cluster: Mapping[str, Any]) -> float:
         """Move the cluster one step toward its spec; return the seconds until the next call.
@@ -99,12 +76,13 @@ class Reconciler:
         last = cluster.get("status") or {}
         if not spec.is_paused:
             self._prepare(spec)
-        snapshot = self._observe(spec, last)
+        snapshot = self._observer.observe(spec, last)
         step = plan(snapshot.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
-        if not isinstance(step, Wait) and type(step) is not Step:
-            self._execute(spec, snapshot, step)
         if not spec.is_paused:
+            self._record_passwords(spec, snapshot)
+            if step.is_action:
+                step = self._attempt(spec, snapshot, step)
             self._follow_changes(spec, snapshot)
         self._report(spec, cluster, last, snapshot, step)
         return IDLE_SECONDS if type(step) is Step else BUSY_SECONDS
@@ -149,87 +127,25 @@ class Reconciler:
             found = self._objects.secret(spec, name)  # another operator may have created it first
         return KeyPair(found["tls.crt"], found["tls.key"])
 
-    # Observing
-
-    def _observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> Snapshot:
-        pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
-        health, report = self._diagnose(spec, pods, last)
-        stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
-        now = self._clock.wall()
-        members: tuple[Member, ...] | None = None
-        if report is not None:
-            since = unhealthy_since(last)
-            members = tuple(_member(spec, health, row, since, now) for row in health.rows)
-        version = report.version if report else ""
-        has_password = bool(self._root_password(spec))
-        downgrade = downgrade_target(version, spec.release) if version else ""
-        announced = {status.downgrade_target for status in report.statuses} if report else set()
-        recovered_from = last.get("recoveredFrom") or ""
-        state = ClusterState(
-            now=now,
-            replicas=spec.replicas,
-            revision=manifests.revision(spec),
-            new_name=f"{spec.name}-{new_suffix()}",
-            is_formed=bool(last.get("formed"))
-            or any(JOINED in (volume.metadata.labels or {}) for volume in volumes.values()),
-            instances=instances(spec, pods, volumes, stranded),
-            members=members,
-            leader=health.leader.id if report and health.leader else 0,
-            problem="" if report else problem_text(health),
-            is_quorum_lost=is_quorum_lost(health, last, now),
-            is_paused=spec.is_paused,
-            is_durable=spec.is_durable,
-            replace_after_seconds=spec.replace_after_seconds,
-            recover_from=spec.recover_from,
-            recovered_from=recovered_from if spec.recover_from else "",
-            change_refused=refused_release(version, spec.release) if version else "",
-            downgrade_to="" if downgrade in announced else downgrade,
-            is_full=report is not None and report.is_full,
-            can_free_space=report is not None and report.can_free_space(spec.quota_bytes),
-            missing=""
-            if has_password or not spec.root_secret
-            else f"Secret {spec.root_secret} needs the key password"
-            f" and the label {manifests.CLUSTER}={spec.name}",
-            wants_auth=has_password and report is not None and not report.has_auth,
-        )
-        return Snapshot(state, health, report, pods, volumes)
-
-    def _diagnose(
-        self, spec: ClusterSpec, pods: Mapping[str, Pod], last: Mapping[str, Any]
-    ) -> tuple[Health, Report | None]:
-        known = known_members(spec, last, pods)
-        endpoints = {
-            name: Endpoint(address, manifests.CLIENT_PORT, spec.has_tls)
-            for name, pod in pods.items()
-            if (address := address_of(pod))
-        }
-        tls = self._objects.secret(spec, f"{spec.name}-client-tls") if spec.has_tls else {}
-        ready = {name for name, pod in pods.items() if is_ready(pod)}
-        if not endpoints or (spec.has_tls and not tls):  # cert-manager may not have issued it yet
-            return diagnose_pods(spec, Observation(known), ready), None
-        password = self._root_password(spec)
-        key = (endpoints, tls, password)
-        if self._members is None or key != self._members_key:
-            self.close()
-            self._members = Members(spec, endpoints, tls, password, known)
-            self._members_key = key
-        observation = self._members.observe()
-        health = diagnose_pods(spec, observation, ready)
-        return health, self._members.report(observation, health)
-
-    def _root_password(self, spec: ClusterSpec) -> str:
-        if not spec.root_secret:
-            return ""
-        return self._objects.secret(spec, spec.root_secret).get("password", b"").decode()
-
-    def _is_stranded(self, pod: Pod, volume: Any) -> bool:
-        """Whether a pod can't run because its volume is on a deleted node (spec/operator.md R6)."""
-        if volume is None or not is_unschedulable(pod):
-            return False
-        node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")
-        return bool(node) and self._objects.is_node_gone(node)
+    def _record_passwords(self, spec: ClusterSpec, snapshot: Snapshot) -> None:
+        accepted, passwords = self._observer.password, snapshot.passwords
+        if snapshot.report and accepted and passwords.to_record(accepted) != passwords.recorded:
+            name, content = manifests.passwords_name(spec), passwords.to_record(accepted)
+            self._objects.apply(manifests.secret(spec, name, content, "Opaque"))
 
     # Acting
+
+    def _attempt(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> Step:
+        """Execute a step and return it. If it fails, return a `Wait` with the error, so that the
+        status is still updated."""
+        try:
+            self._execute(spec, snapshot, step)
+        except (ApiError, CallFailed) as error:
+            if any(text in str(error) for text in TOO_EARLY):
+                return Wait("Waiting for the cluster to accept the next membership change")
+            FAILURES.labels(spec.namespace, spec.name).inc()
+            return Wait(f"{type(step).__name__} failed: {error}", True)
+        return step
 
     def _execute(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> None:
         objects = self._objects
@@ -239,20 +155,23 @@ class Reconciler:
             case steps.StartPod(name):
                 self._start_pod(spec, snapshot, step)
             case steps.StopPod(name):
-                objects.delete(Pod, name)
+                self._stop_pod(spec, snapshot, name)
             case steps.DeleteVolume(name):
                 objects.delete_volume(spec, name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
                 objects.label_volume(spec, name, {JOINED: "true"})
+            case steps.BeginRecovery(name):
+                objects.label_volume(spec, name, {RECOVERING: "true"})
             case steps.NoteRecovered(name):
                 for other in snapshot.volumes:
                     if other != name:
                         objects.label_volume(spec, other, {RETIRED: "true"})
+                objects.label_volume(spec, name, {RECOVERING: None})
             case _:
                 self._change_members(spec, snapshot, step)
 
     def _change_members(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> None:
-        members = self._members
+        members, password = self._observer.members, snapshot.passwords.wanted
         assert members is not None and snapshot.health.leader is not None
         leader = name_of(spec, snapshot.health.leader)
         match step:
@@ -267,8 +186,10 @@ class Reconciler:
             case steps.AnnounceDowngrade(version):
                 members.announce_downgrade(version)
             case steps.EnableAuth():
-                members.enable_auth()
-                self._members_key = None  # calls need a token from now on
+                members.enable_auth(password)
+            case steps.ChangePassword():
+                members.change_password(password)
+                self._observer.password = password
             case steps.FreeSpace():
                 members.free_space(leader, spec.quota_bytes)
             case _:
@@ -279,20 +200,27 @@ class Reconciler:
         if spec.has_tls:
             hosts = manifests.member_hosts(spec, name)
             self._certify(spec, manifests.certificate_name(name), name, hosts)
-        known = [member.name for member in snapshot.state.members or ()]
+        known = [name_of(spec, row.member) for row in snapshot.health.rows]
         if step.founds_cluster or step.forces_new_cluster:
             known = []
         cluster = {other: spec.peer_url(other) for other in {name, *known}}
-        last_image = (snapshot.volumes[name].metadata.annotations or {}).get(LAST_IMAGE, "")
-        start = Start(
-            cluster,
-            is_new_cluster=step.founds_cluster,
-            forces_new_cluster=step.forces_new_cluster,
-            converts_to_etcd="keydeck" in last_image and "keydeck" not in spec.image,
-        )
-        self._objects.create(manifests.pod(spec, name, start, snapshot.state.revision))
-        if last_image != spec.image:
-            self._objects.note_image(spec, name)
+        start = Start(cluster, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd)
+        instance = snapshot.state.instance(name)
+        if instance is not None and instance.image != step.image:
+            self._objects.note_image(spec, name, SEVERAL_IMAGES if instance.image else step.image)
+        spec = replace(spec, image=step.image)
+        self._objects.create(manifests.pod(spec, name, start, manifests.revision(spec)))
+
+    def _stop_pod(self, spec: ClusterSpec, snapshot: Snapshot, name: str) -> None:
+        """Delete a pod. Raises `ApiError` instead if the pod works and its replacement would be
+        invalid, which the CRD can't rule out."""
+        if spec.replicas and is_ready(snapshot.pods[name]):
+            try:
+                self._objects.dry_run(manifests.pod(spec, snapshot.state.new_name, Start({}), ""))
+            except ApiError as error:
+                if error.status.code in INVALID:  # a quota has room once the old pod is gone
+                    raise
+        self._objects.delete(Pod, name)
 
     def _follow_changes(self, spec: ClusterSpec, snapshot: Snapshot) -> None:
         """Update pod labels, certificates and volume sizes, none of which needs a pod restart."""
@@ -308,6 +236,14 @@ class Reconciler:
             if spec.has_tls:
                 hosts = manifests.member_hosts(spec, name)
                 self._certify(spec, manifests.certificate_name(name), name, hosts)
+        for instance in snapshot.state.instances:
+            if instance.image == SEVERAL_IMAGES and instance.pod and instance.pod.is_ready:
+                image = snapshot.pods[instance.name].spec.containers[0].image
+                self._objects.note_image(spec, instance.name, image)
+        names = {instance.name for instance in snapshot.state.instances}
+        if names != self._names:
+            self._objects.delete_certificates(spec, keep=names)
+            self._names = names
         self._objects.follow_reclaim(spec, snapshot.volumes)
         for name, volume in snapshot.volumes.items():
             if spec.is_durable and _is_smaller(volume, spec.storage_size):
@@ -334,10 +270,6 @@ class Reconciler:
         step: Step,
     ) -> None:
         state = snapshot.state
-        if isinstance(step, steps.NoteRecovered):
-            state = replace(state, recovered_from=step.name)
-        if isinstance(step, steps.NoteFormed):
-            state = replace(state, is_formed=True)
         nodes = {
             name: (pod.spec.nodeName if pod.spec else None) or ""
             for name, pod in snapshot.pods.items()
@@ -349,42 +281,20 @@ class Reconciler:
         )
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)
-        if str(step) != self._last_step and type(step) is not Step:
-            is_problem = isinstance(step, Wait) and step.is_problem
-            if is_problem or not isinstance(step, Wait):
-                kind = "Warning" if is_problem else "Normal"
-                self._objects.record_event(cluster, type(step).__name__, str(step), kind)
-                self._log.info(str(step), cluster=spec.name)
-        self._last_step = str(step)
+        if step.is_action:
+            self._record_event(cluster, type(step).__name__, str(step), "Normal")
+        if status["reason"] and status["reason"] != last.get("reason"):
+            self._record_event(cluster, "Problem", status["reason"], "Warning")
+
+    def _record_event(self, cluster: Mapping[str, Any], reason: str, text: str, kind: str) -> None:
+        self._objects.record_event(cluster, reason, text, kind)
+        self._log.info(text, cluster=cluster["metadata"]["name"])
 
     def _backup_problem(self, spec: ClusterSpec) -> str | None:
         if spec.backup is None:
             return None
         scheduled = scheduled_backups(self._objects, spec)
         return backup_problem(spec.backup.schedule, scheduled, self._clock.wall())
-
-
-def _member(
-    spec: ClusterSpec, health: Health, row: MemberHealth, since: Mapping[str, float], now: float
-) -> Member:
-    name, status = name_of(spec, row.member), row.member.status
-    is_corrupt = any(
-        (alarm.kind, alarm.member_id) == ("CORRUPT", row.member.id) for alarm in health.alarms
-    )
-    is_healthy = bool(status and status.leader_id) and not is_corrupt
-    return Member(
-        id=row.member.id,
-        name=name,
-        is_learner=row.member.is_learner,
-        is_healthy=is_healthy,
-        has_caught_up=row.has_caught_up,
-        is_corrupt=is_corrupt,
-        unhealthy_since=None if is_healthy else since.get(name, now),
-    )
-
-
-def new_suffix() -> str:
-    return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
 
 
 def _is_smaller(volume: Any, size: str) -> bool:

@@ -16,15 +16,15 @@ from lightkube.resources.core_v1 import ConfigMap, PersistentVolumeClaim, Pod
 from kvserver.membership.ids import cluster_id, member_id
 from kvserver.tools.operator import manifests, tasks
 from kvserver.tools.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAGED, Manifest
-from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, Objects
+from kvserver.tools.operator.objects import INVALID, EtcdBackup, EtcdCluster, EtcdRestore, Objects
 from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.state import SEVERAL_IMAGES
 from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, RUNNING, Task, Unfinished
 
 RESTORED_BY = "keydeck.dev/restored-by"
 """The annotation of an EtcdCluster that holds the UID of the EtcdRestore that created it."""
 REPLACED_BY = "keydeck.dev/replaced-by"
 """The label of a volume that is kept but no longer used. It holds the name of the EtcdRestore."""
-INVALID = (400, 422)
 SCRIPT = """
 file=$BACKUPS/$FILE
 if [ -n "$S3_BUCKET" ]; then
@@ -168,9 +168,10 @@ def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) 
         for old in volumes:
             labels = {CLUSTER: None, REPLACED_BY: restore["metadata"]["name"]}
             objects.patch(PersistentVolumeClaim, old, {"metadata": {"labels": labels}})
+        image = spec.image if spec.image == spec.tools_image else SEVERAL_IMAGES
         metadata = {
             "labels": {**manifests.volume(spec, name)["metadata"]["labels"], JOINED: "true"},
-            "annotations": {LAST_IMAGE: spec.tools_image},
+            "annotations": {LAST_IMAGE: image},
             "ownerReferences": None,
         }
         objects.patch(PersistentVolumeClaim, name, {"metadata": metadata})

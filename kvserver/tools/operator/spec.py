@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from kvserver.kubernetes.quantity import to_integer
+from kvserver.tools.operator.state import Recovery
 
 QUOTA_BYTES_DEFAULT = 2 * 1024**3
 """The default backend quota of both etcd and Keydeck."""
-_RELEASE = re.compile(r":v?(3\.\d+)\.\d+[^/]*$")
+RESOURCES_DEFAULT = {"requests": {"cpu": "100m", "memory": "256Mi"}}
+"""Without requests, the members would be the first pods that a node evicts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +45,7 @@ class ClusterSpec:
     """The name of the Secret with root's password; empty if authentication is disabled."""
     pod_template: Mapping[str, Any]
     replace_after_seconds: float
-    recover_from: str
+    recovery: Recovery | None
     backup: BackupSchedule | None
     is_paused: bool
     tools_image: str
@@ -56,7 +57,7 @@ class ClusterSpec:
     def parse(cls, cluster: Mapping[str, Any], tools_image: str = "") -> ClusterSpec:
         spec, meta = cluster["spec"], cluster["metadata"]
         storage, tls = spec.get("storage", {}), spec.get("tls", {})
-        backup = spec.get("backup")
+        backup, recovery = spec.get("backup"), spec.get("recovery")
         return cls(
             name=meta["name"],
             namespace=meta["namespace"],
@@ -77,7 +78,7 @@ class ClusterSpec:
             root_secret=spec.get("auth", {}).get("rootSecret", ""),
             pod_template=spec.get("podTemplate", {}),
             replace_after_seconds=spec.get("replaceAfterSeconds", 300),
-            recover_from=spec.get("recovery", {}).get("fromMember", ""),
+            recovery=recovery and Recovery(recovery["fromMember"], recovery.get("outage", "")),
             backup=backup
             and BackupSchedule(backup["schedule"], backup.get("keep", 14), backup["target"]),
             is_paused=spec.get("paused", False),
@@ -118,31 +119,6 @@ class ClusterSpec:
         return (int(text) if text.isdigit() else 0) or QUOTA_BYTES_DEFAULT
 
     @property
-    def release(self) -> tuple[int, int] | None:
-        """Return the etcd version of the cluster's container image, such as (3, 6). Return None for
-        a Keydeck image, which is compatible with every etcd version."""
-        found = _RELEASE.search(self.image)
-        if found is None or "keydeck" in self.image:
-            return None
-        major, _, minor = found[1].partition(".")
-        return int(major), int(minor)
-
-
-def refused_release(current: str, target: tuple[int, int] | None) -> str:
-    """Return why version `current` can't change to `target`, or "" (spec/operator.md R8)."""
-    major, minor = (int(part) for part in current.split(".")[:2])
-    if target is None or abs(target[1] - minor) <= 1:
-        return ""
-    step = minor + (1 if target[1] > minor else -1)
-    return (
-        f"The members run {major}.{minor}, and {target[0]}.{target[1]} is more than one minor"
-        f" version away: change spec.image to a release {major}.{step} first"
-    )
-
-
-def downgrade_target(current: str, target: tuple[int, int] | None) -> str:
-    """If going from version `current` to `target` is a downgrade, return the version to pass to
-    etcd's Downgrade RPC. Otherwise return ""."""
-    minor = int(current.split(".")[1])
-    is_older = target is not None and target[1] < minor
-    return f"{target[0]}.{target[1]}.0" if is_older and target is not None else ""
+    def resources(self) -> Mapping[str, Any]:
+        """The resource requests and limits of the members' containers."""
+        return self.pod_template.get("resources") or RESOURCES_DEFAULT

@@ -9,15 +9,54 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+SEVERAL_IMAGES = "*"
+"""Stands for a volume's image from an image change until the member has been ready again. Until
+then, the data can be in the format of either image."""
+
 
 @dataclass(frozen=True, slots=True)
 class Pod:
     revision: str
     """The hash of the template that the pod was created from."""
     is_ready: bool = True
+    """Whether the pod passes its readiness probe and isn't terminating."""
     is_terminating: bool = False
+    is_overdue: bool = False
+    """Whether the pod is still terminating after its grace period, as on a failed node."""
+    has_ended: bool = False
+    """Whether the pod has succeeded or failed. Kubernetes never restarts such a pod."""
     forces_new_cluster: bool = False
     """Whether the pod was started with `--force-new-cluster`."""
+    problem: str = ""
+    """Kubernetes' reason why the pod doesn't run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Image:
+    """What the operator knows about `spec.image`."""
+
+    name: str
+    is_new: bool = True
+    """Whether a volume was last used by another image. Only then is the image checked."""
+    program: str = ""
+    """The server in the image: "keydeck", "etcd", or "" if that is unknown."""
+    problem: str = ""
+    """Why the cluster can't change to the image."""
+    downgrade_to: str = ""
+    """The version to enable with etcd's Downgrade call before a pod gets the image."""
+
+    @property
+    def is_usable(self) -> bool:
+        return not self.is_new or (bool(self.program) and not (self.problem or self.downgrade_to))
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """The user's request to continue with one member's data (spec/operator.md R7)."""
+
+    member: str
+    outage: str
+    """The ID of the outage for which the request is valid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,14 +70,20 @@ class Instance:
     """Whether the member's data still exists, on its volume or in its pod's ephemeral storage."""
     has_volume: bool = True
     """Whether the member has a volume that is not being deleted."""
-    has_run: bool = True
-    """Whether a pod has ever used the volume."""
+    image: str = ""
+    """The image that last used the volume, or `SEVERAL_IMAGES`; empty if no pod has used it."""
     has_joined: bool = True
     """Whether the member has ever joined the cluster. If such a member is no longer in the member
     list, the operator deletes its volume."""
     is_retired: bool = False
     """Whether this member was dropped in a recovery from a lost quorum. Its volume is kept."""
+    is_recovering: bool = False
+    """Whether a recovery from this member's data has begun and isn't complete."""
     pod: Pod | None = None
+
+    def had_other_image(self, image: str) -> bool:
+        """Whether the member's data may have been written by another image than `image`."""
+        return self.has_data and not self.is_retired and self.image not in ("", image)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,31 +110,27 @@ class ClusterState:
     replicas: int
     revision: str
     """The hash of the current pod template. Pods with another hash are outdated."""
+    image: Image
     new_name: str
     """The name for the next new member. Names are never reused (spec/operator.md R1)."""
     is_formed: bool = False
     """Whether the cluster has been bootstrapped, which happens only once (spec/operator.md R3)."""
     instances: tuple[Instance, ...] = ()
     members: tuple[Member, ...] | None = None
+    known_voters: frozenset[str] = frozenset()
+    """The names of the voters in the last member list that the operator has seen."""
     leader: int = 0
     problem: str = ""
     """Why the member list couldn't be read, and what the user can do about it."""
-    is_quorum_lost: bool = False
-    """Whether the cluster is known to have had no quorum for some time. It stays False if the
-    operator merely can't connect."""
+    outage: str = ""
+    """The ID of the current outage if the cluster is known to have had no quorum for some time. It
+    stays empty if the operator merely can't connect."""
     is_paused: bool = False
     is_durable: bool = True
     """Whether a member's data survives the deletion of its pod."""
     replace_after_seconds: float = 300.0
     """How long to wait before replacing a member that has lost its data (spec/operator.md R6)."""
-    recover_from: str = ""
-    """The name of the member whose data the user has chosen for rebuilding the cluster after a lost
-    quorum (spec/operator.md R7)."""
-    recovered_from: str = ""
-    change_refused: str = ""
-    """Why the operator refuses to roll out the spec, such as an upgrade that skips a version."""
-    downgrade_to: str = ""
-    """The version to enable with etcd's Downgrade call before pods get an older image."""
+    recovery: Recovery | None = None
     is_full: bool = False
     """Whether there is a NOSPACE alarm."""
     can_free_space: bool = False
@@ -97,6 +138,8 @@ class ClusterState:
     """A message that asks the user to create a missing Kubernetes object, such as a Secret."""
     wants_auth: bool = False
     """Whether authentication has to be enabled."""
+    wants_new_password: bool = False
+    """Whether root's password differs from the one in the user's Secret."""
     _by_name: dict[str, Instance] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -112,3 +155,9 @@ class ClusterState:
     @property
     def learners(self) -> tuple[Member, ...]:
         return tuple(member for member in self.members or () if member.is_learner)
+
+    @property
+    def recovering(self) -> Instance | None:
+        """The member from whose data the cluster is being recovered."""
+        chosen = (found for found in self.instances if found.is_recovering and found.has_data)
+        return next((found for found in chosen if not found.is_retired), None)

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.diagnosis import Health, MemberHealth, Severity
 from kvserver.client.observation import Member
 from kvserver.observability.logs import seconds_of
 from kvserver.platform.clock import utc
 from kvserver.tools.operator.manifests import CLUSTER, Manifest
-from kvserver.tools.operator.members import Report
+from kvserver.tools.operator.members import Report, name_of
+from kvserver.tools.operator.plan import loss, recovery_refusal
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState
-from kvserver.tools.operator.steps import Step, Wait
+from kvserver.tools.operator.steps import NoteFormed, NoteRecovered, Promote, Step, Wait
 
-QUORUM_LOST_SECONDS = 30.0
-"""How long a quorum must be missing before it counts as lost, to allow for pod restarts."""
-STOPPED = "Stopped"
-RECOVERY_ADVICE = "To continue with a member's data, set spec.recovery.fromMember to its name."
+PASSWORD_ADVICE = (
+    "The members reject the operator's password for user root. Put the current one into the Secret"
+    " that spec.auth.rootSecret names."
+)
 
 
 def timestamp(wall_seconds: float) -> str:
@@ -35,10 +36,12 @@ def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
 
 
 def known_members(
-    spec: ClusterSpec, status: Mapping[str, Any], pod_names: Iterable[str]
+    spec: ClusterSpec, status: Mapping[str, Any], names: Iterable[str]
 ) -> tuple[Member, ...]:
-    """Return the members listed in the previous status or, if there are none, one per pod."""
-    entries = status.get("members") or [{"name": name} for name in sorted(pod_names)]
+    """Return the member list of the previous status or, if it has none, members with `names`."""
+    entries = status.get("members")
+    if not entries or not all(entry.get("id") for entry in entries):
+        entries = [{"name": name} for name in sorted(names)]
     return tuple(
         Member(
             id=int(entry.get("id", "0"), 16),
@@ -55,17 +58,10 @@ def problem_text(health: Health) -> str:
     """Explain why the operator can't read the member list."""
     if health.is_quorum_lost:  # the advice follows in the condition QuorumLost, if this lasts
         return f"{health.quorum_finding.title}. {health.quorum_finding.summary}"
+    if health.has_finding("credentials-rejected"):
+        return PASSWORD_ADVICE
     texts = [f"{finding.summary} {finding.advice}".strip() for finding in health.problems]
     return " ".join(texts) or "Waiting for the members to respond"
-
-
-def is_quorum_lost(health: Health, status: Mapping[str, Any], now: float) -> bool:
-    """Whether the diagnosis has reported a lost quorum continuously for QUORUM_LOST_SECONDS."""
-    return health.is_quorum_lost and any(
-        (condition["type"], condition["reason"]) == ("Available", "QuorumLost")
-        and now - seconds_of(condition["lastTransitionTime"]) >= QUORUM_LOST_SECONDS
-        for condition in status.get("conditions", [])
-    )
 
 
 def new_status(
@@ -81,34 +77,35 @@ def new_status(
 ) -> Manifest:
     """Build an EtcdCluster's `status`. Values that can't be observed now are copied from `last`,
     the previous status. `backup_problem` is None if there is no backup schedule."""
-    members = last.get("members", [])
-    if report is not None:
-        members = [_member(row, state, nodes) for row in health.rows]
-        healthy = sum(member["healthy"] for member in members)
-    else:
-        healthy = sum(row.is_running for row in health.rows) if health.has_quorum else 0
-    problem = str(step) if isinstance(step, Wait) and step.is_problem else ""
+    since = unhealthy_since(last)
+    members = [_member(name_of(spec, row.member), row, state, nodes, since) for row in health.rows]
+    if isinstance(step, Promote):  # the list may not be readable again before an outage
+        members = [{**m, "learner": m["learner"] and m["name"] != step.name} for m in members]
+    healthy = sum(member["healthy"] for member in members)
     conditions = _Conditions(last, state.now)
-    quorum = health.quorum_finding
-    reason = quorum.id.title().replace("-", "") if state.replicas else STOPPED
-    is_available = health.has_quorum or (False if health.is_quorum_lost else None)
-    conditions.set("Available", is_available, reason, quorum.summary)
+    _set_availability(conditions, state, health)
     is_settled = type(step) is Step
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
-    conditions.set("Degraded", bool(problem), "Problem" if problem else "AsExpected", problem)
-    is_lost = state.is_formed and state.replicas > 0 and state.is_quorum_lost
-    advice = f"{quorum.summary} {quorum.advice} {RECOVERY_ADVICE}" if is_lost else ""
-    conditions.set("QuorumLost", is_lost, reason, advice)
+    problem = _sentences(_problems(state, health, step))
+    reason = "Problem" if problem else "MemberUnhealthy"
+    unhealthy = [f"{m['name']}: {m['reason']}" for m in members if _is_missing(m, state)]
+    is_degraded = bool(problem or unhealthy)
+    message = problem or _sentences(unhealthy)
+    conditions.set("Degraded", is_degraded, reason if is_degraded else "AsExpected", message)
+    recovered = last.get("recoveredOutage", "")
+    if isinstance(step, NoteRecovered) and state.recovery:
+        recovered = state.recovery.outage
+    refusal = _set_recovery(conditions, state, recovered)
     if state.replicas and state.replicas % 2 == 0:
         text = f"{state.replicas} members tolerate no more failures than {state.replicas - 1}"
         conditions.set("EvenReplicas", True, "EvenReplicas", text)
     if backup_problem is not None:
         reason = "Old" if backup_problem else "Fresh"
         conditions.set("BackupFresh", not backup_problem, reason, backup_problem)
-    sizes = [member.get("dbSize", 0) for member in members]
+    sizes = [member["dbSize"] for member in members if "dbSize" in member]
     return {
         "observedGeneration": generation,
-        "formed": state.is_formed,
+        "formed": state.is_formed or isinstance(step, NoteFormed),
         "clusterID": f"{report.cluster_id:x}" if report else last.get("clusterID", ""),
         "version": report.version if report else last.get("version", ""),
         "leader": health.leader.name if health.leader else "",
@@ -117,10 +114,11 @@ def new_status(
         "ready": f"{healthy}/{spec.replicas}",
         "selector": f"{CLUSTER}={spec.name}",
         "endpoints": [f"{spec.scheme}://{spec.client_host}:2379"],
-        "dbSize": _size(max(sizes, default=0)),
+        "dbSize": _size(max(sizes)) if sizes else last.get("dbSize", ""),
         "members": members,
-        "recoveredFrom": state.recovered_from,
-        "reason": problem,
+        "outage": state.outage,
+        "recoveredOutage": recovered,
+        "reason": _sentences([refusal, problem]),
         "conditions": conditions.all,
     }
 
@@ -133,25 +131,96 @@ def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
     return {"reason": error, "conditions": [*others, *conditions.all]}
 
 
-def _member(row: MemberHealth, state: ClusterState, nodes: Mapping[str, str]) -> Manifest:
-    member = row.member
-    found = next(other for other in state.members or () if other.id == member.id)
+def _set_availability(conditions: _Conditions, state: ClusterState, health: Health) -> None:
+    quorum = health.quorum_finding
+    reason = quorum.id.title().replace("-", "")
+    has_ready_pod = any(found.pod and found.pod.is_ready for found in state.instances)
+    if health.has_quorum:
+        conditions.set("Available", True, reason, quorum.summary)
+    elif state.replicas == 0 or not state.is_formed:
+        reason = "Starting" if state.replicas else "Stopped"
+        conditions.set("Available", False, reason, "")
+    else:
+        is_down = health.is_quorum_lost and not has_ready_pod
+        conditions.set("Available", False if is_down else None, reason, quorum.summary)
+    advice = (
+        f"{quorum.summary} {quorum.advice} To continue with a member's data, set "
+        f"spec.recovery.fromMember to its name and spec.recovery.outage to {state.outage}."
+    )
+    conditions.set("QuorumLost", bool(state.outage), reason, advice if state.outage else "")
+
+
+def _set_recovery(conditions: _Conditions, state: ClusterState, recovered_outage: str) -> str:
+    """Set the condition Recovery if there is a request. Return the text of a refusal, or ""."""
+    if state.recovery and recovered_outage and state.recovery.outage == recovered_outage:
+        conditions.set("Recovery", False, "Completed", "spec.recovery can be removed")
+    elif state.recovering is None and (why := recovery_refusal(state)):
+        refusal = f"spec.recovery is refused: {why}"
+        conditions.set("Recovery", False, "Refused", refusal)
+        return refusal
+    elif state.recovery or state.recovering:
+        conditions.set("Recovery", True, "Running", "")
+    return ""
+
+
+def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
+    """Yield what needs the user's attention. Causes come before their effects."""
+    if state.image.problem:
+        yield f"Image {state.image.name} is not used: {state.image.problem}"
+    for instance in state.instances:
+        if instance.pod and instance.pod.problem and not instance.is_retired:
+            yield f"{instance.name}: {instance.pod.problem}"
+    for member in state.voters:
+        if why := loss(state, member):
+            due = (member.unhealthy_since or 0) + state.replace_after_seconds
+            when = "" if member.is_healthy else f" at {timestamp(due)}"
+            yield f"{member.name} will be replaced{when}: {why}"
+    if isinstance(step, Wait) and step.is_problem:
+        yield str(step)
+    if state.members is not None:
+        for finding in health.problems:
+            if finding.severity is Severity.DANGER or finding.id == "near-quota":
+                yield finding.summary
+
+
+def _sentences(texts: Iterable[str]) -> str:
+    return ". ".join(dict.fromkeys(text.rstrip(".") for text in texts if text))
+
+
+def _is_missing(member: Manifest, state: ClusterState) -> bool:
+    """Whether a member in the status should be serving clients, but isn't."""
+    is_expected = state.is_formed and state.replicas > 0 and not member["learner"]
+    return is_expected and not member["healthy"]
+
+
+def _member(
+    name: str,
+    row: MemberHealth,
+    state: ClusterState,
+    nodes: Mapping[str, str],
+    since: Mapping[str, float],
+) -> Manifest:
+    member, instance = row.member, state.instance(name)
+    pod = instance.pod if instance else None
+    listed = next((other for other in state.members or () if other.id == member.id), None)
+    is_ready = pod is not None and pod.is_ready and row.severity is not Severity.DANGER
+    is_healthy = listed.is_healthy if listed else is_ready
     shown: Manifest = {
-        "name": found.name,
-        "id": f"{member.id:x}",
-        "node": nodes.get(found.name, ""),
+        "name": name,
+        "id": member.hex_id,
+        "node": nodes.get(name, ""),
         "learner": member.is_learner,
-        "healthy": found.is_healthy,
+        "healthy": is_healthy,
     }
     if member.status is not None:
         shown["version"] = member.status.version
         shown["dbSize"] = member.status.db_size_bytes
         shown["dbSizeInUse"] = member.status.db_in_use_bytes
-    if not found.is_healthy:
-        since = state.now if found.unhealthy_since is None else found.unhealthy_since
-        shown["unhealthySince"] = timestamp(since)
-    if not (found.is_healthy and found.has_caught_up):
-        shown["reason"] = f"{row.state} ({member.failure})" if member.failure else str(row.state)
+    if not is_healthy:
+        shown["unhealthySince"] = timestamp(since.get(name, state.now))
+    if not (is_healthy and row.has_caught_up):
+        diagnosis = f"{row.state} ({member.failure})" if member.failure else str(row.state)
+        shown["reason"] = (pod.problem or diagnosis) if pod else "no pod"
     return shown
 
 
@@ -177,8 +246,7 @@ class _Conditions:
         value = "Unknown" if is_true is None else str(is_true)
         before = self._before.get(kind, {})
         changed = timestamp(self._now)
-        is_starting = before.get("reason") == STOPPED != reason  # being stopped is not an outage
-        if before.get("status") == value and not is_starting:
+        if before.get("status") == value:
             changed = before["lastTransitionTime"]
         self.all.append(
             {

@@ -13,7 +13,11 @@ from dataclasses import asdict, dataclass
 class Step:
     """The base class of the operator's actions. A plain `Step` means there is nothing to do."""
 
-    EVENT = "The cluster is as it should be"
+    EVENT = "The cluster matches its spec"
+
+    @property
+    def is_action(self) -> bool:
+        return type(self) not in (Step, Wait)
 
     def __str__(self) -> str:
         return self.EVENT.format(**asdict(self))
@@ -44,6 +48,8 @@ class StartPod(Step):
     """An operator step that starts a member's pod on its existing volume."""
 
     name: str
+    image: str
+    converts_to_etcd: bool = False
     founds_cluster: bool = False
     forces_new_cluster: bool = False
 
@@ -87,6 +93,16 @@ class NoteJoined(Step):
     name: str
 
     EVENT = "{name} is in the member list"
+
+
+@dataclass(frozen=True, slots=True)
+class BeginRecovery(Step):
+    """An operator step that labels the chosen member's volume. From then on, the recovery continues
+    whatever happens to the request, the pods or the operator."""
+
+    name: str
+
+    EVENT = "Began to recover the cluster from the data of {name}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +150,11 @@ class MoveLeader(Step):
 @dataclass(frozen=True, slots=True)
 class EnableAuth(Step):
     EVENT = "Enabled authentication"
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePassword(Step):
+    EVENT = "Changed the password of user root"
 
 
 @dataclass(frozen=True, slots=True)

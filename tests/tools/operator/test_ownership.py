@@ -83,16 +83,18 @@ def test_volumes_and_authority_follow_the_reclaim_policy(policies: tuple[str, st
             assert bool(api.stored[key]["metadata"].get("ownerReferences")) == (policy == "Delete")
 
 
-def test_key_of_a_removed_member_is_deleted_with_its_volume() -> None:
+def test_key_of_a_member_without_pod_and_volume_is_deleted() -> None:
     api = FakeApi()
     spec = api.add_cluster("shop", **ISSUER)
     api.objects.apply(manifests.issued_certificate(spec, "shop-a-tls", "a", []))
     template = api.stored["Certificate", "shop-a-tls"]["spec"]["secretTemplate"]
     api.add("Secret", "shop-a-tls", template["labels"])
     api.add("Secret", "shop-b-tls")
-    api.objects.delete_volume(spec, "shop-a")
-    api.objects.delete_volume(spec, "shop-b")
-    assert (api.names("Secret"), api.names("Certificate")) == (["shop-b-tls"], [])
+    api.add("Secret", "shop-c-tls", template["labels"])
+    api.add_volume(spec, "shop-c")
+    api.reconcile_cluster("shop")
+    assert api.names("Secret") == ["shop-b-tls", "shop-c-tls"]
+    assert "shop-a-tls" not in api.names("Certificate")
 
 
 def test_pod_of_a_deleted_cluster_does_not_count_as_a_cluster() -> None:

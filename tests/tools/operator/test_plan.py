@@ -2,213 +2,199 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
+from math import inf
+
 import pytest
 
-from kvserver.tools.operator.plan import plan
-from kvserver.tools.operator.steps import RemoveMember, Step, Wait
-from tests.tools.operator.world import BAD_REVISION, World
-
-HISTORIES = 2000
-CHUNK = 250
-SETTLED_TICKS = 5
-
-
-def run(world: World, ticks: int = 400) -> None:
-    """Run the operator's steps until the cluster matches its spec and stays so."""
-    settled = 0
-    for _ in range(ticks):
-        step = plan(world.observe())
-        settled = settled + 1 if type(step) is Step else 0
-        if settled == SETTLED_TICKS:
-            return
-        if type(step) not in (Step, Wait):
-            world.do(step)
-        world.tick()
-    raise AssertionError(f"does not converge: {plan(world.observe())!r}")
+from kvserver.tools.operator import steps
+from kvserver.tools.operator.plan import plan, recovery_refusal
+from kvserver.tools.operator.state import Image, Recovery
+from kvserver.tools.operator.steps import Step, Wait
+from tests.tools.operator.histories import settle
+from tests.tools.operator.world import (
+    BAD_SETTINGS,
+    ETCD,
+    KEYDECK,
+    MISSING,
+    REPLACE_AFTER_SECONDS,
+    World,
+)
 
 
-def check_settled(world: World) -> None:
-    names = {entry.name for entry in world.members}
-    assert len(names) == world.replicas
-    assert not any(entry.is_learner for entry in world.members)
-    assert set(world.pods) == names
-    assert {name for name, volume in world.volumes.items() if not volume.is_retired} == names
-    assert {pod.revision for pod in world.pods.values()} == {world.revision}
-    assert not any(pod.forces for pod in world.pods.values())
+def settled(replicas: int = 3) -> World:
+    world = World(replicas)
+    settle(world)
+    return world
+
+
+def actions(world: World, ticks: int = 60) -> list[Step]:
+    """Run the operator and return the steps that changed something."""
+    return [step for _ in range(ticks) if (step := world.tick()) and step.is_action]
+
+
+def without_quorum() -> tuple[World, str]:
+    """Return a cluster that has lost two of three volumes, and the remaining member."""
+    world = settled()
+    kept, *others = world.cluster.members
+    for name in others:
+        world.lose_volume(name)
+    assert not actions(world)
+    return world, kept
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3, 5])
 def test_new_cluster_grows_to_the_requested_number_of_members(replicas: int) -> None:
-    world = World(replicas)
-    run(world)
-    check_settled(world)
+    settled(replicas)
 
 
-def test_restarted_pod_rejoins_as_the_same_member() -> None:
-    world = World(3)
-    run(world)
-    before = [(entry.id, entry.name) for entry in world.members]
-    world.end_pod(before[0][1])
-    world.tick()
-    run(world)
-    assert [(entry.id, entry.name) for entry in world.members] == before
+@pytest.mark.parametrize("fault", [World.delete_pod, World.evict])
+def test_deleted_or_ended_pods_return_as_the_same_members(
+    fault: Callable[[World, str], None],
+) -> None:
+    world = settled()
+    before = dict(world.cluster.members)
+    for name in before:
+        fault(world, name)
+    settle(world)
+    assert world.cluster.members == before
 
 
-def test_member_that_lost_its_volume_is_replaced_after_a_waiting_period() -> None:
-    world = World(3)
-    run(world)
-    lost = world.members[1].name
-    world.lose_volume(lost)
-    lost_at = world.now
-    while not isinstance(step := plan(world.observe()), RemoveMember):
-        if not isinstance(step, Wait):
-            world.do(step)
-        world.tick()
-    assert step.name == lost
-    assert world.now - lost_at >= 10
-    run(world)
-    check_settled(world)
-    assert lost not in world.volumes
+@pytest.mark.parametrize("fault", [World.lose_volume, lambda w, name: w.fail_node(name, inf)])
+def test_lost_member_is_replaced_after_a_waiting_period(
+    fault: Callable[[World, str], None],
+) -> None:
+    world = settled()
+    lost, lost_at = list(world.cluster.members)[1], world.now
+    fault(world, lost)
+    while world.now < lost_at + REPLACE_AFTER_SECONDS:
+        assert isinstance(world.tick(), Wait)
+    settle(world)
+    assert lost not in world.cluster.members
+
+
+def test_member_that_keeps_crashing_is_reported_but_not_replaced() -> None:
+    world = settled()
+    world.kill_container(next(iter(world.pods)), inf)
+    assert not actions(world, 200)
+    step = world.tick()
+    assert isinstance(step, Wait) and step.is_problem
+
+
+def test_only_member_gets_a_successor_before_its_deleted_volume_is_released() -> None:
+    world = settled(1)
+    cluster, (old,) = world.cluster, world.volumes
+    world.volumes[old].is_deleted = True
+    world.settings = "s2"
+    settle(world)
+    assert world.cluster is cluster and old not in world.volumes
+
+
+def test_ready_member_that_the_list_does_not_include_keeps_its_pod_and_volume() -> None:
+    """A first member whose volume was emptied founds a new cluster and answers for it."""
+    state = settled().observe()
+    assert isinstance(plan(replace(state, members=state.voters[:1])), Wait)
 
 
 def test_scaling_to_zero_replicas_keeps_the_data() -> None:
-    world = World(3)
-    run(world)
-    writes, volumes = world.acknowledged, set(world.volumes)
-    world.replicas = 0
-    run(world)
-    assert not world.pods and set(world.volumes) == volumes
-    world.replicas = 3
-    run(world)
-    check_settled(world)
-    assert world.acknowledged >= writes
+    world = settled()
+    cluster, volumes = world.cluster, set(world.volumes)
+    for world.replicas in (0, 3):
+        settle(world)
+        assert world.cluster is cluster and set(world.volumes) == volumes
 
 
 def test_rolling_update_replaces_the_leader_last() -> None:
-    world = World(3)
-    run(world)
-    first_leader = world.leader
-    world.revision = "r2"
-    stopped = []
-    for _ in range(200):
-        step = plan(world.observe())
-        if type(step) is Step:
-            break
-        if not isinstance(step, Wait):
-            stopped += [step.name] if type(step).__name__ == "StopPod" else []
-            world.do(step)
-        world.tick()
-    check_settled(world)
-    (leader,) = [entry.name for entry in world.members if entry.id == first_leader]
+    world = settled()
+    (leader,) = [name for name, e in world.cluster.members.items() if e.id == world.cluster.leader]
+    world.settings = "s2"
+    stopped = [step.name for step in actions(world) if isinstance(step, steps.StopPod)]
     assert len(stopped) == 3 and stopped[-1] == leader
 
 
-def test_rolling_update_stops_at_the_first_member_that_does_not_come_back() -> None:
-    world = World(3)
-    run(world)
-    world.revision = BAD_REVISION
-    for _ in range(100):
-        step = plan(world.observe())
-        if not isinstance(step, Wait):
-            world.do(step)
-        world.tick()
-    assert isinstance(step, Wait) and step.is_problem
-    assert [pod.revision for pod in world.pods.values()].count(BAD_REVISION) == 1
-    assert world.has_quorum()
-    world.revision = "r3"
-    run(world)
-    check_settled(world)
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_rolling_update_stops_at_the_first_failing_member_until_the_spec_is_corrected(
+    replicas: int,
+) -> None:
+    world = settled(replicas)
+    world.settings = BAD_SETTINGS
+    actions(world)
+    assert [pod.settings for pod in world.pods.values()].count(BAD_SETTINGS) == 1
+    world.settings = "s3"
+    settle(world)
 
 
-def test_single_member_with_bad_settings_recovers_after_the_spec_is_corrected() -> None:
-    world = World(1)
-    run(world)
-    world.revision = BAD_REVISION
-    for _ in range(20):
-        step = plan(world.observe())
-        if not isinstance(step, Wait):
-            world.do(step)
-        world.tick()
-    assert not world.has_quorum()
-    world.revision = "r3"
-    run(world)
-    check_settled(world)
+def test_members_keep_their_image_while_the_new_one_is_missing() -> None:
+    world = settled()
+    world.image = MISSING
+    assert not actions(world)
+    world.evict(next(iter(world.pods)))
+    actions(world)
+    assert len(world.serving(world.cluster)) == 3
+    assert {pod.step.image for pod in world.pods.values()} == {KEYDECK}
 
 
-def test_operator_changes_nothing_after_quorum_loss_until_recovery_is_requested() -> None:
-    world = World(3)
-    run(world)
-    kept, *others = [entry.name for entry in world.members]
+@pytest.mark.parametrize(("image", "conversions"), [(ETCD, 3), ("store:2", 0)])
+def test_data_is_converted_only_for_etcd(image: str, conversions: int) -> None:
+    world = settled()
+    world.image = image
+    starts = [step for step in actions(world) if isinstance(step, steps.StartPod)]
+    assert len(starts) == 3 and sum(step.converts_to_etcd for step in starts) == conversions
+
+
+def test_downgrade_is_announced_before_a_pod_gets_the_older_image() -> None:
+    world = settled()
+    world.image = ETCD
+    older = Image(ETCD, program="etcd", downgrade_to="3.6.0")
+    assert plan(replace(world.observe(), image=older)) == steps.AnnounceDowngrade("3.6.0")
+    name = next(iter(world.pods))
+    del world.pods[name]
+    assert plan(replace(world.observe(), image=older)) == steps.StartPod(name, KEYDECK)
+
+
+def test_recovery_runs_once_although_the_request_stays() -> None:
+    world, kept = without_quorum()
+    world.request_recovery(kept)
+    settle(world)
+    recovered = world.cluster
+    assert kept in recovered.members
+    for is_recreated in (False, True):
+        if is_recreated:
+            world.delete_and_apply()
+        actions(world, 10)
+        for name in world.pods:
+            world.kill_container(name, 300)
+        assert not actions(world, 50)
+        assert "another outage" in recovery_refusal(world.observe())
+        settle(world)
+    assert world.cluster is recovered
+
+
+def test_recovery_does_not_wait_for_pods_on_failed_nodes() -> None:
+    world = settled()
+    kept, *others = world.cluster.members
     for name in others:
-        world.lose_volume(name)
-    for _ in range(50):
-        step = plan(world.observe())
-        assert isinstance(step, Wait), step
-        world.tick()
-    assert step.is_problem and "No quorum" in str(step)
-
-    world.recover_from = kept
-    run(world)
-    check_settled(world)
-    assert kept in {entry.name for entry in world.members}
+        world.fail_node(name, inf)
+    assert not actions(world)
+    world.request_recovery(kept)
+    settle(world)
 
 
-def test_operator_does_not_start_recovery_if_no_member_is_reachable() -> None:
-    world = World(3)
-    run(world)
-    world.recover_from = world.members[0].name
-    world.is_unreachable = True
-    assert isinstance(plan(world.observe()), Wait)
+def test_recovery_is_refused_while_the_operator_cannot_reach_ready_pods() -> None:
+    world = settled()
+    world.unreachable_until = inf
+    actions(world)
+    world.request_recovery(next(iter(world.pods)))
+    assert not actions(world)
+    assert "not known to have lost its quorum" in recovery_refusal(world.observe())
 
 
-def test_recovery_from_an_unknown_member_is_rejected() -> None:
-    world = World(3)
-    run(world)
-    kept, *others = [entry.name for entry in world.members]
-    for name in others:
-        world.lose_volume(name)
-    world.recover_from = "nobody"
-    for _ in range(5):
-        world.tick()
-    step = plan(world.observe())
-    assert isinstance(step, Wait) and kept in str(step)
-
-
-def history(seed: int) -> None:
-    """Apply random faults and spec edits, then check that the cluster converges."""
-    world = World(3, seed=seed)
-    rng = world.random
-    for _ in range(rng.randint(20, 150)):
-        step = plan(world.observe())
-        if type(step) is not Step and not isinstance(step, Wait):
-            world.do(step)
-        world.tick()
-        world.is_unreachable = rng.random() < 0.1
-        fault = rng.random()
-        names = [entry.name for entry in world.members]
-        if fault < 0.05 and world.pods:
-            world.end_pod(rng.choice(sorted(world.pods)))
-        elif fault < 0.08 and names:
-            name = rng.choice(names)
-            if name in world.volumes and world.is_formed and world.may_lose(name):
-                world.lose_volume(name)
-        elif fault < 0.12:
-            world.replicas = rng.choice([0, 1, 2, 3, 3, 4, 5])
-        elif fault < 0.16:
-            world.revision = rng.choice(["r1", "r2", "r3", BAD_REVISION])
-    world.is_unreachable = False
-    world.revision = "last"
-    world.replicas = rng.choice([1, 3, 5])
-    run(world, 1500)
-    check_settled(world)
-
-
-@pytest.mark.parametrize("first", range(0, HISTORIES, CHUNK))
-def test_cluster_reaches_its_desired_state_after_random_faults_and_spec_changes(first: int) -> None:
-    """The operator never bootstraps a second cluster, never breaks the quorum and loses no
-    write."""
-    for seed in range(first, first + CHUNK):
-        try:
-            history(seed)
-        except AssertionError as error:
-            raise AssertionError(f"seed {seed}: {error}") from error
+def test_recovery_from_an_unknown_member_or_a_learner_is_refused() -> None:
+    world, kept = without_quorum()
+    world.request_recovery("unknown")
+    assert not actions(world)
+    assert recovery_refusal(world.observe()).endswith(kept)
+    state = replace(world.observe(), recovery=Recovery(kept, world.status.outage))
+    assert not recovery_refusal(state)
+    assert recovery_refusal(replace(state, known_voters=frozenset()))

@@ -1,16 +1,24 @@
-"""The conditions of an EtcdCluster whose member list the operator can't read."""
+"""The status of an EtcdCluster, from pods as a real node reports them."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
 
-from kvserver.client.observation import Cause, Observation
+import pytest
+from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
+
+from kvserver.client.observation import Cause, MemberStatus, Observation
+from kvserver.tools.operator.images import judge
+from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE
 from kvserver.tools.operator.members import diagnose_pods
+from kvserver.tools.operator.outage import Outage, shows_no_quorum
+from kvserver.tools.operator.plan import plan
+from kvserver.tools.operator.pods import instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
-from kvserver.tools.operator.state import ClusterState
-from kvserver.tools.operator.status import is_quorum_lost, known_members, new_status, problem_text
-from kvserver.tools.operator.steps import Wait
+from kvserver.tools.operator.state import ClusterState, Image, Member, Recovery
+from kvserver.tools.operator.status import known_members, new_status, problem_text, timestamp
+from kvserver.tools.operator.steps import StopPod
 
 SPEC = ClusterSpec.parse(
     {
@@ -20,44 +28,156 @@ SPEC = ClusterSpec.parse(
         "spec": {"image": "keydeck"},
     }
 )
-PODS = ("c-a", "c-b", "c-c")
-SILENT = Observation(known_members(SPEC, {}, PODS))
+NAMES = ("c-a", "c-b", "c-c")
+LISTED = {"members": [{"name": name, "id": str(i)} for i, name in enumerate(NAMES, 1)]}
+SILENT = Observation(known_members(SPEC, LISTED, ()))
+LEADING = MemberStatus("3.7.5", 1, 1, 0, 1, 2, 9, 9, 1, False, ())
+READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+UNREADY = {"phase": "Running"}
 
 
-def conditions(*passes: tuple[float, Observation, tuple[str, ...], int]) -> dict[str, Any]:
-    """Return the conditions by type after reconciling each (time, observation, ready pods,
-    replicas)."""
-    status: dict[str, Any] = {}
-    for now, observation, ready, replicas in passes:
-        health = diagnose_pods(SPEC, observation, ready)
-        is_lost = is_quorum_lost(health, status, now)
-        state = ClusterState(now, replicas, "r", "c-d", is_formed=True, is_quorum_lost=is_lost)
-        step = Wait(problem_text(health), is_problem=True)
-        status = new_status(SPEC, 1, status, state, health, None, {}, step, None)
-    return {condition["type"]: condition for condition in status["conditions"]}
+def pod(status: dict[str, Any], **metadata: Any) -> Any:
+    spec = {"containers": [], "nodeName": "n1"}
+    return Pod.from_dict({"metadata": metadata, "spec": spec, "status": status})
+
+
+def waiting(reason: str, message: str, /, **last: Any) -> Any:
+    container = {
+        **{"name": "etcd", "image": "i", "imageID": "", "ready": False, "restartCount": 1},
+        "state": {"waiting": {"reason": reason, "message": message}},
+        "lastState": {"terminated": last} if last else {},
+    }
+    return pod({**UNREADY, "containerStatuses": [container]})
+
+
+def observed(pods: list[Pod], spec: ClusterSpec = SPEC, **fields: Any) -> ClusterState:
+    metadata = {
+        "creationTimestamp": timestamp(0),
+        "labels": {JOINED: "true"},
+        "annotations": {LAST_IMAGE: spec.image},
+    }
+    volumes = dict.fromkeys(NAMES, PersistentVolumeClaim.from_dict({"metadata": metadata}))
+    found = instances(spec, dict(zip(NAMES, pods, strict=True)), volumes, (), 1000)
+    image = Image(spec.image, is_new=False)
+    return ClusterState(1000, 3, "", image, "c-d", is_formed=True, instances=found, **fields)
+
+
+def status_of(observation: Observation, pods: list[Pod], **fields: Any) -> dict[str, Any]:
+    """Return the status, with each condition under its type."""
+    ready = [name for name, found in zip(NAMES, pods, strict=True) if is_ready(found)]
+    health = diagnose_pods(SPEC, observation, ready)
+    state = observed(pods, problem=problem_text(health), **fields)
+    status = new_status(SPEC, 1, LISTED, state, health, None, {}, plan(state), None)
+    return status | {condition["type"]: condition for condition in status["conditions"]}
+
+
+def status_with_third_pod(third: Pod, **fields: Any) -> dict[str, Any]:
+    """Return the status of a cluster whose first two members are healthy."""
+    running = [True, True, is_ready(third)]
+    both = list(zip(SILENT.members, running, strict=True))
+    seen = tuple(replace(member, status=LEADING if runs else None) for member, runs in both)
+    members = tuple(Member(member.id, member.name, is_healthy=runs) for member, runs in both)
+    pods = [pod(READY), pod(READY), third]
+    return status_of(Observation(seen, has_quorum=True), pods, members=members, **fields)
+
+
+UNSCHEDULABLE = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+FATAL = '{"level":"info"}\n{"ts":"1","msg":"failed to start","error":"invalid database"}\n'
+POD_PROBLEMS = {
+    "Evicted: low on memory": pod(
+        {"phase": "Failed", "reason": "Evicted", "message": "low on memory. "}
+    ),
+    "Succeeded": pod({**READY, "phase": "Succeeded"}),
+    "OOMKilled": waiting("CrashLoopBackOff", "back-off 10s", exitCode=137, reason="OOMKilled"),
+    "ErrImagePull: not found": waiting("ErrImagePull", "not found"),
+    "etcd exited with code 1: failed to start: invalid database": waiting(
+        "CrashLoopBackOff", "back-off 10s", exitCode=1, message=FATAL
+    ),
+    "Unschedulable: 0/1 nodes": pod(
+        {"phase": "Pending", "conditions": [{**UNSCHEDULABLE, "message": "0/1 nodes"}]}
+    ),
+    "Terminating: node n1": pod(READY, deletionTimestamp=timestamp(999)),
+}
+
+
+@pytest.mark.parametrize("reason", POD_PROBLEMS)
+def test_cluster_with_a_failed_pod_is_degraded_and_shows_the_pods_reason(reason: str) -> None:
+    status = status_with_third_pod(POD_PROBLEMS[reason])
+    assert (status["ready"], status["Degraded"]["status"]) == ("2/3", "True")
+    assert status["reason"].startswith(f"c-c: {reason}")
+    assert status["members"][2]["reason"].startswith(reason)
+
+
+def test_restarting_member_degrades_the_cluster_but_needs_no_attention() -> None:
+    status = status_with_third_pod(waiting("ContainerCreating", ""))
+    assert (status["Degraded"]["status"], status["reason"]) == ("True", "")
+
+
+@pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
+def test_pod_that_has_ended_is_deleted_and_its_data_in_memory_is_lost(phase: str) -> None:
+    pods = [pod({"phase": phase}), pod(READY), pod(READY)]
+    assert plan(observed(pods)) == StopPod("c-a", f"it has ended ({phase})")
+    in_memory = observed(pods, replace(SPEC, is_durable=False))
+    assert [instance.has_data for instance in in_memory.instances] == [False, True, True]
+
+
+def test_recovery_request_for_a_healthy_cluster_is_refused_visibly() -> None:
+    status = status_with_third_pod(pod(READY), recovery=Recovery("c-a", "outage-1"))
+    assert (status["Recovery"]["reason"], status["Degraded"]["status"]) == ("Refused", "False")
+    assert status["reason"].startswith("spec.recovery is refused")
 
 
 def test_cluster_that_rejects_the_operators_password_is_degraded_but_available() -> None:
     members = tuple(replace(member, cause=Cause.CREDENTIALS) for member in SILENT.members)
-    rejected = Observation(members, has_quorum=True)
-    found = conditions((0, rejected, PODS, 3), (600, rejected, PODS, 3))
-    assert (found["Available"]["status"], found["QuorumLost"]["status"]) == ("True", "False")
-    assert "password" in found["Degraded"]["message"]
+    status = status_of(Observation(members, has_quorum=True), [pod(READY)] * 3)
+    assert (status["Available"]["status"], status["ready"]) == ("True", "3/3")
+    assert "reject the operator's password" in status["Degraded"]["message"]
 
 
 def test_availability_is_unknown_if_pods_are_ready_but_do_not_respond() -> None:
-    found = conditions((0, SILENT, PODS, 3), (600, SILENT, PODS, 3))
-    assert (found["Available"]["status"], found["QuorumLost"]["status"]) == ("Unknown", "False")
+    assert status_of(SILENT, [pod(READY)] * 3)["Available"]["status"] == "Unknown"
 
 
-def test_quorum_lost_condition_is_set_only_after_the_quorum_has_been_missing_for_a_while() -> None:
-    passes = [(0, SILENT, PODS, 3), (600, SILENT, (), 3), (620, SILENT, (), 3)]
-    assert conditions(*passes)["QuorumLost"]["status"] == "False"
-    lost = conditions(*passes, (630, SILENT, (), 3))["QuorumLost"]
-    assert lost["status"] == "True"
-    assert "spec.recovery.fromMember" in lost["message"]
+def test_status_without_a_quorum_shows_no_healthy_member_and_how_to_recover() -> None:
+    status = status_of(SILENT, [pod(UNREADY)] * 3, outage="outage-1")
+    assert (status["Available"]["status"], status["ready"]) == ("False", "0/3")
+    assert "spec.recovery.outage to outage-1" in status["QuorumLost"]["message"]
 
 
-def test_time_spent_with_zero_replicas_does_not_count_toward_the_quorum_lost_condition() -> None:
-    found = conditions((0, SILENT, (), 0), (600, SILENT, (), 3), (601, SILENT, (), 3))
-    assert found["QuorumLost"]["status"] == "False"
+def test_one_ready_pod_or_reported_leader_is_evidence_against_a_lost_quorum() -> None:
+    down = diagnose_pods(SPEC, SILENT, ())
+    assert shows_no_quorum(down, has_ready_pod=False)
+    assert not shows_no_quorum(down, has_ready_pod=True)
+    members = (replace(SILENT.members[0], status=LEADING), *SILENT.members[1:])
+    assert not shows_no_quorum(diagnose_pods(SPEC, Observation(members), ()), has_ready_pod=False)
+
+
+def test_outage_gets_an_id_after_30_seconds_of_uninterrupted_evidence() -> None:
+    outage = Outage()
+    early = [(True, 100), (True, 129), (False, 130), (True, 131), (True, 160)]
+    assert not any(outage.observe(*observation) for observation in early)
+    first = outage.observe(True, 161)
+    assert first and outage.observe(True, 200) == first
+    assert not outage.observe(True, 300)
+    assert outage.observe(True, 330) not in ("", first)
+
+
+@pytest.mark.parametrize(
+    ("output", "running", "expected"),
+    [
+        ("etcd Version: 3.7.5\nKeydeck Version: 0.1.0", "3.5.16", Image("i", program="keydeck")),
+        ("etcd Version: 3.6.1", "3.5.16", Image("i", program="etcd")),
+        ("etcd Version: 3.6.1", "3.7.5", Image("i", program="etcd", downgrade_to="3.6.0")),
+    ],
+)
+def test_image_is_identified_by_its_output(output: str, running: str, expected: Image) -> None:
+    assert judge("i", output, running, announced=False) == expected
+
+
+@pytest.mark.parametrize(
+    ("output", "problem"),
+    [("etcd Version: 3.5.1", "Use etcd 3.6 first"), ("etcd Version: 3.4.1", "3.5 or"), ("", "nor")],
+)
+def test_unsuitable_image_is_refused(output: str, problem: str) -> None:
+    image = judge("i", output, "3.7.5", announced=False)
+    assert problem in image.problem and not image.is_usable

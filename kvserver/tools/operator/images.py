@@ -1,0 +1,71 @@
+"""Finds out which server an image contains, and whether a cluster can change to it
+(spec/operator.md R8). The image's name says nothing, so a pod runs `etcd --version`."""
+
+from __future__ import annotations
+
+import re
+
+from lightkube.resources.core_v1 import Pod
+
+from kvserver.tools.operator import manifests
+from kvserver.tools.operator.objects import Objects
+from kvserver.tools.operator.pods import pod_problem
+from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.state import Image
+
+_VERSION = re.compile(r"^etcd Version: 3\.(\d+)\.", re.MULTILINE)
+MINOR_MIN = 5
+
+
+def judge(name: str, output: str, cluster_version: str, announced: bool) -> Image:
+    """Describe the image `name`, whose `etcd --version` printed `output`. `cluster_version` is the
+    lowest version of the members, or "". `announced` says whether a downgrade is in progress."""
+    found = _VERSION.search(output)
+    if found is None or int(found[1]) < MINOR_MIN:
+        return Image(name, problem=f"it contains neither Keydeck nor etcd 3.{MINOR_MIN} or later")
+    if "Keydeck Version:" in output:  # it can join a cluster of any version
+        return Image(name, program="keydeck")
+    target = int(found[1])
+    current = int(cluster_version.split(".")[1]) if cluster_version else target
+    if abs(target - current) > 1:
+        between = current + (1 if target > current else -1)
+        problem = f"3.{current} can't change to 3.{target} directly. Use etcd 3.{between} first"
+        return Image(name, program="etcd", problem=problem)
+    is_downgrade = target < current and not announced
+    return Image(name, program="etcd", downgrade_to=f"3.{target}.0" if is_downgrade else "")
+
+
+class ImageCheck:
+    """Runs `etcd --version` in one cluster's new image, and remembers the output."""
+
+    def __init__(self, objects: Objects) -> None:
+        self._objects = objects
+        self._outputs: dict[str, str] = {}
+
+    def check(self, spec: ClusterSpec, cluster_version: str, announced: bool) -> Image:
+        """Advance the check of `spec.image`, and return what is known so far."""
+        problem = "" if spec.image in self._outputs else self._advance(spec)
+        if spec.image not in self._outputs:
+            return Image(spec.image, problem=problem)
+        return judge(spec.image, self._outputs[spec.image], cluster_version, announced)
+
+    def cancel(self, spec: ClusterSpec) -> None:
+        """Delete the pod of an unfinished check."""
+        self._outputs.clear()
+        if pod := self._objects.version_pod(spec):
+            self._objects.delete(Pod, pod.metadata.name)
+
+    def _advance(self, spec: ClusterSpec) -> str:
+        """Create, read or delete the pod. Return why it doesn't run, or ""."""
+        wanted = manifests.version_pod(spec)
+        pod = self._objects.version_pod(spec)
+        if pod is None:
+            self._objects.create(wanted)
+            return ""
+        is_current = wanted["metadata"]["annotations"].items() <= pod.metadata.annotations.items()
+        if is_current and pod.status.phase == "Succeeded":
+            self._outputs = {spec.image: self._objects.log(pod.metadata.name)}
+        elif is_current and pod.status.phase != "Failed":
+            return pod_problem(pod)
+        self._objects.delete(Pod, pod.metadata.name)
+        return ""

@@ -1,0 +1,189 @@
+"""Observes one EtcdCluster: its Kubernetes objects, its members and its image."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from lightkube.resources.core_v1 import Pod
+
+from kvserver.client import Endpoint
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Observation
+from kvserver.platform.clock import Clock
+from kvserver.tools.operator import manifests
+from kvserver.tools.operator.images import ImageCheck
+from kvserver.tools.operator.members import Members, Report, diagnose_pods, is_rejected, name_of
+from kvserver.tools.operator.objects import Objects, address_of
+from kvserver.tools.operator.outage import Outage, shows_no_quorum
+from kvserver.tools.operator.passwords import Passwords
+from kvserver.tools.operator.pods import instances, is_ready, is_unschedulable
+from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.state import ClusterState, Image, Instance, Member
+from kvserver.tools.operator.status import known_members, problem_text, unhealthy_since
+
+SELECTED_NODE = "volume.kubernetes.io/selected-node"
+"""The annotation in which Kubernetes records the node that a volume belongs to."""
+NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
+"""The characters of random name suffixes; without vowels, so that they can't form words."""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The observed state of a cluster and its Kubernetes objects, before the operator acts."""
+
+    state: ClusterState
+    health: Health
+    report: Report | None
+    pods: Mapping[str, Any]
+    volumes: Mapping[str, Any]
+    passwords: Passwords
+
+
+class ClusterObserver:
+    """Takes snapshots of one cluster, and owns the client for its members. Used by one thread."""
+
+    def __init__(self, objects: Objects, clock: Clock) -> None:
+        self._objects = objects
+        self._clock = clock
+        self._outage = Outage()
+        self._image_check = ImageCheck(objects)
+        self._members_key: object = None
+        self.members: Members | None = None
+        self.password = ""
+        """The root password that was last used, and is tried first."""
+
+    def close(self) -> None:
+        if self.members is not None:
+            self.members.close()
+        self.members = None
+
+    def observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> Snapshot:
+        """Observe the cluster, whose previous status is `last`."""
+        pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
+        stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
+        found = instances(spec, pods, volumes, stranded, self._clock.wall())
+        passwords = self._passwords(spec)
+        health, report = self._diagnose(spec, pods, found, last, passwords)
+        now, since = self._clock.wall(), unhealthy_since(last)
+        members = tuple(_member(spec, health, row, since, now) for row in health.rows)
+        is_formed = bool(last.get("formed")) or any(i.has_joined and i.has_volume for i in found)
+        is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
+        is_outage = is_down and is_formed and spec.replicas > 0
+        has_auth = report is not None and report.has_auth
+        state = ClusterState(
+            now=now,
+            replicas=spec.replicas,
+            revision=manifests.revision(spec),
+            image=self._image(spec, found, report, last),
+            new_name=f"{spec.name}-{_new_suffix()}",
+            is_formed=is_formed,
+            instances=found,
+            members=members if report else None,
+            known_voters=frozenset(member.name for member in members if not member.is_learner),
+            leader=health.leader.id if report and health.leader else 0,
+            problem="" if report else problem_text(health),
+            outage=self._outage.observe(is_outage, self._clock.monotonic()),
+            is_paused=spec.is_paused,
+            is_durable=spec.is_durable,
+            replace_after_seconds=spec.replace_after_seconds,
+            recovery=spec.recovery,
+            is_full=report is not None and report.is_full,
+            can_free_space=report is not None and report.can_free_space(spec.quota_bytes),
+            missing="" if passwords.wanted or not spec.root_secret else _missing_password(spec),
+            wants_auth=bool(spec.root_secret) and not has_auth,
+            wants_new_password=has_auth and passwords.wanted not in ("", self.password),
+        )
+        return Snapshot(state, health, report, pods, volumes, passwords)
+
+    def _passwords(self, spec: ClusterSpec) -> Passwords:
+        wanted = self._objects.secret(spec, spec.root_secret) if spec.root_secret else {}
+        recorded = self._objects.secret(spec, manifests.passwords_name(spec))
+        return Passwords(wanted.get("password", b"").decode(), recorded)
+
+    def _diagnose(
+        self,
+        spec: ClusterSpec,
+        pods: Mapping[str, Pod],
+        found: Sequence[Instance],
+        last: Mapping[str, Any],
+        passwords: Passwords,
+    ) -> tuple[Health, Report | None]:
+        current = [instance for instance in found if not instance.is_retired]
+        known = known_members(spec, last, (i.name for i in current if i.has_joined or i.pod))
+        endpoints = {
+            instance.name: Endpoint(address, manifests.CLIENT_PORT, spec.has_tls)
+            for instance in current
+            if instance.pod and not instance.pod.has_ended
+            if (address := address_of(pods[instance.name]))
+        }
+        tls = self._objects.secret(spec, f"{spec.name}-client-tls") if spec.has_tls else {}
+        ready = {name for name, pod in pods.items() if is_ready(pod)}
+        if not endpoints or (spec.has_tls and not tls):  # cert-manager may not have issued it yet
+            return diagnose_pods(spec, Observation(known), ready), None
+        for password in passwords.candidates(self.password):
+            key = (spec.uid, endpoints, tls, password)
+            if self.members is None or key != self._members_key:
+                self.close()
+                self.members = Members(spec, endpoints, tls, password, known)
+                self._members_key, self.password = key, password
+            observation = self.members.observe()
+            if not is_rejected(observation):
+                break
+        assert self.members is not None
+        health = diagnose_pods(spec, observation, ready)
+        return health, self.members.report(observation, health)
+
+    def _image(
+        self,
+        spec: ClusterSpec,
+        found: Sequence[Instance],
+        report: Report | None,
+        last: Mapping[str, Any],
+    ) -> Image:
+        is_new = any(instance.had_other_image(spec.image) for instance in found)
+        if spec.is_paused:
+            return Image(spec.image, is_new)
+        if not is_new:
+            self._image_check.cancel(spec)
+            return Image(spec.image, is_new)
+        version = report.version if report else last.get("version", "")
+        announced = report is not None and any(s.downgrade_target for s in report.statuses)
+        return self._image_check.check(spec, version, announced)
+
+    def _is_stranded(self, pod: Pod, volume: Any) -> bool:
+        """Whether a pod can't run because its volume is on a deleted node (spec/operator.md R6)."""
+        if volume is None or not is_unschedulable(pod):
+            return False
+        node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")
+        return bool(node) and self._objects.is_node_gone(node)
+
+
+def _new_suffix() -> str:
+    return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
+
+
+def _missing_password(spec: ClusterSpec) -> str:
+    label = f"{manifests.CLUSTER}={spec.name}"
+    return f"Secret {spec.root_secret} needs the key password and the label {label}"
+
+
+def _member(
+    spec: ClusterSpec, health: Health, row: MemberHealth, since: Mapping[str, float], now: float
+) -> Member:
+    name, status = name_of(spec, row.member), row.member.status
+    is_corrupt = any(
+        (alarm.kind, alarm.member_id) == ("CORRUPT", row.member.id) for alarm in health.alarms
+    )
+    is_healthy = bool(status and status.leader_id) and not is_corrupt
+    return Member(
+        id=row.member.id,
+        name=name,
+        is_learner=row.member.is_learner,
+        is_healthy=is_healthy,
+        has_caught_up=row.has_caught_up,
+        is_corrupt=is_corrupt,
+        unhealthy_since=None if is_healthy else since.get(name, now),
+    )

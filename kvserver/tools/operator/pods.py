@@ -1,0 +1,134 @@
+"""Translates the pods and volumes of a cluster into the facts that the plan needs. Pure
+functions."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any
+
+from kvserver.tools.operator.manifests import (
+    FORCED,
+    JOINED,
+    LAST_IMAGE,
+    RECOVERING,
+    RETIRED,
+    REVISION,
+)
+from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.state import Instance, Pod
+
+STARTING_REASONS = ("ContainerCreating", "PodInitializing")
+MESSAGE_CHARACTERS_MAX = 300
+
+
+def instances(
+    spec: ClusterSpec,
+    pods: Mapping[str, Any],
+    volumes: Mapping[str, Any],
+    stranded: Collection[str],
+    now: float,
+) -> tuple[Instance, ...]:
+    """Combine pods and volumes into one `Instance` per member. `stranded` names the members whose
+    volume is on a deleted node."""
+    found = []
+    for name in sorted({*pods, *volumes}):
+        pod = pod_state(pods[name], now) if name in pods else None
+        if name not in volumes:
+            found.append(Instance(name, 0.0, has_data=False, has_volume=False, pod=pod))
+            continue
+        meta = volumes[name].metadata
+        labels, image = meta.labels or {}, (meta.annotations or {}).get(LAST_IMAGE, "")
+        has_volume = meta.deletionTimestamp is None
+        is_in_use = bool(image) and JOINED in labels
+        is_forgotten = not spec.is_durable and is_in_use and (pod is None or pod.has_ended)
+        found.append(
+            Instance(
+                name=name,
+                created=meta.creationTimestamp.timestamp(),
+                has_data=has_volume and name not in stranded and not is_forgotten,
+                has_volume=has_volume,
+                image=image,
+                has_joined=JOINED in labels,
+                is_retired=RETIRED in labels,
+                is_recovering=RECOVERING in labels,
+                pod=pod,
+            )
+        )
+    return tuple(found)
+
+
+def pod_state(pod: Any, now: float) -> Pod:
+    annotations, deadline = pod.metadata.annotations or {}, pod.metadata.deletionTimestamp
+    is_overdue = deadline is not None and now > deadline.timestamp()
+    problem = "" if deadline else pod_problem(pod)
+    return Pod(
+        revision=annotations.get(REVISION, ""),
+        is_ready=is_ready(pod),
+        is_terminating=deadline is not None,
+        is_overdue=is_overdue,
+        has_ended=_has_ended(pod),
+        forces_new_cluster=FORCED in annotations,
+        problem=f"Terminating: node {pod.spec.nodeName} doesn't end it" if is_overdue else problem,
+    )
+
+
+def is_ready(pod: Any) -> bool:
+    """Whether the pod passes its readiness probe and isn't terminating."""
+    is_running = pod.metadata.deletionTimestamp is None and not _has_ended(pod)
+    return is_running and _condition(pod, "Ready", "True") is not None
+
+
+def is_unschedulable(pod: Any) -> bool:
+    """Whether no node can run the pod, for example because its volume is on a deleted node."""
+    return _condition(pod, "PodScheduled", "False") is not None
+
+
+def pod_problem(pod: Any) -> str:
+    """Return Kubernetes' reason why a pod doesn't run; "" if it is ready or starts normally."""
+    if is_ready(pod):
+        return ""
+    if pod.status.reason:
+        return _text(pod.status.reason, pod.status.message)
+    disruption = _condition(pod, "DisruptionTarget", "True") if _has_ended(pod) else None
+    if condition := disruption or _condition(pod, "PodScheduled", "False"):
+        return _text(condition.reason, condition.message)
+    containers = [*(pod.status.initContainerStatuses or []), *(pod.status.containerStatuses or [])]
+    problems = [problem for container in containers if (problem := _container_problem(container))]
+    return next(iter(problems), pod.status.phase if _has_ended(pod) else "")
+
+
+def _container_problem(container: Any) -> str:
+    waiting = container.state and container.state.waiting
+    if waiting and waiting.reason not in (*STARTING_REASONS, "CrashLoopBackOff"):
+        return _text(waiting.reason, waiting.message)
+    ended = container.state and container.state.terminated
+    ended = ended or (container.lastState and container.lastState.terminated)
+    if not ended or (ended.exitCode == 0 and not waiting):
+        return ""
+    if ended.reason == "OOMKilled":
+        return "OOMKilled: raise the memory limit in spec.podTemplate.resources"
+    return _text(f"{container.name} exited with code {ended.exitCode}", _last_words(ended.message))
+
+
+def _last_words(log: str | None) -> str:
+    """Return the last line of a container's log, without the timestamp and stack of a JSON line."""
+    line = (log or "").strip().rpartition("\n")[2]
+    with suppress(ValueError, KeyError, TypeError):
+        fields = json.loads(line)
+        return _text(fields["msg"], fields.get("error"))
+    return line
+
+
+def _text(reason: str, message: str | None) -> str:
+    return f"{reason}: {message}"[:MESSAGE_CHARACTERS_MAX].rstrip(". ") if message else reason
+
+
+def _has_ended(pod: Any) -> bool:
+    return pod.status.phase in ("Succeeded", "Failed")
+
+
+def _condition(pod: Any, kind: str, value: str) -> Any | None:
+    conditions = pod.status.conditions or []
+    return next((c for c in conditions if (c.type, c.status) == (kind, value)), None)

@@ -1,0 +1,143 @@
+"""Random histories of faults and edits in the model of `world.py`."""
+
+from __future__ import annotations
+
+from math import inf
+
+from kvserver.client.diagnosis import quorum
+from kvserver.tools.operator.plan import plan
+from kvserver.tools.operator.steps import Step
+from tests.tools.operator.world import BAD_SETTINGS, MISSING, PROGRAMS, World
+
+TICKS_MAX = 600
+SETTLED_TICKS = 3
+
+
+def settle(world: World, *, may_recover: bool = False) -> None:
+    """Run the operator until the cluster matches its spec. With `may_recover`, the user requests a
+    recovery if a majority of the data is gone for good."""
+    settled = 0
+    for _ in range(TICKS_MAX):
+        settled = settled + 1 if type(world.tick()) is Step else 0
+        returns = [volume.node_down_until for volume in world.volumes.values()]
+        if settled >= SETTLED_TICKS and not any(world.now - 60 < at < inf for at in returns):
+            return check_settled(world)
+        if may_recover and world.status.outage:
+            intact = world.intact_voters()
+            voters = sum(not entry.is_learner for entry in world.cluster.members.values())
+            if len(intact) < quorum(voters):
+                world.request_recovery(world.random.choice(intact))
+    raise AssertionError(f"does not converge: {plan(world.observe())!r}")
+
+
+def check_settled(world: World) -> None:
+    members = world.cluster.members
+    alive = {name for name, volume in world.volumes.items() if volume.node_down_until <= world.now}
+    if world.replicas == 0:
+        assert not world.pods
+        return
+    assert len(members) == world.replicas
+    assert set(world.serving(world.cluster)) == set(world.intact_voters()) == set(members)
+    assert alive.intersection(world.pods) == set(members)
+    assert {name for name in alive if not world.volumes[name].is_retired} == set(members)
+    assert world.cluster.password == world.password
+    for name in members:
+        pod = world.pods[name]
+        assert (pod.settings, pod.step.image) == (world.settings, world.image)
+        assert not pod.step.forces_new_cluster
+
+
+def run_history(world: World) -> None:
+    """Apply random faults and edits, then check that the cluster converges."""
+    rng = world.random
+    rate = rng.choice((0.1, 0.2, 0.4))
+    is_password_unknown = False
+    for _ in range(rng.randint(20, 120)):
+        step = world.tick()
+        if step and step.is_action and rng.random() < 0.05:
+            world.restart_operator()
+        if world.status.outage and rng.random() < 0.3:
+            world.request_recovery(rng.choice(world.intact_voters()))
+        if rng.random() < rate:
+            rng.choice((_edit, _disturb_member, _disturb_member, _disturb_all))(world)
+        if world.cluster.password and rng.random() < 0.003:
+            world.cluster.password, is_password_unknown = "changed by hand", True
+    # Only an invalid spec is corrected: a rolling update would hide pods that are stuck.
+    if world.settings == BAD_SETTINGS:
+        world.settings = "s1"
+    if world.image == MISSING:
+        world.image = rng.choice(list(PROGRAMS))
+    world.replicas = world.replicas or 3
+    if is_password_unknown:
+        _supply_password(world)
+    settle(world, may_recover=True)
+
+
+def _supply_password(world: World) -> None:
+    """Give the operator the password of every volume, because a recovery may bring back any."""
+    for volume in world.volumes.values():
+        if volume.cluster and volume.cluster.password:
+            volume.cluster.password = world.password
+
+
+def _edit(world: World) -> None:
+    rng = world.random
+    match rng.randrange(4):
+        case 0:
+            world.replicas = rng.choice((0, 1, 2, 3, 3, 3, 4, 5))
+        case 1:
+            world.settings = rng.choice(("s1", "s2", "s3", BAD_SETTINGS))
+        case 2:
+            world.image = rng.choice((*PROGRAMS, MISSING))
+        case 3:
+            world.password = f"p{rng.randrange(100)}"
+
+
+def _disturb_member(world: World) -> None:
+    rng = world.random
+    if not world.volumes:
+        return
+    name, seconds = rng.choice(sorted(world.volumes)), rng.choice((5, 20, 60, 150))
+    match rng.randrange(7 if _may_lose(world, name) else 4):
+        case 0:
+            world.delete_pod(name)
+        case 1:
+            world.evict(name)
+        case 2:
+            world.kill_container(name, seconds)
+        case 3:
+            world.fail_node(name, seconds)
+        case 4:
+            world.fail_node(name, inf)
+        case 5:
+            world.lose_volume(name)
+        case 6:
+            world.volumes[name].is_deleted = True
+
+
+def _may_lose(world: World, name: str) -> bool:
+    """Whether a recovery would still be possible without this member's volume."""
+    is_chosen = world.recovery is not None and world.recovery.member == name
+    is_needed = is_chosen or world.volumes[name].is_recovering
+    return world.was_formed and not is_needed and bool(set(world.intact_voters()) - {name})
+
+
+def _disturb_all(world: World) -> None:
+    rng = world.random
+    until = world.now + rng.choice((5, 20, 70, 150))
+    match rng.randrange(6):
+        case 0:
+            world.delete_and_apply()
+        case 1:
+            for name in world.pods:
+                world.evict(name)
+        case 2:
+            for name in world.pods:
+                world.kill_container(name, until - world.now)
+        case 3:
+            world.unreachable_until = until
+        case 4:
+            world.operator_down_until = until
+            world.restart_operator()
+        case 5:  # the operator keeps running, but can't reach the API server
+            world.operator_down_until = world.now + 70

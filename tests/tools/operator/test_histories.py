@@ -1,0 +1,108 @@
+"""The operator in random histories, and the planted bugs that those must reveal."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from kvserver.tools.operator import steps
+from kvserver.tools.operator.state import ClusterState, Image, Instance
+from tests.tools.operator.histories import run_history
+from tests.tools.operator.world import World
+
+HISTORIES = 4000
+CHUNK = 500
+
+
+@pytest.mark.parametrize("first", range(0, HISTORIES, CHUNK))
+def test_cluster_loses_no_write_and_converges_after_random_faults_and_edits(first: int) -> None:
+    for seed in range(first, first + CHUNK):
+        try:
+            run_history(World(3, seed=seed))
+        except AssertionError as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
+
+
+def with_pods(state: ClusterState, **changes: Any) -> ClusterState:
+    instances = [replace(i, pod=i.pod and replace(i.pod, **changes)) for i in state.instances]
+    return replace(state, instances=tuple(instances))
+
+
+class ObeysOldRequests(World):
+    def observe(self) -> ClusterState:
+        state = super().observe()
+        request = state.recovery and replace(state.recovery, outage=state.outage)
+        return replace(state, recovery=request)
+
+
+class KeepsOutageWhileNotObserving(World):
+    def restart_operator(self) -> None:
+        outage = getattr(self, "outage", None)
+        super().restart_operator()
+        self.outage = outage or self.outage
+
+    def observe(self) -> ClusterState:
+        self.outage._seen = self.now
+        return super().observe()
+
+
+class TakesSilenceForQuorumLoss(World):
+    def has_evidence(self, known: dict[str, bool], instances: tuple[Instance, ...]) -> bool:
+        return True
+
+
+class ForgetsRecoveryWithItsPod(World):
+    def execute(self, step: steps.Step) -> None:
+        super().execute(step)
+        if isinstance(step, steps.StopPod) and self.pods[step.name].step.forces_new_cluster:
+            self.volumes[step.name].is_recovering = False
+
+
+class IgnoresEndedPods(World):
+    def observe(self) -> ClusterState:
+        return with_pods(super().observe(), has_ended=False)
+
+
+class WaitsForTerminatingPods(World):
+    def observe(self) -> ClusterState:
+        return with_pods(super().observe(), is_overdue=False)
+
+
+class GuessesProgramFromName(World):
+    def check_image(self, instances: tuple[Instance, ...]) -> Image:
+        image = super().check_image(instances)
+        return replace(image, program="keydeck" if "keydeck" in image.name else "etcd")
+
+
+class NotesImageBeforeConversion(World):
+    def start_pod(self, step: steps.StartPod) -> None:
+        super().start_pod(step)
+        self.volumes[step.name].image = step.image
+
+
+class ForgetsOldPassword(World):
+    def sign_in(self) -> bool:
+        self.recorded_passwords = {}
+        return super().sign_in()
+
+
+BUGS = {
+    ObeysOldRequests: "recovery for another outage",
+    KeepsOutageWhileNotObserving: "recovery for another outage",
+    TakesSilenceForQuorumLoss: "has a quorum",
+    ForgetsRecoveryWithItsPod: "two clusters serve clients|recovery for another outage",
+    IgnoresEndedPods: "does not converge",
+    WaitsForTerminatingPods: "does not converge",
+    GuessesProgramFromName: "does not converge",
+    NotesImageBeforeConversion: "does not converge",
+    ForgetsOldPassword: "does not converge",
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_histories_find_a_planted_bug(bug: type[World]) -> None:
+    with pytest.raises(AssertionError, match=BUGS[bug]):
+        for seed in range(HISTORIES):
+            run_history(bug(3, seed=seed))
