@@ -311,6 +311,7 @@
     const isKey = "key" in event.target.dataset;
     const hadFocus = document.activeElement === opener || !opener.isConnected;
     document.querySelector(".browser").dataset.show = isKey ? "pane" : "tree";
+    if (!isKey) document.getElementById("prefix").value = event.target.dataset.folder;
     if (isKey || !opener.isConnected) scrollTo(0, 0);
     // Move the focus to the opened key, so that its keyboard shortcuts work.
     if (hadFocus && (isKey || !opener.isConnected)) {

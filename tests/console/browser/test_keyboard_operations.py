@@ -222,7 +222,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
         keys.link("Promote m4")
         wait_until_enabled(page, "Promote m4")  # it has caught up
         keys.confirm_until_accepted("Promote m4")
-        expect(page.locator(".toasts")).to_contain_text("m4 votes now")
+        expect_success(page, "m4")
         keys.link("Change the addresses of m4")
         keys.field("Peer addresses", peer)
         keys.button("Change m4")
@@ -231,7 +231,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
             keys.link(f"Make {name} the leader")
             wait_until_enabled(page, f"Make {name} the leader")
             keys.confirm(f"Make {name} the leader")
-            expect(page.locator(".toasts")).to_contain_text(f"{name} leads now")
+            expect_success(page, name)
             expect(page.locator("tr", has_text=name)).to_contain_text("leader")
         keys.link("Remove m4")
         keys.confirm_until_accepted("Remove m4", reason="only an exercise")
@@ -285,7 +285,7 @@ def test_user_can_start_and_abort_defragmentations_by_keyboard(keys, page: Page,
         keys.open("/c/local/maintenance/defragment-all")
         keys.confirm("Defragment all members")
         # It waits before the first member until all of them answer.
-        expect(page.locator("#job-steps [data-label=Says]").first).to_contain_text("m2")
+        expect(page.locator("#job-steps [data-label=Details]").first).to_contain_text("m2")
         keys.button("Stop after this member")
         expect_job(page, "aborted")
     finally:
@@ -339,8 +339,7 @@ def test_snapshot_is_saved_downloaded_opened_and_scheduled_by_keyboard(
 ) -> None:
     store.put(b"/keyboard/key", b"v")
     wait_until_in_sync(three)
-    keys.open("/c/local/maintenance")
-    keys.link("Backups")
+    keys.open("/c/local/maintenance/snapshots")
     keys.button("Save a snapshot now")
     expect_job(page)
     keys.link("All snapshots")

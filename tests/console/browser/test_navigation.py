@@ -111,7 +111,7 @@ def test_palette_works_with_the_mouse_and_without_scripts(
 ) -> None:
     tab.open("/c/local/leases")
     tab.page.get_by_role("link", name="Search keys or jump to").click()
-    tab.page.get_by_role("option", name="Overview").click()
+    tab.page.get_by_role("option", name="Overview Cluster").click()
     expect(tab.page.locator("h1")).to_have_text("Overview")
     with visit(
         chromium, served.base, storage_state=signed_in, java_script_enabled=False

@@ -87,7 +87,8 @@ def test_watch_text_filter_ignores_case(as_viewer, store, prefix) -> None:
     text = page(as_viewer, prefix=show(prefix), text="orders/").text
     assert revisions(text) == [written[2], written[0]]
     assert revisions(page(as_viewer, prefix=show(prefix), text=r"\xff").text) == [written[2]]
-    assert "No matches" in page(as_viewer, prefix=show(prefix), text="none").text
+    text = page(as_viewer, prefix=show(prefix), text="none").text
+    assert not revisions(text) and 'data-state="no-match"' in text
 
 
 @pytest.mark.also_on_etcd
