@@ -15,7 +15,7 @@ BIOME := $(PY) -m tests.support.biome
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run cluster tools test quick processes alone check format lock compile bench \
+.PHONY: help run cluster tools test quick processes alone node check format lock compile bench \
   bench-console bench-kubernetes chaos differential takeover sim fuzz proto image manifests clean
 
 help: ## List the targets; their options are described in the Makefile
@@ -43,7 +43,7 @@ quick: $(STAMP) ## Run the tests that start no process
 
 # Tests that start processes mostly wait, so four run at once. Their servers use compiled modules if
 # this machine can compile them.
-test: quick processes alone ## Run all tests: quick, processes and alone
+test: quick processes alone node ## Run all tests: quick, processes, alone and node
 
 # System packages need root or sudo; etcd and Kubernetes are installed in the user's cache
 # directory. Tests that still lack one are skipped, and fail if CI is set.
@@ -53,11 +53,15 @@ tools: $(STAMP) ## Install the programs that tests run
 
 processes: tools ## Run the tests that start servers and browsers
 	-$(PY) -m kvserver.tools.compile --quick
-	KEYDECK_COMPILED=servers $(PY) -m pytest -n 4 --dist loadfile --no-loadscope-reorder -m "processes and not alone"
+	KEYDECK_COMPILED=servers $(PY) -m pytest -n 4 --dist loadfile --no-loadscope-reorder -m "processes and not alone and not node"
 
 alone: tools ## Run the tests that need the machine to themselves (benchmarks, chaos)
 	-$(PY) -m kvserver.tools.compile --quick
 	KEYDECK_COMPILED=1 $(PY) -m pytest -m alone tests/bench tests/e2e/chaos
+
+# Needs root. ARGS="-k backup" selects, as in pytest.
+node: tools ## Run the tests of the image, the chart and the operator on a real Kubernetes node
+	$(PY) -m pytest tests/kubernetes_node $(ARGS)
 
 check: $(STAMP) ## Check formatting, lint, types and imports
 	$(VENV)/bin/ruff format --check .

@@ -24,7 +24,7 @@ from kvserver.platform.compiled import use_compiled_modules
 
 if os.environ.setdefault("KEYDECK_COMPILED", "0") == "1":
     use_compiled_modules()
-pytest.register_assert_rewrite("tests.compat", "tests.e2e")  # their helpers contain checks
+pytest.register_assert_rewrite("tests.compat", "tests.e2e", "tests.kubernetes_node")
 gc.disable()  # until the tests are collected, which then takes a third less time
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -46,7 +46,7 @@ PROCESS_FIXTURES = {
     "start_subject",
     "twins",
 }
-PROCESS_DIRECTORIES = ("tests/compat/", "tests/e2e/")
+PROCESS_DIRECTORIES = ("tests/compat/", "tests/e2e/", "tests/kubernetes_node/")
 """Directories whose tests get the marker `processes`, as do the users of the fixtures above. Other
 tests that start a process must be marked explicitly."""
 ALONE_DIRECTORIES = ("tests/bench/", "tests/e2e/chaos/")
@@ -89,6 +89,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
         starts_processes = item.get_closest_marker("processes") is not None
         if starts_processes and item.nodeid.startswith(ALONE_DIRECTORIES):
             item.add_marker("alone")
+        if item.nodeid.startswith("tests/kubernetes_node/"):
+            item.add_marker("node")
     yield  # the markers select tests, and pytest-django sorts them
     items.sort(key=_place)
 

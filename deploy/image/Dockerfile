@@ -1,22 +1,28 @@
 # Keydeck's server, tools, operator and console in one image. `make image` builds it.
 ARG BASE=docker.io/library/debian:bookworm-slim
 
-FROM ${BASE} AS build
+# Dependencies have a separate layer, which a change of the sources doesn't rebuild.
+FROM ${BASE} AS dependencies
 # 0 leaves the server's modules uncompiled: a quicker build and a slower server.
 ARG KEYDECK_COMPILED=1
 RUN apt-get update -qq \
     && apt-get install -y -qq --no-install-recommends ca-certificates python3-venv \
         $([ "$KEYDECK_COMPILED" = 0 ] || echo gcc libc6-dev python3-dev)
-COPY . /source
-# For a package index with a certificate of its own.
+# For a package index with its own certificate.
 ARG PIP_CERT
 ARG PIP_INDEX_URL
+ENV KEYDECK_COMPILED=${KEYDECK_COMPILED} SSL_CERT_FILE=${PIP_CERT:-/etc/ssl/certs/ca-certificates.crt} \
+    UV_DEFAULT_INDEX=${PIP_INDEX_URL} UV_PYTHON=/opt/keydeck/bin/python UV_COMPILE_BYTECODE=1 UV_NO_CACHE=1
+COPY constraints.txt pyproject.toml /source/
+WORKDIR /source
 # uv takes a tenth of pip's time.
-RUN python3 -m venv /tools && /tools/bin/pip install --quiet --no-cache-dir -c /source/constraints.txt uv \
+RUN python3 -m venv /tools && /tools/bin/pip install --quiet --no-cache-dir -c constraints.txt uv \
     && python3 -m venv --without-pip /opt/keydeck \
-    && KEYDECK_COMPILED=${KEYDECK_COMPILED} SSL_CERT_FILE=${PIP_CERT:-/etc/ssl/certs/ca-certificates.crt} \
-        /tools/bin/uv pip install --quiet --no-cache --python /opt/keydeck/bin/python --compile-bytecode \
-        ${PIP_INDEX_URL:+--default-index ${PIP_INDEX_URL}} -c /source/constraints.txt "/source[operator,postgres]"
+    && /tools/bin/uv pip install --quiet -c constraints.txt -r pyproject.toml --extra operator --extra postgres
+
+FROM dependencies AS build
+COPY . /source
+RUN /tools/bin/uv pip install --quiet --no-deps --prefix /program .
 
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Keydeck" \
@@ -29,7 +35,7 @@ RUN apt-get update -qq \
     && useradd --no-log-init --uid 65532 --gid 65532 --home-dir /var/lib/keydeck keydeck \
     && install -d -o 65532 -g 65532 -m 755 /var/lib/etcd \
     && install -d -o 65532 -g 65532 -m 700 /var/lib/keydeck
-COPY --from=build /opt/keydeck /opt/keydeck
+COPY --from=dependencies /opt/keydeck /opt/keydeck
 # Manifests and scripts for etcd work when only their image is changed: the programs have etcd's
 # paths, the user is root (kubeadm's files belong to root), and no ETCD_ variable is set, because
 # one would conflict with its flag. The chart and the operator run their pods as user 65532.
@@ -41,3 +47,4 @@ WORKDIR /var/lib/etcd
 EXPOSE 2379 2380 8000
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["etcdctl", "endpoint", "health"]
 CMD ["etcd"]
+COPY --from=build /program /opt/keydeck

@@ -1,95 +1,33 @@
-"""The container image, built with buildah and started.
-
-Its base comes from Debian's packages instead of a registry.
-"""
+"""The container image, built with buildah and started."""
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.missing import require_root
+from tests.support.image import Builder
 from tests.support.ports import free_port
 from tests.support.servers import wait_until
-from tests.support.tools import system_program
 
 pytestmark = pytest.mark.processes
 
-SECONDS_MAX = 900
-BASE_OPTIONS = (
-    "--variant=apt",
-    "--dpkgopt=force-unsafe-io",
-    "--include=ca-certificates,python3-venv",
-)
-"""Options for the base image. It includes the packages that the build would otherwise install
-twice."""
-CERTIFICATES = "/etc/ssl/certs"
+
+@pytest.fixture
+def builder() -> Builder:
+    return Builder()
 
 
-class Builder:
-    """Runs buildah with a separate storage directory."""
-
-    def __init__(self, directory: Path) -> None:
-        self._environment = {
-            **os.environ,
-            "BUILDAH_ISOLATION": "chroot",
-            "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
-        }
-        (directory / "storage.conf").write_text(
-            f'[storage]\ndriver = "overlay"\nrunroot = "{directory}/run"\n'
-            f'graphroot = "{directory}/images"\n'
-        )
-
-    def run(self, *command: str) -> str:
-        done = subprocess.run(
-            command,
-            cwd=REPOSITORY,
-            env=self._environment,
-            capture_output=True,
-            text=True,
-            timeout=SECONDS_MAX,
-            check=False,
-        )
-        assert done.returncode == 0, (done.stdout + done.stderr)[-4000:]
-        return done.stdout.strip()
-
-    def start(self, *command: str) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(command, env=self._environment, stderr=subprocess.DEVNULL)
+@pytest.fixture
+def container(builder: Builder) -> Iterator[str]:
+    name = builder.run("buildah", "from", builder.build())
+    yield name
+    builder.run("buildah", "rm", name)
 
 
-@pytest.fixture(scope="module")
-def builder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Builder]:
-    require_root("building an image")
-    mmdebstrap, buildah = system_program("mmdebstrap"), system_program("buildah")
-    directory = tmp_path_factory.mktemp("image")
-    builder = Builder(directory)
-    base = directory / "base.tar"
-    builder.run(mmdebstrap, "--quiet", *BASE_OPTIONS, "bookworm", str(base))
-    scratch = builder.run(buildah, "from", "scratch")
-    builder.run(buildah, "add", "--quiet", scratch, str(base), "/")
-    builder.run(buildah, "commit", "--quiet", "--rm", scratch, "localhost/debian")
-    base.unlink()
-    arguments = [
-        "--network=host",
-        f"--volume={CERTIFICATES}:/certificates:ro",
-        "--build-arg=PIP_CERT=/certificates/ca-certificates.crt",
-        "--build-arg=BASE=localhost/debian",
-        "--build-arg=KEYDECK_COMPILED=0",
-    ]
-    builder.run("make", "image", "IMAGE=localhost/keydeck:test", f"ARGS={' '.join(arguments)}")
-    yield builder
-    shutil.rmtree(directory)
-
-
-def test_container_image_has_all_programs_and_serves_requests(builder: Builder) -> None:
-    container = builder.run("buildah", "from", "localhost/keydeck:test")
-
+def test_container_image_has_all_programs_and_serves_requests(
+    builder: Builder, container: str
+) -> None:
     def inside(*command: str) -> str:
         return builder.run("buildah", "run", container, "--", *command)
 

@@ -4,12 +4,13 @@ import sys
 from functools import partial
 
 from tests.support.etcd_binaries import DUMP_TOOLS, VERSIONS, dump_tool, etcd_release
-from tests.support.tools import kubernetes_programs, seaweedfs_programs
+from tests.support.tools import coredns_programs, kubernetes_programs, seaweedfs_programs
 
 for install in (
     *(partial(etcd_release, name) for name in VERSIONS),
     *(partial(dump_tool, name) for name in DUMP_TOOLS),
     kubernetes_programs,
+    coredns_programs,
     seaweedfs_programs,
 ):
     try:

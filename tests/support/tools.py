@@ -48,9 +48,14 @@ def system_program(name: str) -> str:
 
 
 def kubernetes_programs() -> Path:
-    """The directory with kube-apiserver, kube-controller-manager, kubeadm, kubectl and helm."""
+    """The directory with the control plane's programs, kubelet, kubeadm, kubectl and helm."""
     parts = (f"kubernetes-{part}={KUBERNETES_VERSION}" for part in ("server", "client"))
     return from_conda(f"kubernetes-{KUBERNETES_VERSION}", *parts, "kubernetes-helm")
+
+
+def coredns_programs() -> Path:
+    """The directory with `coredns`."""
+    return from_conda("coredns", "coredns")
 
 
 def seaweedfs_programs() -> Path:
@@ -103,9 +108,13 @@ def from_go(name: str, modules: Sequence[str], programs: Mapping[str, str]) -> P
     return _installed(name, build)
 
 
+def cache_directory(name: str) -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "keydeck", name)
+
+
 def _installed(name: str, install: Callable[[Path], None]) -> Path:
     """Return the cache directory `name`. On first use, call `install` to fill it."""
-    target = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "keydeck", name)
+    target = cache_directory(name)
     marker = target / ".complete"
     if not marker.exists() and name not in _errors:
         target.parent.mkdir(parents=True, exist_ok=True)
