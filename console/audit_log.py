@@ -64,7 +64,8 @@ def recorded(
         last = sent[-1] if sent[first:] else None
         if isinstance(error, ClusterError):
             row.outcome = _outcome(error)
-            row.detail = " · ".join(filter(None, [row.detail, f"{error.code}: {error.message}"]))
+            reason = f"{error.code}: {error.without_values}"
+            row.detail = " · ".join(filter(None, [row.detail, reason]))
         elif row.outcome == Outcome.SENT:
             row.outcome, row.detail = Outcome.FAILED, type(error).__name__
         if last and (last.is_applied or last.is_unknown):

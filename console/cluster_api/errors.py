@@ -6,20 +6,23 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from console.domain.values.masking import has_secrets, labelled
 from kvserver.client import CallFailed
 from kvserver.client.errors import DEFINITE_FAILURES
+from kvserver.client.txn import Put
 from kvserver.errors import Code
 
 RULE_MESSAGE = re.compile(r"keydeck: (?:rule |.* is not a rule: )")
 
 
 class ClusterError(Exception):
-    """A failed call. `code` is the name of the gRPC code, `message` the server's text."""
+    """A failed call. `code` is the name of the gRPC code, `message` the server's text.
+    `without_values` is the message without quotes from values, so that it is safe to store."""
 
     def __init__(self, code: str, message: str, endpoint: str) -> None:
         super().__init__(message)
         self.code = code
-        self.message = message
+        self.message = self.without_values = message
         self.endpoint = endpoint
 
 
@@ -41,6 +44,15 @@ class Denied(ClusterError):
 
 class RuleViolation(ClusterError):
     """A prefix rule has rejected the request, or the request would store an invalid rule."""
+
+    def hide_value(self, put: Put) -> None:
+        """Remove the reason if it is about this put's value, which it may quote. `message` keeps
+        it unless the value has secrets."""
+        key = re.escape(put.key.decode(errors="backslashreplace"))
+        if about := re.match(f".*?: {key}(?=: | is not valid)", self.message, re.DOTALL):
+            self.without_values = f"{about[0]} has an invalid value"
+            if has_secrets(labelled(put.key, put.value)):
+                self.message = self.without_values
 
 
 class TooLarge(ClusterError):

@@ -57,7 +57,6 @@ def job_context(job: Job) -> dict[str, Any]:
         "percent": int(100 * step.share),
         "written": written,
         "states": states,
-        "has_failures": bool(failed),
         "batches": shown,
         "left_out": sum(states.values()) - len(shown),
         "plan_url": _plan_url(job) if state == Job.State.DONE and "plan" in job.result else None,

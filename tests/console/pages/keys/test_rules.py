@@ -8,7 +8,12 @@ import pytest
 from django.urls import reverse
 
 from console.domain.byte_text import show
+from console.domain.records import Key
+from console.jobs import runner
+from console.models import AuditRow
+from kvserver.client.key_files import encode_entry
 from kvserver.rules import RULES_PREFIX
+from tests.console.support.keys import apply, post_to, upload
 from tests.console.support.pages import errors, hidden, select, states, text_of
 from tests.console.support.store import Store
 
@@ -74,3 +79,28 @@ def test_value_that_breaks_a_rule_gets_a_warning_and_then_the_reason(
     rejected = save(as_editor, review)
     assert rejected.status_code == 422
     assert name in text_of(rejected, "#failure[data-outcome=unchanged]")
+
+
+def test_reason_of_a_rule_reveals_no_secret_and_stores_no_value(
+    as_editor, store: Store, name: str, prefix: bytes, settings, tmp_path, monkeypatch
+) -> None:
+    settings.CONSOLE_DIR = tmp_path
+    monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
+    base = store.put(prefix + b"db", b'{"password": "hunter2"}')
+    schema = '{"additionalProperties": {"type": "integer"}}'
+    fields = {"base": 0, "name": name, "prefix": show(prefix), "schema": schema}
+    save(as_editor, as_editor.post(FORM, fields))
+    copy = {"base": base, "new": f"{show(prefix)}copy"}
+    rejected = post_to(as_editor, prefix + b"db", "duplicate_key", copy)
+    assert name in text_of(rejected, "#failure")
+    assert "hunter2" not in rejected.text
+
+    entry = encode_entry(Key(prefix + b"x", b'{"password": "hunter2"}', 1, 1, 1, 0), "ndjson")
+    job = apply(as_editor, upload(as_editor, entry))
+    assert states(job) == ["stopped", "ended-early", "batch-failed"]
+    assert "hunter2" not in job.text
+
+    new = {"key": f"{show(prefix)}y", "value": '{"host": "db-1"}'}
+    assert "db-1" in text_of(as_editor.post(reverse("new_key", args=["one"]), new), "#failure")
+    details = AuditRow.objects.filter(outcome="refused").values_list("detail", flat=True)
+    assert [name in detail and '"' not in detail for detail in details] == [True] * 3
