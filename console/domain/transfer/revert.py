@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from console.domain.paging import EVERYTHING
 from console.domain.records import Event, Key
 from console.domain.transfer.rewind import VALUES_AT_ONCE, Difference, Rewind, Values
 
@@ -45,6 +46,12 @@ class Revert(Rewind):
             before, current = (values.keys_at(list(block), at) for at in (self.to, base))
             for was_deleted, old, now in zip(block.values(), before, current, strict=True):
                 yield self._difference(old, now, was_deleted=was_deleted)
+
+    def is_partial(self, values: Values) -> bool:
+        """Whether the revision also changed keys outside the range, as a move does. Restoring only
+        deleted keys loses nothing, so it doesn't count."""
+        events = () if self.only_deleted else values.events_at(EVERYTHING, self.revision)
+        return any(event.key not in self.keys for event in events)
 
     def _includes(self, event: Event) -> bool:
         return event.is_delete or not self.only_deleted

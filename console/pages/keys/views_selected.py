@@ -79,7 +79,7 @@ def _delete(request: WriteRequest, changes: list[Change], page: dict[str, Any]) 
     if not result.succeeded:
         conflicts = result_of(1, changes, result).conflicts
         return _render_preview(request, keys, page, conflicts=conflicts)
-    undo = {"start": show(keys[0]), "end": show(after(keys[-1])), "to": result.revision - 1}
+    undo = {"start": show(keys[0]), "end": show(after(keys[-1])), "revert": result.revision}
     context = {
         **page,
         "deleted": len(keys),

@@ -151,6 +151,7 @@ def _show(
         "sample": [(entry, diffs.get(entry.key)) for entry in plan.sample],
         "leases": request.POST.get("leases", ""),
         "command": _command(request, plan, versions),
+        "is_partial": isinstance(target, Revert) and target.is_partial(request.reader),
         **extra,
     }
     status = 422 if "confirm_error" in extra else 200

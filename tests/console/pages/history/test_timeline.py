@@ -170,3 +170,11 @@ def test_deleted_prefix_is_restored_in_one_step(as_editor, store, prefix, page) 
     [link] = revert_links(offer)
     confirm(as_editor, as_editor.get(link))
     assert values(store, prefix, b"ab") == [b"1", b"2"]
+
+
+def test_revert_of_one_half_of_a_move_warns_of_the_other_half(as_editor, store, prefix) -> None:
+    store.put(prefix + b"old/a", b"v")
+    send(store, Put(prefix + b"new/a", b"v"), Delete(prefix + b"old/a"))
+    half, whole = (revert_links(history(as_editor, prefix + name))[0] for name in (b"new/", b""))
+    assert "partial-revert" in states(as_editor.get(half))
+    assert "partial-revert" not in states(as_editor.get(whole))

@@ -10,6 +10,7 @@ import pytest
 from django.urls import reverse
 
 from console.pages.keys.views_selected import folder_of
+from tests.console.support.pages import counts, select
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.django_db
@@ -71,3 +72,14 @@ def test_deleting_no_keys_or_too_many_keys_is_rejected(as_editor, keys) -> None:
 )
 def test_folder_of_selected_keys_is_their_deepest_common_folder(keys, folder) -> None:
     assert folder_of(keys) == folder
+
+
+def test_restoring_deleted_keys_leaves_the_keys_between_them(
+    as_editor, store: Store, prefix
+) -> None:
+    keys = [prefix + b"a", prefix + b"d"]
+    store.put_all(dict.fromkeys([*keys, prefix + b"b"], b"v"))
+    [link] = select(as_editor.post(DELETE, plan(as_editor, keys)), "main a[href*='/rewind']")
+    store.put_all({prefix + b"b": b"changed", prefix + b"c": b"created"})
+    planned = counts(as_editor.get(link["href"]))
+    assert (planned["created"], planned["changed"], planned["deleted"]) == (2, 0, 0)
