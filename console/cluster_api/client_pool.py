@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from dataclasses import dataclass
+from datetime import datetime
 
 from django.conf import settings
 
@@ -17,20 +18,19 @@ from kvserver.client.observer import Observer
 
 @dataclass(slots=True)
 class _Entry:
-    stamp: object
     client: Client
     observer: Observer
     used_at: float
 
 
 class ClientPool:
-    """A cache with one etcd `Client` per cluster connection. A client is replaced when the
-    connection's settings change. People who sign in with their own etcd credentials each get a
-    separate client until they sign out."""
+    """A cache with one etcd `Client` per cluster connection. Changed settings get a new client;
+    jobs and calls that began earlier finish with the old one. People who sign in with their own
+    etcd credentials each get a separate client until they sign out."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._clients: dict[tuple[int, PersonalCredentials | None], _Entry] = {}
+        self._clients: dict[tuple[int, PersonalCredentials | None, datetime], _Entry] = {}
 
     def of(self, cluster: Cluster) -> Client:
         return self._entry(cluster).client
@@ -39,28 +39,27 @@ class ClientPool:
         return self._entry(cluster).observer
 
     def _entry(self, cluster: Cluster) -> _Entry:
-        now = time.monotonic()
+        now, key = time.monotonic(), (cluster.pk, cluster.credentials, cluster.changed_at)
         with self._lock:
-            entry = self._clients.get((cluster.pk, cluster.credentials))
-            if entry is None or entry.stamp != cluster.changed_at:
-                if entry is not None:
-                    entry.client.close()
-                self._drop_unused(now)
+            entry = self._clients.get(key)
+            if entry is None:
+                self._drop_unused(cluster, now)
                 client = Client(client_config(cluster))
-                entry = _Entry(cluster.changed_at, client, Observer(client), now)
-                self._clients[cluster.pk, cluster.credentials] = entry
+                entry = self._clients[key] = _Entry(client, Observer(client), now)
             entry.used_at = now
             return entry
 
     def forget(self, cluster: Cluster) -> None:
         """Drop the client that uses `cluster.credentials`. A call in progress can finish."""
         with self._lock:
-            self._clients.pop((cluster.pk, cluster.credentials), None)
+            self._clients.pop((cluster.pk, cluster.credentials, cluster.changed_at), None)
 
-    def _drop_unused(self, now: float) -> None:
-        """Drop the clients of sessions that expired without a sign-out."""
+    def _drop_unused(self, cluster: Cluster, now: float) -> None:
+        """Drop the clients of expired sessions, and those with older settings of this connection.
+        Their channels close when the last call has finished."""
         for key, entry in list(self._clients.items()):
-            if key[1] is not None and now - entry.used_at > settings.SESSION_COOKIE_AGE:
+            is_outdated = key[0] == cluster.pk and key[2] < cluster.changed_at
+            if is_outdated or now - entry.used_at > settings.SESSION_COOKIE_AGE:
                 del self._clients[key]
 
     def close(self) -> None:

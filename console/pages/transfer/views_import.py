@@ -14,7 +14,7 @@ from typing import Any
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import note_read
+from console.audit_log import note
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import recall
 from console.domain.backups.archive import ArchiveError
@@ -147,8 +147,9 @@ def _stored_plan(request: ConsoleRequest) -> tuple[Source, Plan]:
     """Return the session's uploaded file and the import plan that a job has computed for it."""
     pending = _pending_import(request)
     job = planned(request, request.GET.get("plan") or request.POST.get("plan", ""))
-    if job is None or job.pk != pending["job"]:
+    if job is None or job.result.get("source") != pending["source"]:
         raise Http404("This preview was not found in your session.")
+    request.session[SESSION_KEY] |= {"job": job.pk}  # a resumed job has a new ID
     return Source(**pending["source"]), kept_plan(job)
 
 
@@ -196,7 +197,7 @@ def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]
 def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     pending = _pending_import(request)
     source = _with_form_options(request, Source(**pending["source"]))
-    if source.is_copy:  # a comparison in another tab has replaced the upload
+    if source.is_copy or source.token != request.POST.get("upload"):  # replaced in another tab
         raise KeyFileError("the file is no longer available: upload it again")
     try:
         base = number_of(request.POST.get("base", ""))
@@ -320,6 +321,7 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
     prefix, target = bytes_of(fields["prefix"]), bytes_of(fields["target"])
     kind, _, name = fields["source"].partition(":")
     keys: Iterator[Key]
+    cluster: Cluster | None = request.cluster
     if kind == "backup":
         backup = next(
             (candidate for candidate in _backups(request) if str(candidate.pk) == name), None
@@ -343,7 +345,7 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
             raise KeyFileError("source and target are the same keys")
         keys = keys_under(Reader(cluster), prefix, revision)
         text = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
-    note_read(request, "compare keys", f"{text}: {show(prefix) or 'all keys'}")
+    note(request, "compare keys", f"{text}: {show(prefix) or 'all keys'}", cluster=cluster)
     origin, destination = show(prefix) or "all keys", show(target) or "all keys"
     if kind == "backup" or text != request.cluster.name:
         origin, destination = f"{text}: {origin}", f"{request.cluster.name}: {destination}"

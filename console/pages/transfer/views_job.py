@@ -7,6 +7,7 @@ from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
+from django.urls import reverse
 
 from console.audit_log import note
 from console.domain.roles import Role
@@ -16,6 +17,7 @@ from console.pages.keys.context import keys_context
 from console.pages.transfer.job_context import job_context
 from console.pages.transfer.jobs import busy
 from console.web.access import ConsoleRequest, WriteRequest, allow
+from console.web.errors import plain
 from console.web.visibility import visible_jobs
 
 
@@ -52,6 +54,10 @@ def resume_key_job(request: WriteRequest, job: int) -> HttpResponse:
     found = job_of(request, job)
     if found.account != request.user:
         raise PermissionDenied(f"Only {found.account_name}, who reviewed the plan, can resume it.")
+    if request.cluster.changed_at > found.started_at:
+        text = "The connection has changed and may lead to another cluster. Start a new preview."
+        back = reverse("key_job", args=[request.cluster.slug, found.pk])
+        return plain(request, "This job can't be resumed", text, 409, back=back)
     try:
         resumed = _successor(request, found.pk)
     except worker.Busy:

@@ -10,6 +10,7 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import Reader, Unreachable, Writer
+from console.cluster_api.client_pool import clients
 from console.domain.byte_text import show
 from console.domain.records import Key
 from console.domain.transfer.plan import Plan, SampledKey
@@ -20,7 +21,7 @@ from console.jobs.transfer import import_file, write_job
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
 from console.pages.transfer import views_import, views_rewind
 from console.pages.transfer.job_context import DONE_SHOWN
-from kvserver.client import batches
+from kvserver.client import Client, batches
 from kvserver.client.batches import Change
 from kvserver.client.key_files import encode_entry
 from kvserver.client.key_ranges import prefix_range
@@ -296,3 +297,55 @@ def test_resumed_job_writes_the_rest_once_and_keeps_its_guards(
     assert [batch.state for batch in resumed.batches.all()] == ["done", "done", "done", "conflict"]
     assert [store.get(prefix + b"%03d" % n).version for n in range(6)] == [1] * 6
     assert store.get(prefix + b"007").value == b"changed meanwhile"
+
+
+def test_confirming_an_older_preview_does_not_import_a_newer_upload(
+    as_editor, store: Store, prefix
+) -> None:
+    first_tab = upload(as_editor, lines(prefix + b"a", 1))
+    second_tab = upload(as_editor, lines(prefix + b"b", 1))
+    assert apply(as_editor, first_tab).status_code == 422
+    assert not Job.objects.exists()
+    assert is_complete(apply(as_editor, second_tab))
+
+
+def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
+    as_editor, cluster: Cluster, prefix, monkeypatch
+) -> None:
+    real = Client.stubs
+
+    def change_connection(client, endpoint):
+        stubs = real(client, endpoint)
+        cluster.save()
+        clients.of(cluster)  # as the next page does
+        return stubs
+
+    plan = upload(as_editor, lines(prefix, 4))
+    monkeypatch.setattr(Client, "stubs", change_connection)
+    assert is_complete(apply(as_editor, plan))
+
+
+def interrupt_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(work, "launch", lambda job: jobs.mark_interrupted() and None)
+
+
+def test_job_is_not_resumed_after_its_connection_has_changed(
+    as_editor, cluster: Cluster, prefix, monkeypatch
+) -> None:
+    interrupt_jobs(monkeypatch)
+    apply(as_editor, upload(as_editor, lines(prefix, 1)))
+    cluster.save()
+    response = as_editor.post(reverse("resume_key_job", args=["one", Job.objects.get().pk]))
+    assert (response.status_code, Job.objects.count()) == (409, 1)
+
+
+def test_resumed_comparison_leads_to_its_preview(as_editor, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(views_import, "AT_ONCE_BYTES_MAX", 10)
+    with monkeypatch.context() as patch:
+        interrupt_jobs(patch)
+        upload(as_editor, lines(prefix, 3))
+    resume = reverse("resume_key_job", args=["one", Job.objects.get().pk])
+    [link] = select(as_editor.post(resume, follow=True), "a[href*='plan=']")
+    plan = as_editor.get(link["href"])
+    assert plan.status_code == 200
+    assert fact(apply(as_editor, plan), "written") == "3"

@@ -8,7 +8,7 @@ from django.urls import reverse
 from console.cluster_api import Reader
 from console.domain.byte_text import show
 from console.jobs import runner as work
-from console.models import Cluster, Snapshot
+from console.models import AuditRow, Cluster, Snapshot
 from console.pages.transfer import comparison, views_import
 from kvserver.client.key_ranges import prefix_range
 from tests.console.support.pages import counts, errors, fact, hidden, links, select, texts
@@ -148,3 +148,10 @@ def test_replaced_comparison_and_empty_selection_write_nothing(
     apply(as_editor, page, 400, selection="-1")
     apply(as_editor, submit(as_editor, page, select="none"), 422)
     assert values(prefix) == {b"a/key": b"v"}
+
+
+def test_comparison_is_audited_as_a_read_of_its_source(as_admin, store, cluster, prefix) -> None:
+    Cluster.objects.create(slug="two", name="two", endpoints=cluster.endpoints)
+    store.put(prefix + b"a/x", b"v")
+    compare(as_admin, prefix + b"a/", prefix + b"b/", source="cluster:two")
+    assert AuditRow.objects.get(action="compare keys").cluster_name == "two"
