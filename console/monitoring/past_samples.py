@@ -8,6 +8,7 @@ from django.db.models import Max
 from django.utils.timezone import now
 
 from console.models import Cluster, Sample
+from console.monitoring.time_lookup import sampled_revisions
 
 KEPT_HOURS = (24, 1)
 FORECAST_DAYS = 7
@@ -16,14 +17,9 @@ FORECAST_DAYS = 7
 def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
     """Suggest revisions to compact at, as (label, revision) pairs. Each one keeps the history of
     one of the periods in KEPT_HOURS."""
-    found = []
-    for hours in KEPT_HOURS:
-        before = int((now() - timedelta(hours=hours)).timestamp())
-        samples = Sample.objects.filter(cluster=cluster, is_up=True, revision__gt=0)
-        last = samples.filter(second__lte=before).order_by("-second", "-revision").first()
-        if last:
-            found.append((f"keep {hours} h", last.revision))
-    return found
+    sampled = sampled_revisions(cluster)
+    found = {hours: sampled.bounds(now() - timedelta(hours=hours))[0] for hours in KEPT_HOURS}
+    return [(f"keep {hours} h", revision) for hours, revision in found.items() if revision]
 
 
 def sizes_in_use(cluster: Cluster) -> list[tuple[datetime, int]]:

@@ -13,7 +13,7 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from django.db.models import Max
+from django.db.models import Max, Min
 from django.utils.timezone import localtime
 
 from console.cluster_api.authors import recorded_bounds
@@ -35,6 +35,7 @@ class SampledRevisions:
         """For each revision, the end of the first sample that has it."""
         self._current_until = array("q")
         """For each revision, the last time at which it was certainly the newest."""
+        self._members: set[str] = set()
         self._read_until = 0
 
     def update(self, cluster: Cluster) -> None:
@@ -49,7 +50,12 @@ class SampledRevisions:
                 revision__gt=0,
             )
             rows = samples.order_by("second").values_list("second", "grain_seconds")
-            for second, grain, revision in rows.annotate(Max("revision")):
+            rows = rows.annotate(Max("revision"), Min("member"), Max("member"))
+            for second, grain, revision, *members in rows:
+                if self._members.isdisjoint(members):  # the connection leads to another cluster
+                    del self._revisions[:], self._reached_by[:], self._current_until[:]
+                    self._members.clear()
+                self._members.update(members)
                 self._add(second, grain, revision)
                 self._read_until = second
 

@@ -164,3 +164,12 @@ def test_times_are_shown_in_the_chosen_zone(as_viewer, store, prefix, cookies, z
 @pytest.mark.parametrize(("text", "status"), [("2999-01-01", 422), ("soon", 400)])
 def test_unusable_time_is_explained(as_viewer, store, text: str, status: int) -> None:
     assert as_viewer.get("/c/one/keys", {"rev": text}).status_code == status
+
+
+def test_samples_of_another_cluster_say_nothing_about_this_one(sampled: Cluster) -> None:
+    for second in (0, 10):
+        sample(sampled, second, 5 + second)
+    sample(sampled, 20, 800, member="other")  # the connection has new endpoints
+    assert sampled_revisions(sampled).interval(12) == (None, at(30))
+    with pytest.raises(NoRevisionAtTime):
+        moment(sampled, 15)

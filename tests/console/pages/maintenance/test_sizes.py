@@ -400,6 +400,8 @@ def test_growth_forecast_and_compaction_suggestions_use_the_recorded_health_samp
     assert [size for _, size in sizes_in_use(cluster)] == [15, 75]
     found = forecast(sizes_in_use(cluster), 1000)
     assert found is not None and found.days_left is not None
+    sample(cluster, now(), 5000, 10, member="of-other-cluster")
+    assert revisions_before(cluster) == []
 
 
 def test_sizes_page_explains_that_there_is_no_size_analysis_yet(cluster, olga) -> None:
