@@ -40,7 +40,7 @@ class Filter:
         days, problem = {}, ""
         for name in ("since", "until"):
             try:
-                days[name] = date.fromisoformat(query[name]) if query.get(name) else None
+                days[name] = _date(query[name]) if query.get(name) else None
             except ValueError:
                 days[name], problem = None, "Enter a date such as 2026-01-31."
         outcome = query.get("outcome", "")
@@ -98,6 +98,14 @@ class Filter:
             end = datetime.combine(self.until, time.min, get_current_timezone()) + timedelta(days=1)
             rows = rows.filter(at__lt=end)
         return rows
+
+
+def _date(text: str) -> date:
+    """Parse a date that every time zone can represent. Raises ValueError."""
+    day = date.fromisoformat(text)
+    if not date.min < day < date.max:
+        raise ValueError(text)
+    return day
 
 
 def _filter_choices() -> dict[str, list[str]]:

@@ -81,8 +81,9 @@ def test_audit_page_applies_the_filter_and_escapes_html(as_root) -> None:
 
 
 @pytest.mark.usefixtures("rows")
-def test_invalid_date_in_the_audit_filter_is_reported(as_root) -> None:
-    text = as_root.get(reverse("audit"), {"since": "yesterday"}).text
+@pytest.mark.parametrize("query", [{"since": "yesterday"}, {"until": "9999-12-31"}])
+def test_invalid_date_in_the_audit_filter_is_reported(as_root, query) -> None:
+    text = as_root.get(reverse("audit"), query).text
     assert errors(text) == {"filter"} and "key-1" in text
 
 
