@@ -28,7 +28,6 @@ from console.monitoring.ticker import Ticker
 from kvserver.client.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
-SAMPLE_AGE_MAX = timedelta(seconds=60)
 RETENTION = timedelta(days=90)
 
 
@@ -78,7 +77,7 @@ def _check_health(cluster: Cluster) -> None:
         _close(alerts, "The cluster is no longer monitored.")
         return
     snapshot = sampler.latest(with_stored_user(cluster))
-    if snapshot is None or now() - snapshot.taken_at > SAMPLE_AGE_MAX:
+    if snapshot is None:
         _update(cluster, alerts, [NOT_MONITORED], is_complete=False)
     else:
         health = snapshot.health

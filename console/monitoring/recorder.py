@@ -16,7 +16,7 @@ from django.db import connections
 from console.cluster_api import Reader
 from console.cluster_api.personal_credentials import monitored_clusters
 from console.models import Cluster, LeaderChange, Sample
-from console.monitoring.background import exclusive
+from console.monitoring.background import exclusive, lease
 from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
@@ -46,6 +46,16 @@ def recorder() -> Ticker:
     """Return the ticker that samples all clusters. It runs at multiples of the interval, so that
     samples stay aligned after a restart."""
     return exclusive("recorder", lambda: SAMPLE_SECONDS - time() % SAMPLE_SECONDS, SamplingTask())
+
+
+def health_polls() -> Ticker:
+    """Return the ticker that keeps the menus' health current in a process that doesn't record."""
+
+    def poll() -> None:
+        if not lease.is_held:
+            sampler.all_within(monitored_clusters(), seconds=0)
+
+    return Ticker("health polls", lambda: SAMPLE_SECONDS, poll)
 
 
 def record_all(pool: ThreadPoolExecutor) -> None:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from console.cluster_api import NoLeader, Reader
 from console.models import Cluster
@@ -21,8 +21,8 @@ NOT_SENT = "the console didn't send the request, because its health check found 
 SHARED_SECONDS = 1.0
 """How long the polled status of a cluster is reused, so that many open pages cause only one
 poll."""
-
-
+SNAPSHOT_AGE_MAX = timedelta(seconds=60)
+"""The age after which a poll no longer says anything about a cluster's health."""
 LEADER_SECONDS = 0.8
 
 
@@ -89,9 +89,10 @@ class Sampler:
         ]
 
     def latest(self, cluster: Cluster) -> Snapshot | None:
-        """The last known state, without polling the members."""
+        """The last known state if it is recent, without polling the members."""
         slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
-        return slot.snapshot if slot and slot.stamp == cluster.changed_at else None
+        last = slot.snapshot if slot and slot.stamp == cluster.changed_at else None
+        return last if last and datetime.now(UTC) - last.taken_at < SNAPSHOT_AGE_MAX else None
 
     def check_leader(self, cluster: Cluster) -> None:
         """Raise NoLeader if the members respond but have no leader. Call this before a request that

@@ -11,6 +11,7 @@ from time import time
 from django.db.models import F, Max
 
 from console.cluster_api.certificates import Expiry, certificates
+from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.cluster.verdict import Verdict, verdict_for
 from console.models import Cluster, Sample
 from console.models import Snapshot as Backup
@@ -24,7 +25,15 @@ WAIT_SECONDS = 0.8
 HOUR_SECONDS = 3600
 SLOT_SECONDS = 120
 SPARK_WIDTH, SPARK_HEIGHT = 84, 20
-UNKNOWN = Verdict(Severity.WARN, "Unknown", "Waiting for the first health check.", is_known=False)
+UNKNOWN = Verdict(Severity.WARN, "Unknown", "Waiting for a health check.", is_known=False)
+SIGN_IN = Verdict(
+    Severity.WARN,
+    "Unknown",
+    "Sign in with your etcd user to see this cluster's health.",
+    "Sign in",
+    "etcd_sign_in",
+    is_known=False,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +84,8 @@ class Summary:
 
 def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     """The summary of each cluster, the one with the most serious problem first."""
-    snapshots = sampler.all_within(clusters, WAIT_SECONDS)
+    polled = [c if c.credentials else with_stored_user(c) for c in clusters if _can_poll(c)]
+    snapshots = dict(zip(polled, sampler.all_within(polled, WAIT_SECONDS), strict=True))
     verified = Backup.objects.filter(state=Backup.State.VERIFIED, cluster__in=clusters)
     backups = dict(verified.values_list("cluster").annotate(Max("taken_at")))
     writes = _writes(clusters)
@@ -88,14 +98,20 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
             backups.get(cluster.pk),
             writes[cluster.pk],
         )
-        for cluster, snapshot in zip(clusters, snapshots, strict=True)
+        for cluster, snapshot in zip(clusters, map(snapshots.get, clusters), strict=True)
     ]
     return sorted(found, key=lambda summary: (-summary.verdict.severity, summary.cluster.name))
 
 
+def _can_poll(cluster: Cluster) -> bool:
+    return bool(cluster.credentials or cluster.is_monitored)
+
+
 def verdict_of(cluster: Cluster, snapshot: Snapshot | None) -> Verdict:
     """Return the most serious problem with a cluster's members, its backups or its monitoring."""
-    verdict = verdict_for(snapshot.health, snapshot.seen_seconds) if snapshot else UNKNOWN
+    verdict = UNKNOWN if _can_poll(cluster) else SIGN_IN
+    if snapshot:
+        verdict = verdict_for(snapshot.health, snapshot.seen_seconds)
     other = console_verdict(cluster)
     return other if other and other.severity > verdict.severity else verdict
 

@@ -14,7 +14,7 @@ from console.jobs.scheduler import scheduler
 from console.monitoring.alerts import alert_checks
 from console.monitoring.background import lease, lease_renewal
 from console.monitoring.deliveries import alert_deliveries
-from console.monitoring.recorder import recorder
+from console.monitoring.recorder import health_polls, recorder
 from console.serving.certificate_files import certificate_files, read_certificates
 from console.serving.first_start import (
     bootstrap_admin,
@@ -68,6 +68,7 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         runner.heartbeats(),
         scheduler(),
         recorder(),
+        health_polls(),
         alert_checks(),
         alert_deliveries(),
         certificate_files(),

@@ -15,6 +15,7 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.timezone import localtime
 
 from console.cluster_api.limited_reader import LimitedReader
+from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.byte_size import bytesize
 from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
@@ -201,7 +202,8 @@ def per_second(rate: float) -> str:
 @register.simple_tag
 def cluster_state(cluster: Cluster) -> Verdict:
     """The last known verdict of a cluster, without polling its members."""
-    return verdict_of(cluster, sampler.latest(cluster))
+    polled = with_stored_user(cluster) if cluster.is_monitored else cluster
+    return verdict_of(cluster, sampler.latest(polled))
 
 
 register.simple_tag(console_verdict)

@@ -10,6 +10,7 @@ from django.urls import reverse
 
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring import recorder
+from console.monitoring.background import Lease
 from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.recorder import record, record_all
 from console.monitoring.thinning import (
@@ -21,6 +22,7 @@ from console.monitoring.thinning import (
 )
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import numbers, plain, texts
+from tests.support.servers import wait_until
 
 NOW = 1_700_000_000 // COARSE_SECONDS * COARSE_SECONDS
 
@@ -158,3 +160,9 @@ def test_console_reports_how_long_the_leader_has_been_leading(
     assert leader_tenure(offline_cluster, current, now) == expected
     LeaderChange.objects.update(term=current.term - 1)  # the election wasn't observed
     assert leader_tenure(offline_cluster, current, now) == ""
+
+
+def test_process_without_the_lease_polls_the_health_too(offline_cluster, monkeypatch) -> None:
+    monkeypatch.setattr(recorder, "lease", Lease())
+    recorder.health_polls()._task()
+    wait_until(lambda: recorder.sampler.latest(offline_cluster), 120, "the poll")

@@ -85,8 +85,8 @@ def recipient(db: None) -> Iterator[Callable[..., Webhook]]:
 def observe(prod: Cluster, monkeypatch) -> Callable[..., None]:
     """A function that runs checks that find the given health, and sends what is due."""
 
-    def run(health: Health, times: int = CHECKS_MIN, age_seconds: int = 0) -> None:
-        snapshot = Snapshot(health, {}, {}, now() - timedelta(seconds=age_seconds))
+    def run(health: Health | None, times: int = CHECKS_MIN) -> None:
+        snapshot = Snapshot(health, {}, {}) if health else None
         monkeypatch.setattr(sampler, "latest", lambda cluster: snapshot)
         for _ in range(times):
             check_clusters()
@@ -163,7 +163,7 @@ def test_problem_that_cannot_be_seen_is_not_resolved(observe) -> None:
     observe(FULL)
     observe(SILENT)
     assert firing() == {"database-full", "no-response"}
-    observe(HEALTHY, NOT_MONITORED.checks_min, age_seconds=3600)
+    observe(None, NOT_MONITORED.checks_min)
     assert firing() == {"database-full", "no-response", "not-monitored"}
     observe(HEALTHY)
     assert not firing()

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
+from console.cluster_api import Reader
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
+from console.monitoring.sampler import sampler
 from kvserver.client import Endpoint
 from kvserver.client.observer import certificate_end
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import clear_sampler_cache
-from tests.console.support.pages import plain, states
+from tests.console.support.health import clear_sampler_cache, health, member
+from tests.console.support.pages import plain, select, states
+from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.ports import free_ports
 
 
@@ -72,3 +77,37 @@ def test_recovery_page_says_that_a_healthy_cluster_needs_no_recovery(cluster: Cl
 def test_unreachable_endpoint_has_no_certificate_expiry() -> None:
     [port] = free_ports(1)
     assert certificate_end(Endpoint("127.0.0.1", port, is_tls=True), 30) is None
+
+
+def test_leader_of_an_unreachable_cluster_is_unknown(dead: Cluster) -> None:
+    sampler.snapshot(dead)
+    page = browser_of(make_account("root")).get(reverse("clusters"))
+    assert select(page, "[data-colour=red] [data-label=Leader] .muted")
+
+
+def test_menu_does_not_show_an_old_health_check_as_current(cluster: Cluster, monkeypatch) -> None:
+    browser = browser_of(make_account("root"))
+    sampler.snapshot(cluster)
+    assert not select(browser.get(reverse("accounts")), ".cluster-menu .dot.muted")
+    monkeypatch.setattr("console.monitoring.sampler.SNAPSHOT_AGE_MAX", timedelta())
+    assert select(browser.get(reverse("accounts")), ".cluster-menu .dot.muted")
+
+
+@pytest.mark.parametrize("stored_user", ["monitor", ""])
+def test_cluster_is_not_checked_anonymously_before_the_etcd_sign_in(
+    cluster: Cluster, monkeypatch, stored_user: str
+) -> None:
+    cluster.asks_sign_in, cluster.etcd_user = True, stored_user
+    cluster.save()
+    users: list[str] = []
+
+    def healthy(reader: Reader):
+        users.append(reader.cluster.user_name)
+        return health(member(1))
+
+    monkeypatch.setattr(Reader, "health", healthy)
+    monkeypatch.setattr("console.monitoring.summary.WAIT_SECONDS", CALL_SECONDS_MAX)
+    page = browser_of(make_account("root")).get(reverse("clusters"))
+    assert users == [stored_user] * bool(stored_user)
+    assert bool(select(page, ".cluster-menu .dot.ok")) == bool(stored_user)
+    assert bool(select(page, "#all-clusters a[href$='/sign-in']")) != bool(stored_user)
