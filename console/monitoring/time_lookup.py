@@ -50,8 +50,9 @@ class SampledRevisions:
                 revision__gt=0,
             )
             rows = samples.order_by("second").values_list("second", "grain_seconds")
-            rows = rows.annotate(Max("revision"), Min("member"), Max("member"))
-            for second, grain, revision, *members in rows:
+            for second, grain, revision, *members in rows.annotate(
+                Max("revision"), Min("member"), Max("member")
+            ):
                 if self._members.isdisjoint(members):  # the connection leads to another cluster
                     del self._revisions[:], self._reached_by[:], self._current_until[:]
                     self._members.clear()
