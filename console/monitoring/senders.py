@@ -96,11 +96,11 @@ def _service(address: str) -> Any:
 
 
 def _check_host(address: str) -> None:
-    if address.partition("://")[0].lower() not in ANY_HOST_SCHEMES:
-        return
+    is_host = address.partition("://")[0].lower() in ANY_HOST_SCHEMES
+    flags = 0 if is_host else socket.AI_NUMERICHOST  # a token must not be sent to DNS
     try:
-        found = socket.getaddrinfo(unquote(urlsplit(address).hostname or ""), None)
-    except OSError:
+        found = socket.getaddrinfo(unquote(urlsplit(address).hostname or ""), None, flags=flags)
+    except (OSError, UnicodeError):
         return  # a proxy may resolve the name; otherwise the request fails
     for *_, (host, *_) in found:
         ip = ip_address(host)

@@ -16,6 +16,7 @@ from kvserver.kubernetes.objects import encode
 SECRETS = [
     b'{"host": "db", "password": "a\\"b hunter2"}',
     b'{"dbPassword":"hunter2"}',
+    b'{"password":\n  "hunter2"}',
     b'{"passwords": ["a]", "hunter2"]}',
     b'{"inner": "{\\"token\\":\\"hunter2\\"}"}',
     b'{"name": "DB_PASSWORD", "value": "hunter2"}',

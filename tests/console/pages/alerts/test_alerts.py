@@ -430,6 +430,7 @@ def test_recipient_is_added_tested_and_removed(as_root, scheme, status, caplog) 
             "http://[::ffff:169.254.169.254]/",
         ),
         *("json://169.254.169.254/", "http://169.254.169.254\\@127.0.0.1/"),
+        "gotify://169.254.169.254/token",
         "slack://T1/B2/C3?%74emplate=/etc/passwd",
     ],
 )
