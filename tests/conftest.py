@@ -53,9 +53,7 @@ ALONE_DIRECTORIES = ("tests/bench/", "tests/e2e/chaos/")
 """Directories whose tests get the marker `alone` if they start processes."""
 LONGEST_FIRST = (
     "tests/compat/test_takeover.py",
-    "tests/tools/operator/test_clusters.py",
     "tests/e2e/test_image.py",
-    "tests/tools/operator/test_maintenance.py",
     "tests/console/browser/test_accessibility.py",
     "tests/compat/test_etcdctl.py",
     "tests/console/browser/test_keyboard_data.py",

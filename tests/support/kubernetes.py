@@ -1,7 +1,4 @@
-"""A real kube-apiserver that stores its data in Keydeck.
-
-The nodes are simulated by `tests/support/node.py`.
-"""
+"""A real kube-apiserver without nodes, which stores its data in Keydeck or etcd."""
 
 from __future__ import annotations
 
@@ -11,21 +8,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import yaml
 from lightkube import Client, KubeConfig
 
-from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_port
-from tests.support.servers import ServerProcess, keydeck_server, running, wait_until
+from tests.support.servers import ServerProcess, wait_until
 from tests.support.tools import system_program
 
 READY_SECONDS_MAX = 120.0
 TOKEN = "admin"
 ADMISSION_OFF = "ServiceAccount,StorageObjectInUseProtection"
 """Admission plugins that are disabled because they wait for controllers that don't run here."""
-CHART = REPOSITORY / "deploy/chart"
 
 
 @dataclass
@@ -36,71 +30,17 @@ class ControlPlane:
     kubeconfig: Path
     client: Client
 
-    def kubectl(self, *arguments: str, text: str | None = None, fails: bool = False) -> str:
-        """Run kubectl with `text` as its input and return its output. If `fails` is set, expect a
-        failure and return the error output."""
+    def kubectl(self, *arguments: str) -> str:
+        """Run kubectl and return its output."""
         done = subprocess.run(
             [self.binaries / "kubectl", f"--kubeconfig={self.kubeconfig}", *arguments],
-            input=text,
             capture_output=True,
             text=True,
             timeout=READY_SECONDS_MAX,
             check=False,
         )
-        assert (done.returncode != 0) == fails, done.stdout + done.stderr
-        return done.stderr if fails else done.stdout
-
-    def apply(self, *manifests: dict[str, Any], fails: bool = False) -> str:
-        return self.kubectl("apply", "-f", "-", text=yaml.safe_dump_all(manifests), fails=fails)
-
-    def render_chart(self, *values: str) -> str:
-        """Render the Helm chart with `values`, which are settings such as
-        `console.enabled=true`."""
-        command = [str(self.binaries / "helm"), "template", "keydeck", str(CHART), "--include-crds"]
-        command += [f"--set={value}" for value in values]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
-
-    def service_account(self, name: str) -> Path:
-        """Return the path of a kubeconfig with the permissions of a service account."""
-        config = yaml.safe_load(self.kubeconfig.read_text())
-        token = self.kubectl("create", "token", name, "--duration=1h").strip()
-        config["users"][0]["user"] = {"token": token}
-        place = self.kubeconfig.with_name(f"kubeconfig-{name}")
-        place.write_text(yaml.safe_dump(config))
-        return place
-
-    @contextmanager
-    def controllers(self, *names: str) -> Iterator[None]:
-        """Run the named Kubernetes controllers, such as `statefulset-controller`, until the block
-        ends."""
-        command = [
-            str(self.binaries / "kube-controller-manager"),
-            f"--kubeconfig={self.kubeconfig}",
-            f"--controllers={','.join(names)}",
-            "--leader-elect=false",
-            f"--secure-port={free_port()}",
-            "--bind-address=127.0.0.1",
-            f"--cert-dir={self.kubeconfig.parent}/certificates",
-        ]
-        with (self.kubeconfig.parent / "controllers.log").open("ab") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log)
-        try:
-            yield
-        finally:
-            process.terminate()
-            process.wait(60)
-
-
-@contextmanager
-def control_plane(binaries: Path, directory: Path) -> Iterator[ControlPlane]:
-    """Run an API server and a new Keydeck member that stores its data."""
-    with (
-        running(keydeck_server(directory / "storage")) as member,
-        api_server(binaries, directory, [member]) as plane,
-    ):
-        yield plane
 
 
 @contextmanager
