@@ -7,6 +7,7 @@ import re
 
 from lightkube.resources.core_v1 import Pod
 
+from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
 from kvserver.tools.operator.objects import Objects
 from kvserver.tools.operator.pods import pod_problem
@@ -38,8 +39,9 @@ def judge(name: str, output: str, cluster_version: str, announced: bool) -> Imag
 class ImageCheck:
     """Runs `etcd --version` in one cluster's new image, and remembers the output."""
 
-    def __init__(self, objects: Objects) -> None:
+    def __init__(self, objects: Objects, clock: Clock) -> None:
         self._objects = objects
+        self._clock = clock
         self._outputs: dict[str, str] = {}
 
     def check(self, spec: ClusterSpec, cluster_version: str, announced: bool) -> Image:
@@ -66,6 +68,6 @@ class ImageCheck:
         if is_current and pod.status.phase == "Succeeded":
             self._outputs = {spec.image: self._objects.log(pod.metadata.name)}
         elif is_current and pod.status.phase != "Failed":
-            return pod_problem(pod)
+            return pod_problem(pod, self._clock.wall())
         self._objects.delete(Pod, pod.metadata.name)
         return ""

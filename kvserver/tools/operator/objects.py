@@ -64,11 +64,13 @@ class Objects:
 
     def _of_cluster(self, spec: ClusterSpec, kind: Any) -> dict[str, Any]:
         """Return a cluster's objects by name, except those that Kubernetes is about to delete with
-        an earlier EtcdCluster of the same name."""
+        an earlier EtcdCluster of the same name. A pod that is already terminating is included,
+        because it can keep its name and volume for a long time."""
         return {
             found.metadata.name: found
             for found in self.list(kind, {CLUSTER: spec.name, **MANAGED})
             if _cluster_owners(found) <= {spec.uid}
+            or (kind is Pod and found.metadata.deletionTimestamp)
         }
 
     def secret(self, spec: ClusterSpec, name: str) -> dict[str, bytes]:

@@ -49,7 +49,7 @@ class ClusterObserver:
         self._objects = objects
         self._clock = clock
         self._outage = Outage()
-        self._image_check = ImageCheck(objects)
+        self._image_check = ImageCheck(objects, clock)
         self._members_key: object = None
         self.members: Members | None = None
         self.password = ""

@@ -21,6 +21,8 @@ from kvserver.tools.operator.state import Instance, Pod
 
 STARTING_REASONS = ("ContainerCreating", "PodInitializing")
 MESSAGE_CHARACTERS_MAX = 300
+CRASH_LOOP_SECONDS = 60.0
+"""How long after a restart the previous exit still explains why a container isn't ready."""
 
 
 def instances(
@@ -62,7 +64,7 @@ def instances(
 def pod_state(pod: Any, now: float) -> Pod:
     annotations, deadline = pod.metadata.annotations or {}, pod.metadata.deletionTimestamp
     is_overdue = deadline is not None and now > deadline.timestamp()
-    problem = "" if deadline else pod_problem(pod)
+    problem = "" if deadline else pod_problem(pod, now)
     return Pod(
         revision=annotations.get(REVISION, ""),
         is_ready=is_ready(pod),
@@ -85,7 +87,7 @@ def is_unschedulable(pod: Any) -> bool:
     return _condition(pod, "PodScheduled", "False") is not None
 
 
-def pod_problem(pod: Any) -> str:
+def pod_problem(pod: Any, now: float) -> str:
     """Return Kubernetes' reason why a pod doesn't run; "" if it is ready or starts normally."""
     if is_ready(pod):
         return ""
@@ -95,11 +97,14 @@ def pod_problem(pod: Any) -> str:
     if condition := disruption or _condition(pod, "PodScheduled", "False"):
         return _text(condition.reason, condition.message)
     containers = [*(pod.status.initContainerStatuses or []), *(pod.status.containerStatuses or [])]
-    problems = [problem for container in containers if (problem := _container_problem(container))]
-    return next(iter(problems), pod.status.phase if _has_ended(pod) else "")
+    problems = (_container_problem(container, now) for container in containers)
+    return next(filter(None, problems), pod.status.phase if _has_ended(pod) else "")
 
 
-def _container_problem(container: Any) -> str:
+def _container_problem(container: Any, now: float) -> str:
+    running = container.state and container.state.running
+    if running and now - running.startedAt.timestamp() > CRASH_LOOP_SECONDS:
+        return ""
     waiting = container.state and container.state.waiting
     if waiting and waiting.reason not in (*STARTING_REASONS, "CrashLoopBackOff"):
         return _text(waiting.reason, waiting.message)
@@ -113,12 +118,13 @@ def _container_problem(container: Any) -> str:
 
 
 def _last_words(log: str | None) -> str:
-    """Return the last line of a container's log, without the timestamp and stack of a JSON line."""
-    line = (log or "").strip().rpartition("\n")[2]
+    """Return the last line of a container's log, without the timestamp and stack of a JSON line.
+    An indented line ends a stack trace or a usage text, and explains nothing."""
+    line = (log or "").rstrip().rpartition("\n")[2]
     with suppress(ValueError, KeyError, TypeError):
         fields = json.loads(line)
         return _text(fields["msg"], fields.get("error"))
-    return line
+    return "see its log" if line[:1].isspace() else line
 
 
 def _text(reason: str, message: str | None) -> str:

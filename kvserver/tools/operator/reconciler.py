@@ -216,7 +216,7 @@ class Reconciler:
         invalid, which the CRD can't rule out."""
         if spec.replicas and is_ready(snapshot.pods[name]):
             try:
-                self._objects.dry_run(manifests.pod(spec, snapshot.state.new_name, Start({}), ""))
+                self._objects.dry_run(manifests.pod(spec, f"{name}-new", Start({}), ""))
             except ApiError as error:
                 if error.status.code in INVALID:  # a quota has room once the old pod is gone
                     raise

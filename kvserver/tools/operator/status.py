@@ -118,7 +118,7 @@ def new_status(
         "members": members,
         "outage": state.outage,
         "recoveredOutage": recovered,
-        "reason": _sentences([refusal, problem]),
+        "reason": _sentences([problem, refusal]),
         "conditions": conditions.all,
     }
 

@@ -236,11 +236,11 @@ def test_backup_script_keeps_earlier_files_unless_a_verified_one_replaces_them(
     assert json.loads((tmp_path / "result").read_text())["totalKey"] == 1
 
 
-@pytest.mark.parametrize("plural", ["etcdbackups", "etcdrestores"])
+@pytest.mark.parametrize("plural", ["etcdbackups", "etcdclusters", "etcdrestores"])
 def test_every_field_has_a_description(plural: str) -> None:
     def check(path: str, schema: Any) -> None:
         assert schema.get("description"), path
-        for name, field in schema.get("properties", {}).items():
+        for name, field in schema.get("items", schema).get("properties", {}).items():
             check(f"{path}.{name}", field)
 
     definition = yaml.safe_load((REPOSITORY / f"deploy/chart/crds/{plural}.yaml").read_text())

@@ -104,3 +104,19 @@ def test_pod_of_a_deleted_cluster_does_not_count_as_a_cluster() -> None:
     controller.deleted("n", "shop")
     controller.pod_changed("n", "shop")
     assert [sample.value for metric in CLUSTERS.collect() for sample in metric.samples] == [0]
+
+
+def test_terminating_pod_of_a_deleted_cluster_does_not_keep_other_members_from_starting() -> None:
+    api = FakeApi()
+    old = api.add_cluster("shop")
+    for name in ("shop-a", "shop-b"):
+        api.add_volume(old, name)
+        api.objects.label_volume(old, name, {manifests.JOINED: "true"})
+        api.objects.note_image(old, name, old.image)
+    api.objects.create(manifests.pod(old, "shop-a", manifests.Start({}), ""))
+    api.stored["Pod", "shop-a"]["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
+    api.stored["Pod", "shop-a"]["status"] = {"phase": "Running"}
+    del api.stored["EtcdCluster", "shop"]
+    api.add_cluster("shop")
+    api.reconcile_cluster("shop")
+    assert api.names("Pod") == ["shop-a", "shop-b"]

@@ -93,6 +93,9 @@ POD_PROBLEMS = {
     "etcd exited with code 1: failed to start: invalid database": waiting(
         "CrashLoopBackOff", "back-off 10s", exitCode=1, message=FATAL
     ),
+    "etcd exited with code 2: see its log": waiting(
+        "CrashLoopBackOff", "back-off 10s", exitCode=2, message="  --name\n    The name.\n"
+    ),
     "Unschedulable: 0/1 nodes": pod(
         {"phase": "Pending", "conditions": [{**UNSCHEDULABLE, "message": "0/1 nodes"}]}
     ),
@@ -106,6 +109,13 @@ def test_cluster_with_a_failed_pod_is_degraded_and_shows_the_pods_reason(reason:
     assert (status["ready"], status["Degraded"]["status"]) == ("2/3", "True")
     assert status["reason"].startswith(f"c-c: {reason}")
     assert status["members"][2]["reason"].startswith(reason)
+
+
+def test_old_crash_is_not_given_as_the_reason_for_an_unready_pod() -> None:
+    found = waiting("", "", exitCode=137, reason="OOMKilled").to_dict()["status"]
+    for started, is_shown in ((990, True), (900, False)):
+        found["containerStatuses"][0]["state"] = {"running": {"startedAt": timestamp(started)}}
+        assert status_with_third_pod(pod(found))["reason"].startswith("c-c: OOM") == is_shown
 
 
 def test_restarting_member_degrades_the_cluster_but_needs_no_attention() -> None:
