@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.kubernetes_node.deployment import Kubernetes, cluster, member_ids
+from tests.kubernetes_node.guide import blocks
 from tests.support.etcd_binaries import REPOSITORY
 
 
@@ -58,8 +59,10 @@ def test_operator_waits_for_a_recovery_request_after_quorum_loss(
     outage = kubernetes.status("three")["outage"]
     assert outage in kubernetes.condition("three", "QuorumLost")["message"]
     kubernetes.wait("one volume is left", lambda: kubernetes.names("pvc", "three") == [kept])
-    edit(kubernetes, recovery={"fromMember": kept, "outage": outage})
+    (request,) = blocks("Recover from a lost quorum")
+    kubernetes.node.run("sh", "-ec", f"member={kept}\n{request.replace(' config ', ' three ')}")
     assert_members_have_the_key(kubernetes, kubernetes.wait_settled("three", 3))
+    assert kubernetes.condition("three", "Recovery")["reason"] == "Completed"
 
 
 def test_scaling_to_zero_replicas_keeps_the_data(kubernetes: Kubernetes, three: Any) -> None:

@@ -1,0 +1,42 @@
+"""Runs the commands of docs/kubernetes.md on the node, as they are written."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from textwrap import dedent
+
+from tests.support.etcd_binaries import REPOSITORY
+from tests.support.kubernetes_node import Node
+
+SECONDS_MAX = 800
+BLOCK = re.compile(r"^( *)```sh\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
+
+
+def blocks(heading: str) -> list[str]:
+    """Return the shell code blocks of a section."""
+    sections = (REPOSITORY / "docs/kubernetes.md").read_text().split("\n## ")
+    (section,) = (text for text in sections if text.startswith(f"{heading}\n"))
+    found = [dedent(code) for _, code in BLOCK.findall(section)]
+    assert found, f"{heading} has no commands"
+    return found
+
+
+class Shell:
+    """A reader's shell. It keeps variables and functions, and writes its files to `directory`."""
+
+    def __init__(self, node: Node, directory: Path) -> None:
+        self._node = node
+        self._directory = directory
+        (directory / "deploy").symlink_to(REPOSITORY / "deploy")
+        (directory / "state").touch()
+
+    def run(self, *code: str) -> str:
+        """Run code until a command fails, and return its output."""
+        script = "\n".join([". ./state", "set -aeux", *code, "(export -p; declare -f) > state"])
+        start = ("env", "-C", str(self._directory), "timeout", str(SECONDS_MAX))
+        return self._node.run(*start, "bash", "-o", "pipefail", "-c", script)
+
+    def follow(self, heading: str) -> str:
+        """Run all commands of a section, and return their output."""
+        return self.run(*blocks(heading))
