@@ -103,7 +103,7 @@ def _result(answer: EndpointResult) -> ProbeResult:
         return ProbeResult(
             endpoint,
             True,
-            "answers",
+            "is reachable",
             version=answer.response.version,
             cluster_id=f"{header.cluster_id:x}",
             member_id=f"{header.member_id:x}",

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import atexit
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -120,6 +120,17 @@ def violation_of(reader: Reader, user: str, key: bytes, value: bytes) -> str:
         except CheckAborted:  # members allow more time
             break
     return ""
+
+
+def rejected_keys(reader: Reader, user: str, values: Mapping[bytes, bytes]) -> set[bytes]:
+    """Return the keys whose value a rule would reject. Values are checked until the time limit."""
+    try:
+        prefixes = tuple(r.parsed.prefix.encode() for r in stored_rules(reader) if r.parsed)
+    except ClusterError:
+        return set()
+    deadline = time.monotonic() + CHECK_SECONDS_MAX
+    ruled = (key for key in values if key.startswith(prefixes) and time.monotonic() < deadline)
+    return {key for key in ruled if violation_of(reader, user, key, values[key])}
 
 
 def _limits(rule: Rule) -> Iterator[str]:

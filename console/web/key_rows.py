@@ -20,7 +20,7 @@ from console.domain.keys.tree import Node
 from console.domain.records import Key
 from console.domain.values.value_summary import summary_of
 from console.monitoring.authors import Change
-from console.web.template_tags import age, key_name, key_url, num, prefix_url, tree_id
+from console.web.template_tags import age, key_name, key_url, num, prefix_url, summary_html, tree_id
 
 register = template.Library()
 
@@ -30,7 +30,7 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
     """The time and author of a revision."""
     change = changes.get(revision) or Change(None, None)
     if change.precision == "unknown":
-        text = '<span class="muted">time unknown</span>'
+        text = '<span class="muted">Unknown</span>'
     else:
         text = escape(age(change.seconds_ago) if change.is_close else change.short_text)
     if change.author:
@@ -45,12 +45,13 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
 def key_row(context: Context, item: Key) -> SafeString:
     """A row of the list. If the key was read without its value, value and size are left out."""
     name, url = escape(show(item.key)), escape(key_url(context, context["cluster"], item.key))
-    lease = f' <span class="chip info" title="lease {item.lease_hex}">lease</span>'
+    lease = f' <span class="chip info" title="Lease {item.lease_hex}">Lease</span>'
     value = size = ""
     if item.value is not None:
-        about = summary_of(item.value)
-        text = escape(about.text) if item.value else '<span class="none">empty</span>'
-        value = f'<td class="value{" mono" if about.is_content else ""}">{text}</td>'
+        about = summary_of(item.value, item.key)
+        text = summary_html(about) if item.value else '<span class="none">Empty</span>'
+        label = f' data-type="{about.label}"' if item.value and about.label else ""
+        value = f'<td class="value"{label}>{text}</td>'
         size = f'<td class="n muted">{bytesize(len(item.value))}</td>'
     return mark_safe(
         f'<tr data-row="{name}" data-revision="{item.mod_revision}"><td class="pick">'
@@ -67,17 +68,17 @@ def tree_row(
     context: Context, node: Node, level: int, is_current: bool = False, is_open: bool = False
 ) -> SafeString:
     """A row of the tree. The caller closes its `li`, after the rows of an open folder."""
-    name = escape(show(node.name)) or '<i data-state="same-name">the key of this name</i>'
+    name = escape(show(node.name)) or '<i data-state="same-name">(same name)</i>'
     if node.is_folder:
         url, group = prefix_url(context, context["cluster"], node.path), tree_id(node.path)
         state = f'true" aria-owns="{group}' if is_open else "false"
         attributes = f' aria-expanded="{state}" data-group="{group}"'
-        chip = '<span class="chip" title="A key with this exact name also exists">key</span>\n'
+        chip = '<span class="chip" title="A key with this exact name also exists">Key</span>\n'
         count = "…" if node.count is None else num(node.count)
         details = f'{chip if node.key else ""}<span class="cnt">{count}</span>'
     else:
         url, attributes = key_url(context, context["cluster"], node.path), ""
-        details = '<span class="chip info">lease</span>' if node.key and node.key.lease else ""
+        details = '<span class="chip info">Lease</span>' if node.key and node.key.lease else ""
     classes = "mono" + " folder" * node.is_folder + " current" * is_current
     attributes += ' aria-current="true"' * is_current
     return mark_safe(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from importlib import import_module
+from io import BytesIO
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
@@ -16,6 +17,7 @@ from channels.db import database_sync_to_async
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 from django.contrib.auth import get_user
+from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpRequest
 from django.http.request import validate_host
 from django.utils import timezone
@@ -86,6 +88,12 @@ class LiveConsumer(AsyncWebsocketConsumer):
     @property
     def session_key(self) -> str | None:
         return self.scope["cookies"].get(settings.SESSION_COOKIE_NAME)
+
+    def as_request(self, account: Account) -> HttpRequest:
+        """Describe the handshake as a request of `account`, for the audit log."""
+        request = ASGIRequest({**self.scope, "method": "GET"}, BytesIO())
+        request.user, request.cluster = account, self.cluster  # type: ignore[attr-defined]
+        return request
 
     async def _check_access(self) -> int | None:
         """Return a WebSocket close code if the session has lost access, or None if it is valid."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from hashlib import blake2s
@@ -24,7 +25,7 @@ from console.domain.values import masking
 from console.domain.values.decoders import Decoded
 from console.domain.values.diff import Row
 from console.domain.values.invisible import mark_invisible
-from console.domain.values.value_summary import summary_of
+from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.alerts import console_verdict
 from console.monitoring.authors import Change, changes_of
@@ -46,10 +47,12 @@ NAME_END_CHARACTERS = 8
 
 
 @register.filter
-def highlight(found: Excerpt) -> SafeString:
-    """The text around a match, with the match marked."""
+def highlight(found: Excerpt, is_value: bool = False) -> SafeString:
+    """The text around a match, with the match marked. The lines of a value are joined."""
 
     def part(data: bytes) -> str:
+        if is_value:
+            data = re.sub(rb"\r?\n\s*", b" ", data)
         # The added characters keep `show` from escaping leading and trailing spaces.
         return show(b"|" + data + b"|")[1:-1]
 
@@ -87,9 +90,13 @@ def diff_line(row: Row) -> SafeString:
 
 
 @register.filter
-def preview(value: bytes) -> str:
+def preview(value: bytes) -> SafeString:
     """A one-line description of a value, or its beginning."""
-    return summary_of(value).text
+    return summary_html(summary_of(value))
+
+
+def summary_html(summary: Summary) -> SafeString:
+    return mark_safe(mark_invisible(escape(summary.text) + " " * summary.has_trailing_space))
 
 
 @register.filter

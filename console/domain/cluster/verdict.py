@@ -48,7 +48,11 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
     """Summarize a cluster's health as its most serious problem. `seen_seconds` maps each member ID
     to the time since that member last responded."""
     finding = health.findings[0]
-    texts = [finding.summary, finding.advice]
+    summary = finding.summary
+    if summary.startswith(f"{finding.title} ("):  # the title is always shown next to the text
+        reason = summary.removeprefix(f"{finding.title} (").removesuffix(").")
+        summary = f"{reason[:1].upper()}{reason[1:]}."
+    texts = ["" if summary == f"{finding.title}." else summary, finding.advice]
     if minutes := int((seen_seconds.get(finding.member_id) or 0) // 60):
         age = f"{minutes} min" if minutes < 120 else f"{minutes // 60} h"
         texts.insert(1, f"The last response was {age} ago.")

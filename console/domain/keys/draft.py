@@ -31,7 +31,8 @@ class Draft:
     duration_text: str = ""
     """The duration of a lease that is granted for a new key."""
     line_endings: str = ""
-    """Either "crlf" or "lf" if the value had CRLF line endings when the edit began, else empty."""
+    """Empty if the value had no CRLF line endings when the edit began. Otherwise "crlf" or "lf",
+    or "mixed" until the user has chosen one."""
 
     @classmethod
     def from_post(cls, post: Mapping[str, str], key_text: str | None = None) -> Draft:

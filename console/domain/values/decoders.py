@@ -69,18 +69,23 @@ class Decoder:
 
 
 def editable_text(value: bytes) -> str | None:
-    """The value as text, if a browser's text area gives back exactly these bytes; else None.
+    """The value as text, if a browser's text area changes nothing but its line endings; else None.
 
-    Form submission rewrites line ends and an HTML parser replaces NUL, so the value must have no
-    NUL, and its lines must all end with LF or all with CRLF.
+    Form submission turns a lone carriage return into a line break, and an HTML parser replaces NUL.
     """
-    endings = {value.count(ending) for ending in (b"\r", b"\n", b"\r\n")}
-    if (b"\r" in value and len(endings) > 1) or b"\0" in value:
+    if value.count(b"\r") != value.count(b"\r\n") or b"\0" in value:
         return None
     try:
         return value.decode()
     except UnicodeDecodeError:
         return None
+
+
+def line_endings_of(text: str) -> str:
+    """Return "crlf" if all lines end with CRLF, "mixed" if only some do, and "" if none does."""
+    if "\r\n" not in text:
+        return ""
+    return "crlf" if text.count("\r\n") == text.count("\n") else "mixed"
 
 
 def submitted_bytes(text: str, line_end: str = "\n") -> bytes:
@@ -96,7 +101,7 @@ def why_not_editable(value: bytes) -> str:
         return f"byte {error.start} is not UTF-8"
     if b"\0" in value:
         return "it contains a NUL byte, which a web form can't submit"
-    return "it has mixed line endings or a lone carriage return, which a web form would rewrite"
+    return "it contains a lone carriage return, which a web form would rewrite"
 
 
 def is_text(value: bytes) -> bool:

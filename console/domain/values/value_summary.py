@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,9 @@ from kvserver.kubernetes.objects import MAGIC, decode
 PREVIEW_BYTES = 160
 SCANNED_BYTES = 512
 """How much of a value is searched for secrets that begin in its preview."""
+JSON_START = re.compile(rb'\s*(?:\{\s*["}]|\[\s*(?:["{\[\]]|-?\d[\d.]*\s*[,\]]))')
+BINARY = re.compile(rb"[\x00-\x08\x0e-\x1f\xf8-\xff]")
+EXTENSIONS = {b"yaml": "YAML", b"yml": "YAML", b"toml": "TOML", b"xml": "XML"}
 SIGNATURES = (
     (b"\x89PNG\r\n\x1a\n", "PNG image"),
     (b"\xff\xd8\xff", "JPEG image"),
@@ -26,13 +30,15 @@ SIGNATURES = (
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """A short description of a value, or its beginning if `is_content` is true."""
+    """A short description of a value, or its beginning."""
 
     text: str
-    is_content: bool = False
+    label: str = ""
+    """The format of the content, such as JSON. It is inferred from the beginning, not validated."""
+    has_trailing_space: bool = False
 
 
-def summary_of(value: bytes) -> Summary:
+def summary_of(value: bytes, key: bytes = b"") -> Summary:
     if value.startswith(MAGIC):
         try:
             return Summary(_object(decode(value)))
@@ -41,17 +47,26 @@ def summary_of(value: bytes) -> Summary:
     for signature, name in SIGNATURES:
         if value.startswith(signature):
             return Summary(name)
-    return Summary(preview(value), is_content=True)
+    start = masked_start(value, SCANNED_BYTES)
+    is_padded = len(start) <= PREVIEW_BYTES and start.rstrip(b"\r\n").endswith((b" ", b"\t"))
+    return Summary(_one_line(start), _label(key, start), is_padded)
 
 
-def preview(value: bytes) -> str:
+def _label(key: bytes, start: bytes) -> str:
+    if JSON_START.match(start):
+        return "JSON"
+    if BINARY.search(start):
+        return "Binary"
+    return EXTENSIONS.get(key.rpartition(b".")[2].lower(), "Text")
+
+
+def _one_line(value: bytes) -> str:
     """The beginning of a value on one line."""
-    value = masked_start(value, SCANNED_BYTES)
     head = value[:PREVIEW_BYTES]
     if len(value) > PREVIEW_BYTES:
         # A character cut in two would show as stray bytes.
         head = head.decode(errors="ignore").encode() or head
-    text = " ".join(show(head).replace(r"\x0a", " ").replace(r"\x09", " ").split())
+    text = show(b" ".join(head.split()))
     return text + "…" if len(value) > PREVIEW_BYTES else text
 
 

@@ -30,7 +30,7 @@ from console.serving.supervisor import (
 
 
 class Command(BaseCommand):
-    help = "Start one member, or several, and the web console. Ctrl-C stops everything."
+    help = "Start the web console and a local cluster. Press Ctrl-C to stop both."
     requires_migrations_checks = False
     requires_system_checks = ()
 
@@ -38,28 +38,38 @@ class Command(BaseCommand):
         parser.add_argument(
             "--data-dir",
             default=str(settings.DATA_DIR),
-            help="where everything is kept (default: ./data, or KEYDECK_DATA_DIR)",
+            metavar="DIR",
+            help="data directory (default: $KEYDECK_DATA_DIR or ./data)",
         )
         parser.add_argument(
             "--members",
             type=int,
             choices=(1, 3, 5),
             default=1,
-            help="how many, all on this machine; each next one's ports are ten higher",
+            help="number of local members; their ports are 10 apart (default: %(default)s)",
         )
-        parser.add_argument("--client-port", type=int, default=2379, help="the member's clients")
-        parser.add_argument("--peer-port", type=int, default=2380, help="the member's peers")
-        parser.add_argument("--console-port", type=int, default=8000, help="the web console")
+        for flag, port, purpose in (
+            ("--client-port", 2379, "client port of the first member"),
+            ("--peer-port", 2380, "peer port of the first member"),
+            ("--console-port", 8000, "port of the web console"),
+        ):
+            parser.add_argument(
+                flag, type=int, default=port, metavar="PORT", help=f"{purpose} (default: {port})"
+            )
         parser.add_argument(
-            "--console-host", default=HOST, help="where the console listens (default: %(default)s)"
+            "--console-host",
+            default=HOST,
+            metavar="HOST",
+            help="listen address of the web console (default: %(default)s)",
         )
         parser.add_argument(
-            "--no-member", action="store_true", help="start no member: use --endpoints"
+            "--no-member", action="store_true", help="start only the console; requires --endpoints"
         )
         parser.add_argument(
             "--endpoints",
             default="",
-            help="with --no-member: client addresses of a cluster, with commas in between",
+            metavar="URLS",
+            help="comma-separated client URLs of an existing cluster",
         )
         # Passed by the supervisor to the console's process.
         parser.add_argument("--supervised-as", default="", help=SUPPRESS)
@@ -132,7 +142,7 @@ class Command(BaseCommand):
     def _endpoints(self, options: dict[str, Any], cluster: list[LocalMember]) -> list[str]:
         if cluster:
             if options["endpoints"]:
-                raise CommandError("--endpoints goes with --no-member")
+                raise CommandError("--endpoints requires --no-member")
             return [member.client_url for member in cluster]
         from console.cluster_api import check_endpoint
 
@@ -154,7 +164,7 @@ class Command(BaseCommand):
         for flag, host, port in wanted:
             if taken(host, port):
                 raise CommandError(
-                    f"{host}:{port} is in use by another program: end it, or choose another"
+                    f"{host}:{port} is in use by another program. Stop it, or choose another"
                     f" port with {flag}"
                 )
 

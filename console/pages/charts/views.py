@@ -49,12 +49,13 @@ def over_time(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def over_time_live(request: ConsoleRequest) -> HttpResponse:
-    """Render only the charts, for polling."""
-    context = chart_context(request.cluster, request.GET.get("span", DEFAULT_SPAN))
+    """Render only the charts, for polling. The overview embeds them below its own diagnosis."""
+    span = request.GET.get("span", DEFAULT_SPAN)
+    context = chart_context(request.cluster, span, is_embedded="embedded" in request.GET)
     return render(request, "charts/_charts.html", context)
 
 
-def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
+def chart_context(cluster: Cluster, span_name: str, is_embedded: bool = False) -> dict[str, Any]:
     name = span_name if span_name in SPANS else DEFAULT_SPAN
     now, seconds = int(time()), SPANS[name][1]
     oldest = _rows(cluster).filter(second__gte=now - seconds).aggregate(at=Min("second"))["at"]
@@ -68,13 +69,14 @@ def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
     )
     size = series.over_members("size", slot_samples, span, lambda sample: sample.db_size_bytes)
     quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
-    latest = sampler.latest(cluster)
+    latest = None if is_embedded else sampler.latest(cluster)
     findings = [
         *(latest.health.problems if latest else ()),
         *series.trend_findings(size, quota, [int(time()) - change.second for change in changes]),
     ]
     return {
         "span": name,
+        "is_embedded": is_embedded,
         "spans": [(key, label) for key, (label, _) in SPANS.items()],
         "width": geometry.WIDTH,
         "height": geometry.HEIGHT,

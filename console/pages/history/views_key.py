@@ -14,7 +14,7 @@ from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of
-from console.pages.keys.context import key_context
+from console.pages.keys.context import key_tab_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
 from console.web.key_urls import key_of, key_url, number_of
@@ -25,7 +25,7 @@ from kvserver.client.key_ranges import one_key
 def key_history(request: ConsoleRequest) -> HttpResponse:
     name = key_of(request)
     revisions = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
-    page = key_context(name) | {"tab": "history"}
+    page = key_tab_context(request.cluster, name, "history")
     operation = f"Reading the history of the key {show(name)}"
     with attempt(operation, **page):
         context = _history(request, name)
@@ -50,7 +50,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
         "history": history,
         "rows": rows,
         "changes": changes_of(request.cluster, [*history.events, *filter(None, [baseline])]),
-        "window": window(history.compacted, newest, (row.revision for row in rows)),
+        "window": window(history.compacted, newest, ()),
         "command": etcdctl_for(request.cluster).watch(one_key(name), history.first),
     }
 

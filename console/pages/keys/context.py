@@ -9,6 +9,8 @@ from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import PLAIN, ViewOptions
 from console.domain.records import Key, LeaseTime
+from console.models import Cluster
+from console.pages.keys.tree_pane import tree_url
 from console.web.access import ConsoleRequest
 from console.web.key_urls import path_parts
 from console.web.layout import page_context
@@ -37,6 +39,12 @@ def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any
         "parts": path_parts(name, view_options.separator),
         "folder": base_of(name, view_options.separator),
     }
+
+
+def key_tab_context(cluster: Cluster, name: bytes, tab: str) -> dict[str, Any]:
+    """Return the template context of a key's tab that is shown next to the tree."""
+    page = key_context(name)
+    return page | {"tab": tab, "tree_url": tree_url(cluster, PLAIN, page["folder"], name)}
 
 
 def lease_of(request: ConsoleRequest, key: Key) -> LeaseTime | None:

@@ -1,6 +1,7 @@
 """The key browser page, which shows a folder tree next to a paginated list of keys.
 
-The tree and all pages of the list show the same revision."""
+The tree and the list show the same revision. Every page of the list follows new writes, unless its
+URL names a revision."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ from console.pages.keys.context import view_options_context
 from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
-from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, page_url
+from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, page_url, path_parts
 from console.web.layout import page_context
 from console.web.visits import is_favourite
 
@@ -53,6 +54,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         return render(request, "keys/list.html", context, status=_status(request, 400))
     common |= view_options_context(view_options) | {
         "prefix": prefix,
+        "parts": path_parts(prefix, view_options.separator),
         "range": page.range,
         "is_first": page.is_first,
         "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
@@ -72,6 +74,10 @@ def keys(request: ConsoleRequest) -> HttpResponse:
     if request.role >= Role.EDITOR and not request.cluster.is_read_only:
         span = span_of(page.range.start, page.range.end)
         common |= write_limits(request.reader, span, whole=False)
+    if prefix and request.role >= Role.OPERATOR:
+        common["access_url"] = page_url(
+            request.cluster, "permissions_who", shape="prefix", key=show(prefix)
+        )
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     try:
         if not view_options.is_serializable:
@@ -129,7 +135,7 @@ def _status(request: ConsoleRequest, status: int) -> int:
 def _listing_context(
     request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, listing: Listing, page: Page
 ) -> dict[str, Any]:
-    next_page = listing.next_page
+    next_page = listing.next_page and replace(listing.next_page, revision=page.revision)
     cluster = request.cluster
     return {
         "listing": listing,
@@ -137,9 +143,7 @@ def _listing_context(
         "folder": prefix[: prefix.rfind(b"/") + 1],
         "first_number": page.seen + 1,
         "last_number": page.seen + len(listing.keys),
-        "first_url": list_url(
-            cluster, prefix, pin=listing.revision, view_options=view_options, show="list"
-        ),
+        "first_url": list_url(cluster, prefix, view_options=view_options, show="list"),
         "next_url": list_url(cluster, prefix, next_page, view_options=view_options, show="list")
         if next_page
         else None,

@@ -22,7 +22,7 @@ from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import SEPARATOR
 from console.domain.records import Key, Written
 from console.domain.roles import Role
-from console.domain.values.decoders import editable_text, visible, why_not_editable
+from console.domain.values.decoders import editable_text, line_endings_of, visible, why_not_editable
 from console.domain.values.diff import Diff, compare
 from console.domain.values.masking import has_secrets
 from console.domain.values.merge import merge
@@ -90,7 +90,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         value_text=text,
         base=found.mod_revision,
         held_lease=found.lease,
-        line_endings="crlf" if "\r\n" in text else "",
+        line_endings=line_endings_of(text),
     )
     context = {
         **page,

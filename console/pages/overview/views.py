@@ -15,7 +15,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import list_url
 from console.web.layout import page_context
 
-CARDS = ("Leader", "Tolerates", "Largest database", "Alarms", "Revision")
+CARDS = ("Leader", "Failures tolerated", "Largest database", "Alarms", "Revision")
 WAIT_SECONDS = 0.8
 """How long the page waits for the members' status before it renders a placeholder instead."""
 

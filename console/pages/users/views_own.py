@@ -10,7 +10,7 @@ from console.cluster_api.own_access import own_access as access_of
 from console.domain.roles import Role
 from console.domain.users.directory import range_access, reach, readable
 from console.domain.users.spans import span_of
-from console.pages.keys.context import key_context
+from console.pages.keys.context import key_tab_context
 from console.pages.users.forms import ctl, touching, users_context, with_error_pages
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import key_of
@@ -38,9 +38,8 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
     key = key_of(request)
     span = span_of(key, b"")
     access = access_of(request.reader)
-    context = users_context(request, "own_access") | key_context(key)
+    context = users_context(request, "own_access") | key_tab_context(request.cluster, key, "access")
     context |= {
-        "tab": "access",
         "access": access,
         "mine": range_access(access.name, access.roles, span),
         "span": span,

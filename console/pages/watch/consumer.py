@@ -13,17 +13,20 @@ from collections import Counter
 from typing import ClassVar
 
 from channels.db import database_sync_to_async
-from django.http import QueryDict
+from django.http import HttpRequest, QueryDict
 
+from console.audit_log import reveal
 from console.cluster_api import Reader
-from console.cluster_api.feed import Feed
+from console.cluster_api.feed import EventBatch, Feed
 from console.domain.history.cursors import Cursor, Position, starts, unpack, was_seen
+from console.domain.values import masking
 from console.pages.watch.context import (
     Counts,
     chips_html,
     counts_html,
     export_url,
     position_after,
+    reveal_html,
     rows_html,
 )
 from console.pages.watch.scope import Scope, scope_of
@@ -118,7 +121,7 @@ class WatchConsumer(LiveConsumer):
                 else Position(cursors, received.since, received.counted)
             )
             feed.start()
-            await self._show(feed, scope, position)
+            await self._show(self.as_request(account), feed, scope, position)
         finally:
             ranges_open[account.pk] -= range_count
             if feed:
@@ -140,7 +143,17 @@ class WatchConsumer(LiveConsumer):
         )
         return feed
 
-    async def _show(self, feed: Feed, scope: Scope, position: Position) -> None:
+    def _rows_html(self, request: HttpRequest, scope: Scope, batch: EventBatch) -> str:
+        """Render new rows. If they mask a secret, add the bar that reveals it."""
+        with masking.request_scope():
+            if request.GET.get("reveal"):
+                reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")
+            html = rows_html(self.cluster, batch)
+            return html + reveal_html(self.cluster, scope) if masking.current().has_masked else html
+
+    async def _show(
+        self, request: HttpRequest, feed: Feed, scope: Scope, position: Position
+    ) -> None:
         sent: dict[str, str] = {}
         rate = _Rate()
         connection = self.cluster.changed_at
@@ -156,8 +169,8 @@ class WatchConsumer(LiveConsumer):
                 position = position_after(position, batch)
                 if batch.has_rows:
                     # Rendering runs in a thread, so that other sockets aren't delayed.
-                    render = database_sync_to_async(rows_html, thread_sensitive=False)
-                    fragments.append(await render(self.cluster, batch))
+                    render = database_sync_to_async(self._rows_html, thread_sensitive=False)
+                    fragments.append(await render(request, scope, batch))
             counts = Counts(
                 rate.update(feed.arrived),
                 feed.waiting if self._is_paused else 0,

@@ -17,6 +17,7 @@ from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
 from console.domain.values.diff import Diff
+from console.domain.values.diff import Row as DiffRow
 from console.models import Cluster
 from console.monitoring.authors import changes_of
 from console.pages.watch.scope import Pairs, Scope, label
@@ -39,6 +40,14 @@ class Row:
     def is_long(self) -> bool:
         """Whether the event's key is too long to be repeated in the row's links and labels."""
         return len(self.event.key) > KEY_BYTES_MAX
+
+    @property
+    def changed_lines(self) -> list[DiffRow]:
+        """The old and the new line, if only one line of a longer value has changed."""
+        rows = self.diff.rows if self.diff else ()
+        changed = [row for row in rows if row.kind in {"add", "del"}]
+        is_one_line = [row.kind for row in changed] == ["del", "add"]
+        return changed if is_one_line and len(rows) > len(changed) else []
 
     @property
     def name(self) -> str:
@@ -84,6 +93,12 @@ def rows_html(cluster: Cluster, batch: EventBatch) -> str:
         "oob": True,
     }
     return render_to_string("watch/_rows.html", context)
+
+
+def reveal_html(cluster: Cluster, scope: Scope) -> str:
+    """Render the bar that reloads the watch page with its secrets revealed."""
+    page = url(reverse("watch", args=[cluster.slug]), [*scope.query(), ("reveal", "1")])
+    return render_to_string("_reveal.html", {"url": page, "has_masked": True})
 
 
 def chips_html(feed: Feed) -> str:

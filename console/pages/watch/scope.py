@@ -21,7 +21,7 @@ from console.domain.records import Event
 from console.web.key_urls import BadAddress, bytes_of, number_of
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
-KINDS = {"all": "puts and deletes", "puts": "puts only", "deletes": "deletes only"}
+KINDS = {"all": "All events", "puts": "Puts only", "deletes": "Deletes only"}
 RANGES_MAX = 8
 """Maximum number of ranges in one watch. Each uses a thread and a gRPC stream."""
 
@@ -87,7 +87,7 @@ def pairs_of(keys: KeyRange) -> Pairs:
 def label(keys: KeyRange) -> str:
     """Return a short display name for a key range."""
     if keys == EVERYTHING:
-        return "every key"
+        return "All keys"
     if keys == prefix_range(keys.start):
         return f"{show(keys.start)}…"
     if keys == one_key(keys.start):

@@ -135,7 +135,8 @@ def _events_context(
         "packed": pack(position),
         "socket_url": url(
             f"{reverse('home')}ws/c/{request.cluster.slug}/watch",
-            _ranges_and_filters(scope).query(start=False),
+            _ranges_and_filters(scope).query(start=False)
+            + ([("reveal", "1")] if request.GET.get("reveal") else []),
         ),
         "export_url": export_url(request.cluster, scope, position.since, read_to)
         if shown

@@ -103,12 +103,12 @@ def test_keys_are_browsed_by_keyboard(keys: Keyboard, served_store: Store) -> No
     expect(page.locator("h1")).to_have_text("/walk/001/v")
     expect(page.locator("h1")).to_be_focused()
     old = served_store.put(b"/walk/001/v", b"newer") - 1
-    keys.unfold("Latest revision")
+    keys.unfold("Now")
     keys.field("As of revision or time", str(old), role="combobox")
     keys.choose("Read", "ser")
     keys.button("Apply")
     expect(page.locator("pre.value")).to_have_text("v1")
-    expect(page.locator(".meta")).to_contain_text("serializable")
+    expect(page.locator(".view-options summary")).to_contain_text("Serializable")
     keys.press("]")
     expect(page.locator("pre.value")).to_have_text("newer")
 

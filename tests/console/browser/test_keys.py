@@ -191,7 +191,7 @@ def test_user_can_select_an_earlier_revision_in_the_display_options(
     old = keys.put(b"/tree/moving", b"before")
     keys.put(b"/tree/moving", b"after")
     tab.open("/c/local/key?key=/tree/moving")
-    page.get_by_text("Latest revision").click()
+    page.locator(".view-options summary").click()
     page.get_by_label("As of revision").fill(str(old))
     page.get_by_role("button", name="Apply").click()
     expect(page.locator("pre.value")).to_have_text("before")

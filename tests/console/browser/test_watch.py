@@ -237,3 +237,19 @@ def test_watch_page_shows_the_newest_events_without_scripts(
         tab.page.get_by_role("link", name="Reload").click()
         expect(tab.page.locator(ROWS)).to_have_count(2)
         tab.assert_no_errors()
+
+
+def test_new_secrets_are_masked_until_revealed_and_that_is_audited(tab: Visit, served_store):
+    page = tab.page
+    tab.open("/c/local/watch?prefix=/hidden/")
+    expect(page.locator(CHIP)).to_contain_text("live")
+    served_store.put(b"/hidden/password", b"hunter2")
+    expect_state(page, "secrets-masked")
+    expect(page.locator(ROWS)).not_to_contain_text("hunter2")
+    page.get_by_role("link", name="Reveal").click()
+    expect_state(page, "secrets-revealed")
+    served_store.put(b"/hidden/token", b"hunter3 ")
+    expect(page.locator(ROWS).first).to_contain_text("hunter3")
+    expect(page.locator(".change-line .trailing")).to_have_count(1)
+    tab.open("/audit?q=/hidden/")
+    expect(page.locator(".audit")).to_contain_text("/ws/c/local/watch")

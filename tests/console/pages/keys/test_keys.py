@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import html
 import re
-from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from django.test import Client as Browser
@@ -61,37 +60,26 @@ def test_keys_without_a_slash_are_listed_too(as_viewer, store, prefix) -> None:
     assert show(b"no-slash" + prefix) in keys_on(listed(as_viewer, b"no-slash"))
 
 
-def test_all_pages_of_a_key_list_show_the_same_revision(as_viewer, store: Store, prefix) -> None:
-    """Writes between the page requests don't affect the later pages."""
-    names = [prefix + b"%03d" % number for number in range(2 * PAGE_KEYS + 5)]
-    for name in names:
-        store.put(name, b"v")
-    seen: list[str] = []
-    url = reverse("keys", args=["one"]) + f"?prefix={show(prefix)}"
-    while url:
-        text = as_viewer.get(url).text
-        assert f"of {len(names)}" in plain(text)
-        seen += keys_on(text)
-        store.put(prefix + b"050-late-%d" % len(seen), b"v")
-        store.delete(names[-1])
-        link = re.search(r'href="([^"]*)" rel="next"', text)
-        url = html.unescape(link[1]) if link else ""
-    assert seen == [show(name) for name in names]
+def test_later_pages_of_a_key_list_are_live_and_repeat_no_key(as_viewer, store, prefix) -> None:
+    names = [prefix + b"%03d" % number for number in range(PAGE_KEYS + 1)]
+    store.put_all(dict.fromkeys(names, b"v"))
+    [link] = select(
+        as_viewer.get(reverse("keys", args=["one"]), {"prefix": show(prefix)}), "[rel=next]"
+    )
+    store.put_all({prefix + b"050-late": b"v", prefix + b"zzz": b"v"})
+    second = as_viewer.get(link["href"] + "&reveal=1")
+    assert keys_on(second.text) == [show(names[-1]), show(prefix + b"zzz")]
+    assert select(second, "#live")
 
 
-def test_key_list_at_a_fixed_revision_links_to_the_newest_revision(as_viewer, store, prefix):
-    for number in range(PAGE_KEYS + 1):
-        store.put(prefix + b"%03d" % number, b"v")
-    first = listed(as_viewer, prefix)
-    link = html.unescape(re.search(r'href="([^"]*)" rel="next"', first)[1])
-    pinned = parse_qs(urlsplit(link).query)["pin"][0]
-    assert pinned == str(store.revision())
+def test_all_pages_of_a_key_list_at_a_past_revision_show_that_revision(as_viewer, store, prefix):
+    store.put_all({prefix + b"%03d" % number: b"v" for number in range(PAGE_KEYS + 1)})
+    query = {"prefix": show(prefix), "rev": store.revision()}
     store.put(prefix + b"zzz", b"v")
-    second = as_viewer.get(link).text
-    assert f"at revision {pinned}" in plain(second)
-    assert ">newest</a>" in second
-    assert "zzz" not in second
-    assert "101 – 101 of 101" in plain(second)
+    [link] = select(as_viewer.get(reverse("keys", args=["one"]), query), "[rel=next]")
+    second = as_viewer.get(link["href"])
+    assert "101–101 of 101" in plain(second.text)
+    assert not select(second, "#live")
 
 
 @pytest.mark.also_on_etcd
@@ -387,7 +375,7 @@ def test_saving_an_unchanged_value_keeps_every_byte(as_editor, store, prefix, va
     assert store.get(prefix).value == value
 
 
-@pytest.mark.parametrize("value", [b"\xff", b"a\x00b", b"a\r\nb\n"])
+@pytest.mark.parametrize("value", [b"\xff", b"a\x00b", b"a\rb"])
 def test_value_that_does_not_round_trip_as_text_is_not_editable(
     as_editor, store, prefix, value
 ) -> None:

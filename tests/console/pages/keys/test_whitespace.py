@@ -35,3 +35,18 @@ def test_invisible_characters_are_marked(as_viewer, store: Store, prefix: bytes)
     assert len(select(value, ".trailing")) == 2
     assert [mark["data-name"] for mark in select(value, ".invisible")] == ["CR", "U+00A0"]
     assert not select(value, "i")
+
+
+def test_editor_requires_a_choice_for_mixed_line_endings(as_editor, store: Store, prefix) -> None:
+    store.put(prefix, b"a\r\nb\n")
+    options = select(as_editor.get(url("edit_key", prefix)), "#line_endings[required] option")
+    assert [option["value"] for option in options] == ["", "crlf", "lf"]
+
+
+def test_list_labels_formats_and_marks_trailing_spaces(as_viewer, store: Store, prefix) -> None:
+    values = {b"a": b'{"a": 1}\n', b"b.yml": b"a: 1", b"c": b"[section] ", b"d": b"\x00\x01"}
+    store.put_all({prefix + name: value for name, value in values.items()})
+    page = as_viewer.get(reverse("keys", args=["one"]), {"prefix": show(prefix)})
+    cells = select(page, "td.value")
+    assert [cell["data-type"] for cell in cells] == ["JSON", "YAML", "Text", "Binary"]
+    assert [len(select(cell, ".trailing")) for cell in cells] == [0, 0, 1, 0]
