@@ -80,6 +80,9 @@
   document.addEventListener("htmx:beforeSwap", (event) => {
     const detail = event.detail;
     if (detail.xhr.status < 400) return;
+    // A proxy responds while the console restarts. Keep the page, so that it continues to poll.
+    const isPoll = detail.requestConfig.elt.matches("[hx-trigger*=every]");
+    if (isPoll && !detail.xhr.responseText.includes('id="main"')) return;
     detail.shouldSwap = true;
     detail.isError = false;
     detail.target = document.getElementById("main");

@@ -254,3 +254,13 @@ def test_sign_in_after_an_expired_session_returns_to_the_previous_page(
         page.go_back()
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
         assert [text for text in tab.errors if "401" not in text] == []
+
+
+def test_alerts_page_updates_itself_also_after_a_proxy_error(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/alerts")
+    html = page.content().replace('id="alerts"', 'id="alerts" data-state="refreshed"')
+    responses = iter([{"status": 502, "body": "Bad Gateway"}])
+    page.route("**/alerts", lambda route: route.fulfill(**next(responses, {"body": html})))
+    expect(page.locator("#alerts")).to_have_attribute("data-state", "refreshed", timeout=60_000)
+    tab.errors.clear()  # the browser has logged the 502
