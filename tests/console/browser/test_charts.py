@@ -35,7 +35,7 @@ def test_charts_update_automatically(served: ServeProcess) -> None:
             page = tab.page
             tab.open("/")
             page.get_by_role("link", name="Overview").first.click()
-            page.get_by_role("link", name="Over time").click()
+            page.get_by_role("link", name="Charts", exact=True).click()
             # Samples are taken and polled every ten seconds, and a line needs two samples.
             # An idle member has no latencies, so only six charts are certain.
             sixth_chart = page.locator("figure.chart").nth(5)

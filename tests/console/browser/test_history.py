@@ -27,9 +27,9 @@ def versions(served_store: Store) -> list[int]:
 def test_user_can_compare_two_versions_of_a_key_with_the_mouse(tab: Visit, versions) -> None:
     tab.open("/c/local/key?key=/history/<b>key")
     page = tab.page
-    page.get_by_role("link", name="History h").click()
+    page.locator(".tabs").get_by_role("link", name="History").click()
     page.get_by_label(f"Compare from revision {versions[0]}").check()
-    page.get_by_role("button", name="Compare a with b").click()
+    page.get_by_role("button", name="Compare versions").click()
     expect(page.locator(".diff .del")).to_have_text("−line 0")
     expect(page.locator(".diff .add")).to_have_text("+line 2")
     tab.assert_accessible_in_all_layouts()

@@ -259,7 +259,7 @@ def test_search_runs_to_the_end_and_can_be_stopped(tab: Visit, keys: Store) -> N
     page.get_by_role("button", name="Stop").click()
     expect_state(page, "stopped")
     # Steps also have a time limit, so a busy machine scans fewer keys.
-    expect(page.locator(".scan-line")).to_contain_text(re.compile(r"scanned (?!21000)\d+ of 21000"))
+    expect(page.locator(".scan-line")).to_contain_text(re.compile(r"Scanned (?!21000)\d+ of 21000"))
     tab.assert_accessible()
     page.unroute_all()
     page.get_by_role("button", name="Continue").click()

@@ -91,7 +91,7 @@ def test_writes_succeed_while_all_members_are_defragmented(tab: Visit, store, th
         ended = page.locator("#job .sentence .chip", has_not_text="running")
         expect(ended).to_be_visible(timeout=180_000)
     expect(page.locator("[data-fact=steps-ended]")).to_have_text("3")
-    expect(page.locator('#job [data-label="State"]')).to_have_text(["done"] * 3)
+    expect(page.locator('#job [data-label="State"]')).to_have_text(["Done"] * 3)
     assert writer.failures == []
     assert writer.written > before
     tab.open("/audit")
@@ -203,7 +203,7 @@ def test_downloads_of_stored_and_of_fresh_snapshots_have_a_valid_digest(
     wait_until_in_sync(three)
     page = tab.page
     save_a_snapshot(tab)
-    expect(page.locator("#saved")).to_contain_text("verified")
+    expect(page.locator("#saved")).to_contain_text("Verified")
     for number, name in enumerate(("Download a snapshot", "Download the snapshot of")):
         with page.expect_download() as started:
             page.get_by_role("button", name=re.compile(f"^{name}")).first.click()
@@ -273,6 +273,6 @@ def test_snapshot_schedule_survives_a_console_restart(tab: Visit, served: ServeP
     def is_saved() -> bool:
         page.reload()
         row = saved.first.inner_text() if saved.count() > before else ""
-        return "schedule" in row and "verified" in row
+        return "schedule" in row and "Verified" in row
 
     served.wait_until(is_saved)

@@ -51,7 +51,7 @@ def assert_down(page: Page, name: str) -> None:
     expect(page.locator("#health-sentence")).to_contain_text(
         "Writes may stop if another member fails."
     )
-    expect(row(page, name)).to_contain_text("down")
+    expect(row(page, name)).to_contain_text("Down")
     expect(row(page, name).locator("[data-label=Seen]")).to_have_text(re.compile(r"\d+\s.* ago"))
     expect(row(page, name).locator("[data-label=Revision]")).to_have_text(re.compile(r"\d"))
 
@@ -61,13 +61,13 @@ def test_overview_shows_a_member_that_fails_and_returns(tab: Visit, three) -> No
     tab.open("/c/local")
     expect(page.locator("#live-chip")).to_have_text("live")
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
-    expect(row(page, "m2").locator("[data-label=Seen]")).to_have_text("now")
+    expect(row(page, "m2").locator("[data-label=Seen]")).to_have_text("Now")
     three[2].kill()
     assert_down(page, "m2")
     tab.assert_accessible()
     three[2].spawn()
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
-    expect(row(page, "m2").locator("[data-label=Seen]")).to_have_text("now")
+    expect(row(page, "m2").locator("[data-label=Seen]")).to_have_text("Now")
     expect(page.locator("#live-chip")).to_have_text("live")  # the socket stayed connected
 
 
@@ -80,7 +80,7 @@ def test_stopped_member_is_shown_on_every_page(tab: Visit, three) -> None:
         for path in ("members", "maintenance"):
             tab.open(f"/c/local/{path}")
             stopped_row = page.locator("table.members tr", has_text="m1").first
-            expect(stopped_row).to_contain_text("down")
+            expect(stopped_row).to_contain_text("Down")
             expect(stopped_row).to_contain_text(re.compile(r"\d+\s.* ago"))
         tab.open("/c/local")
     finally:

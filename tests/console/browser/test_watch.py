@@ -105,7 +105,7 @@ def test_adding_and_removing_watch_ranges_keeps_the_event_list(tab: Visit, serve
     served_store.put(b"/two/b", b"v")
     expect(page.locator(ROWS)).to_have_count(4)
     expect(page.locator(ROWS).first).to_contain_text("/two/b")
-    expect(page.locator("#watch-counts")).to_contain_text("4 events")
+    expect(page.locator("#watch-counts")).to_contain_text("4 new events")
     assert first < last
     page.get_by_role("button", name="Clear").click()
     expect(page.locator(ROWS)).to_have_count(0)
@@ -170,10 +170,10 @@ def test_paused_watch_page_buffers_new_events(tab: Visit, served_store) -> None:
     page = tab.page
     expect(page.locator(CHIP)).to_have_text("live")
     tab.press("p")
-    expect(page.locator("#watch-counts")).to_contain_text("paused: 0 waiting")
+    expect(page.locator("#watch-counts")).to_contain_text("Paused: 0 waiting")
     served_store.put(b"/paused/a", b"v")
     served_store.put(b"/paused/b", b"v")
-    expect(page.locator("#watch-counts")).to_contain_text("paused: 2 waiting")
+    expect(page.locator("#watch-counts")).to_contain_text("Paused: 2 waiting")
     expect(page.locator(ROWS)).to_have_count(0)
     tab.assert_accessible()
     page.get_by_role("button", name="Resume").click()

@@ -214,7 +214,7 @@ def test_port_in_use_is_reported(tmp_path: Path) -> None:
     ("flags", "message"),
     [
         (["--no-member"], "--no-member needs --endpoints"),
-        (["--endpoints=http://h:1"], "--endpoints goes with --no-member"),
+        (["--endpoints=http://h:1"], "--endpoints requires --no-member"),
         (["--no-member", "--endpoints=ftp://h"], "use http:// or https://"),
     ],
 )

@@ -208,10 +208,10 @@ def test_next_page_of_a_backup_continues_after_the_last_key(
     url = reverse("browse_snapshot", args=["one"])
     browser.post(url, {"file": "x.db"})
     text = browser.get(url, {"file": "x.db", "prefix": prefix.decode()}).text
-    assert "1 – 100 of 130" in plain(text)
+    assert "1–100 of 130" in plain(text)
     more = {"after": prefix.decode() + "099", "seen": "100"}
     text = browser.get(url, {"file": "x.db", "prefix": prefix.decode()} | more).text
-    assert "101 – 130 of 130" in plain(text)
+    assert "101–130 of 130" in plain(text)
     assert (prefix + b"100").decode() in text and (prefix + b"099").decode() not in text
 
 

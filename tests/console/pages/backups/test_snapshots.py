@@ -86,7 +86,7 @@ def test_snapshot_is_saved_verified_and_listed(
     assert (audit.action, audit.outcome, audit.account_name) == ("save snapshot", "done", "olga")
     assert " snapshot save one-" in audit.command
     text = browser.get(reverse("snapshots", args=["one"])).text
-    assert cell(text, "State") == ["verified"]
+    assert cell(text, "State") == ["Verified"]
     assert row.sha256[:12] in text
 
 
@@ -331,7 +331,7 @@ def test_retention_deletes_files_only_after_a_successful_snapshot(cluster, olga,
     save(cluster, olga, bad, is_scheduled=True)
     assert len(files(directory)) == 2
     text = browser_of(olga).get(reverse("snapshots", args=["one"])).text
-    assert cell(text, "State")[0].startswith("failed")
+    assert cell(text, "State")[0].startswith("Failed")
 
 
 def test_retention_deletes_no_snapshots_while_the_schedule_is_off(cluster, olga, directory) -> None:

@@ -102,7 +102,7 @@ def test_testing_an_edited_connection_does_not_save_the_changes(
         },
         headers={"HX-Request": "true"},
     )
-    assert "works Connection test" in plain(response.text)
+    assert "Passed Connection test" in plain(response.text)
     cluster.refresh_from_db()
     assert (cluster.endpoints, cluster.environment) == ("http://127.0.0.1:1", "development")
 

@@ -135,7 +135,7 @@ def test_empty_key_list_offers_key_creation_only_to_editors(
     as_viewer, as_editor, store, prefix
 ) -> None:
     text = listed(as_viewer, prefix)
-    assert "No matches" in text
+    assert "No keys here" in text
     assert "create this key" not in text
     assert "create this key" in listed(as_editor, prefix)
 
@@ -397,9 +397,9 @@ def test_edit_keeps_the_lease(as_editor, store, prefix) -> None:
 def test_edit_detaches_the_lease_only_when_the_user_asks_for_it(as_editor, store, prefix) -> None:
     lease = store.grant_lease(3600)
     base = store.put(prefix, b"one", lease)
-    assert "Detach it" in page_of(as_editor, prefix, "edit_key").text
+    assert "Detach the lease" in page_of(as_editor, prefix, "edit_key").text
     review = edit(as_editor, prefix, "two", base, "review", detach="1")
-    assert "is detached" in review.text
+    assert "Detaches lease" in review.text
     edit(as_editor, prefix, "two", base, detach="1")
     assert store.get(prefix).lease == 0
 

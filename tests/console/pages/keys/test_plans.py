@@ -323,7 +323,7 @@ def test_rewind_skips_and_reports_a_batch_whose_keys_changed_concurrently(
     text = plain(done.text)
     assert "partially completed" in text
     assert "4 keys written" in text
-    assert f"conflict changed: {show(prefix)}3" in text
+    assert f"Conflict changed: {show(prefix)}3" in text
     values = [store.get(prefix + b"%d" % number).value for number in range(6)]
     assert values == [b"old", b"old", b"new", b"somebody else's", b"old", b"old"]
     assert sorted(row.outcome for row in AuditRow.objects.all()) == ["conflict", "done", "done"]

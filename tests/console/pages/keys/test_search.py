@@ -133,7 +133,7 @@ def test_search_shows_its_progress_and_continues_at_the_same_revision(
         calls.clear()
         page = as_viewer.get(url).text
         assert len(calls) <= 2
-        progress.append(re.search(r"scanned (\d+) of (\d+)", plain(page)).groups())
+        progress.append(re.search(r"Scanned (\d+) of (\d+)", plain(page)).groups())
         found += re.findall(r'<th scope="row"><a class="mono" href="([^"]*)"', compact(page))
         assert f"at revision {pinned}" in plain(page)
         store.put(prefix + b"00-late-needle", b"needle")  # newer than the pinned revision
@@ -142,7 +142,7 @@ def test_search_shows_its_progress_and_continues_at_the_same_revision(
     assert progress == [("10", "25"), ("20", "25"), ("25", "25")]
     assert len(found) == 3
     assert "3 matches" in plain(page)
-    assert "complete" in plain(page)
+    assert "Complete" in plain(page)
 
 
 def test_search_finds_and_escapes_hostile_text(as_viewer, store, prefix) -> None:

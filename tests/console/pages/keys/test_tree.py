@@ -312,7 +312,8 @@ def test_display_options_are_part_of_every_link(as_viewer, store, prefix) -> Non
     store.put(prefix + b"a:y", b"v")
     text = get_keys_page(as_viewer, prefix=show(prefix), sep=":", rev=old, read="serializable")
     links = re.findall(r'href="([^"]*\?(?:key|prefix)=[^"]*)"', text)
-    links = [link for link in links if "/rules?" not in link]  # rules have no display options
+    without_options = re.compile(r"/(rules|history|watch)\?")
+    links = [link for link in links if not without_options.search(link)]
     assert len(links) > 3
     for link in map(html.unescape, links):
         assert "sep=:" in link or "/export?" in link, link  # a file has no folders
@@ -339,7 +340,7 @@ def test_display_options_apply_to_every_read(as_viewer, store, prefix, calls) ->
             assert all(call.serializable is is_serializable for call in calls), view
             assert all(call.revision == old for call in calls), view
             if view in {"keys", "key"}:
-                assert ("serializable read</span>" in response.text) is is_serializable
+                assert ("Serializable</span>" in response.text) is is_serializable
 
 
 def test_key_browser_offers_no_editing_at_an_earlier_revision(as_editor, store, prefix) -> None:

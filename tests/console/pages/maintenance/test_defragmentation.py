@@ -55,7 +55,7 @@ def test_maintenance_page_shows_the_database_sizes_of_all_members(
     as_operator, store: Store
 ) -> None:
     text = as_operator.get(reverse("maintenance", args=["one"])).text
-    assert cell(text, "Member") == ["m0 leader"]
+    assert cell(text, "Member") == ["m0 Leader"]
     assert cell(text, "Alarms") == ["none"]
     assert re.search(r"\d+ %", cell(text, "Fragmentation")[0])
     assert f"member={member_ids(store)[0]}" in text
@@ -93,7 +93,7 @@ def test_member_is_defragmented_and_sizes_are_shown(as_operator, store) -> None:
     assert (row.outcome, row.account_name, row.target) == ("done", "olga", "m0")
     assert row.command.endswith(" defrag")
     text = as_operator.get(response.headers["Location"]).text
-    assert cell(text, "State") == ["done"]
+    assert cell(text, "State") == ["Done"]
     assert "1 of 1 member" in plain(text)
 
 

@@ -140,7 +140,7 @@ def unmet(page: Page) -> list[str]:
 def test_member_list_shows_roles(as_operator, three) -> None:
     text = as_operator.get(page("members")).text
     assert counts(text) == {"voters": 3, "voters-up": 3}
-    assert fact(text, "next-failure") == Quorum(3, 3).next_failure
+    assert fact(text, "next-failure") == Quorum(3, 3).next_failure.capitalize()
     for server in three:
         assert server.peer_url in text and server.client_url in text
 

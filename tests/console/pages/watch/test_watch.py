@@ -297,7 +297,7 @@ async def test_connection_lost_during_a_pause_loses_no_event(server, store, pref
     session, start = await viewer(server), await start_of(store)
     watch = await WatchClient(session, prefix).open(start, pause=True)
     written = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(3)]
-    await watch.until(lambda w: "paused: 3 waiting" in words("<main>" + w.text))
+    await watch.until(lambda w: "Paused: 3 waiting" in words("<main>" + w.text))
     assert json.loads(watch.position)["at"] == [
         [prefix.hex(), prefix_range(prefix).end.hex(), str(start)]
     ]
@@ -337,7 +337,7 @@ async def test_text_filter_applies_to_the_socket(server, store, prefix) -> None:
     watch = await WatchClient(session, prefix, text="Wanted").open(start)
     await sync_to_async(store.put)(prefix + b"other", b"v")
     written = await sync_to_async(store.put)(prefix + b"wanted", b"v")
-    await watch.until(lambda w: w.revisions and "without the text" in w.text)
+    await watch.until(lambda w: w.revisions and "filtered out" in w.text)
     assert watch.revisions == [written]
     await watch.close()
 
@@ -378,7 +378,7 @@ async def test_paused_watch_buffers_events(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     watch = await WatchClient(session, prefix).open(start, pause=True)
     written = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(15)]
-    await watch.until(lambda w: "paused: 15 waiting" in words("<main>" + w.text))
+    await watch.until(lambda w: "Paused: 15 waiting" in words("<main>" + w.text))
     assert watch.revisions == []
     await watch.send({"pause": False})
     await watch.until(lambda w: w.revisions)
