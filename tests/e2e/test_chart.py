@@ -156,3 +156,19 @@ def test_committed_manifests_are_the_output_of_the_chart(tmp_path: Path) -> None
     subprocess.run(["make", "--silent", "manifests", *settings], cwd=REPOSITORY, check=True)
     committed = {file.name: file.read_text() for file in REPOSITORY.glob("deploy/manifests/*")}
     assert committed == {file.name: file.read_text() for file in tmp_path.iterdir()}
+
+
+def undescribed(schema: Mapping[str, Any], path: str) -> Iterator[str]:
+    """Yield the fields below `path` for which `kubectl explain` would show nothing."""
+    for name, child in schema.get("items", schema).get("properties", {}).items():
+        if not child.get("description"):
+            yield f"{path}.{name}"
+        yield from undescribed(child, f"{path}.{name}")
+
+
+@pytest.mark.parametrize("file", sorted(CHART.glob("crds/*")), ids=lambda file: file.stem)
+def test_every_field_of_a_custom_resource_has_a_description(file: Path) -> None:
+    schema = field(yaml.safe_load(file.read_text()), "spec.versions.0.schema.openAPIV3Schema")
+    assert schema.get("description")
+    assert schema["properties"]["status"].get("properties")
+    assert not list(undescribed(schema, file.stem))

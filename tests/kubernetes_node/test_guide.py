@@ -1,0 +1,174 @@
+"""The installations that docs/kubernetes.md and the chart's notes describe."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import requests
+
+from tests.kubernetes_node.guide import Shell, blocks
+from tests.support.kubernetes_node import KEYDECK, Node
+from tests.support.servers import wait_until
+
+SECONDS_MAX = 300
+NEW_PASSWORD = "chosen at the first sign-in"
+GREETING = "/c/local/key/raw?key=greeting"
+CLEAN_UP = """
+kubectl delete etcdclusters --all --all-namespaces || true # there may be no CRDs
+helm uninstall keydeck --ignore-not-found
+kubectl delete --ignore-not-found namespace/keydeck clusterrole{,binding}/keydeck-operator
+kubectl delete jobs,pods,persistentvolumeclaims,secrets --all --now
+"""
+
+
+@pytest.fixture(scope="module")
+def clean_node(node: Node) -> Node:
+    node.run("bash", "-ec", CLEAN_UP)
+    return node
+
+
+@pytest.fixture
+def shell(clean_node: Node, tmp_path: Path) -> Iterator[Shell]:
+    shell = Shell(clean_node, tmp_path)
+    yield shell
+    shell.run(CLEAN_UP)
+
+
+class Browser:
+    """A session with the console at `address` and `port` on the node."""
+
+    def __init__(self, node: Node, address: str, port: int) -> None:
+        self._base = f"http://127.0.0.1:{node.forward(address, port)}"
+        self._session = requests.Session()
+        self._session.trust_env = False
+        wait_until(self._responds, SECONDS_MAX, "the console responds", poll_seconds=0.2)
+
+    def get(self, path: str, headers: dict[str, str] | None = None) -> requests.Response:
+        url = self._base + path
+        return self._session.get(url, headers=headers, allow_redirects=False, timeout=SECONDS_MAX)
+
+    def submit(self, path: str, **fields: str) -> None:
+        (token,) = set(re.findall('name="csrfmiddlewaretoken" value="(.*?)"', self.get(path).text))
+        form = {**fields, "csrfmiddlewaretoken": token}
+        response = self._session.post(
+            self._base + path, form, allow_redirects=False, timeout=SECONDS_MAX
+        )
+        assert response.status_code == 302, response.text
+
+    def sign_in_first(self, output: str) -> None:
+        """Sign in with the temporary password in `output`, and choose another one."""
+        (password,) = re.findall(r"Temporary password for admin: (\S+)", output)
+        self.submit("/login", username="admin", password=password)
+        self.submit("/password", current=password, new=NEW_PASSWORD, again=NEW_PASSWORD)
+
+    def wait_for_greeting(self) -> None:
+        wait_until(lambda: self.get(GREETING).text == "hello", SECONDS_MAX, "the key is shown", 0.5)
+
+    def _responds(self) -> bool:
+        with suppress(requests.ConnectionError):
+            return self.get("/healthz").ok
+        return False
+
+
+def console_service(node: Node, namespace: str) -> Browser:
+    query = ("get", "service/keydeck-console", "--output=jsonpath={.spec.clusterIP}")
+    return Browser(node, node.kubectl(f"--namespace={namespace}", *query), 80)
+
+
+def test_operator_cluster_and_console_are_installed_upgraded_and_removed_with_helm(
+    node: Node, shell: Shell
+) -> None:
+    shell.follow("Install the operator")
+    shell.follow("Create a cluster")
+    assert "greeting\nhello\n" in shell.follow("Connect a client")
+
+    install, port_forward = blocks("Install the console")
+    output = shell.run(install)
+    with node.running("sh", "-c", port_forward):
+        browser = Browser(node, "127.0.0.1", 8000)
+        browser.sign_in_first(output)
+        browser.wait_for_greeting()
+        for host in ("localhost:8000", "keydeck-console", "keydeck-console.default.svc"):
+            assert browser.get("/login", {"Host": host}).status_code < 400
+        assert "console.hosts" in browser.get("/login", {"Host": "keydeck.example.com"}).text
+
+    shell.follow("Publish the console")
+    ingress = {"Host": "keydeck.example.com", "X-Forwarded-Proto": "https"}
+    assert console_service(node, "default").get("/login", ingress).status_code == 200
+
+    node.tag_image(KEYDECK, "registry.example/keydeck:0.1.1")
+    members = ("get", "pods", "-l=keydeck.dev/cluster=config", "-o=jsonpath={..metadata.uid}")
+    before = node.kubectl(*members)
+    shell.follow("Upgrade the operator")
+    assert "keydeck:0.1.1" in node.kubectl("get", "deployment/keydeck-operator", "--output=wide")
+    assert node.kubectl(*members) == before
+
+    uninstall, delete_data = blocks("Uninstall")
+    shell.run(uninstall)
+    volumes = node.kubectl("get", "pvc", "--output=name")
+    assert (volumes.count("/config-"), volumes.count("/keydeck-console")) == (3, 1)
+    shell.run(delete_data)
+    assert not re.search("/config-|/keydeck", node.kubectl("get", "pvc,secrets", "--output=name"))
+
+
+def test_stateful_set_keeps_its_data_certificate_and_size(node: Node, shell: Shell) -> None:
+    shell.follow("Run a cluster without the operator")
+    certificate = ("get", "secret/keydeck-tls", "--output=jsonpath={.data}")
+    before = node.kubectl(*certificate)
+    upgrade = ("upgrade", "keydeck", "deploy/chart", "--reuse-values")
+    assert "must stay 3" in node.helm(*upgrade, "--set=cluster.replicas=1", fails=True)
+    node.helm(*upgrade)
+    assert node.kubectl(*certificate) == before
+
+    node.kubectl("delete", "pods", "--selector=app.kubernetes.io/name=keydeck")
+    get = "etcdctl get greeting --endpoints=https://keydeck:2379"
+    output = shell.run(f"until kubectl exec keydeck-2 -- {get}; do sleep 2; done")
+    assert output.split() == ["greeting", "hello"]
+
+
+def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
+    node: Node, shell: Shell
+) -> None:
+    values = (
+        "userId=1000680000,operator.namespace=default,cluster.enabled=true,cluster.replicas=1,"
+        "console.enabled=true,console.endpoints=https://keydeck:2379,"
+        "console.clientCertificate=keydeck-tls"
+    )
+    notes = node.helm("install", "keydeck", "deploy/chart", "--wait", f"--set={values}")
+    *commands, port_forward = re.findall("^  (kubectl .*)", notes, re.MULTILINE)
+    assert len(commands) == 4
+    output = shell.run(*commands, "kubectl exec keydeck-0 -- etcdctl put greeting hello")
+    with node.running("sh", "-c", port_forward):
+        browser = Browser(node, "127.0.0.1", 8000)
+        browser.sign_in_first(output)
+        browser.wait_for_greeting()
+
+    assert node.kubectl("exec", "deployment/keydeck-operator", "--", "id", "-u") == "1000680000\n"
+    operator = "--as=system:serviceaccount:default:keydeck-operator"
+    assert "Forbidden" in node.kubectl(operator, "-n=kube-system", "get", "secret/a", fails=True)
+    create_single_member(node, "default")
+
+
+def test_plain_manifests_install_the_operator_a_cluster_and_the_console(
+    node: Node, shell: Shell
+) -> None:
+    output = shell.follow("Install without Helm")
+    create_single_member(node, "keydeck")
+    shell.run("kubectl --namespace keydeck exec keydeck-0 -- etcdctl put greeting hello")
+    browser = console_service(node, "keydeck")
+    browser.sign_in_first(output)
+    browser.wait_for_greeting()
+    images = node.kubectl("-n=keydeck", "get", "pods", "-o=jsonpath={..spec.containers[*].image}")
+    assert set(images.split()) == {KEYDECK}
+
+
+def create_single_member(node: Node, namespace: str) -> None:
+    metadata = {"name": "config", "namespace": namespace}
+    kind = {"apiVersion": "keydeck.dev/v1alpha1", "kind": "EtcdCluster"}
+    node.apply({**kind, "metadata": metadata, "spec": {"image": KEYDECK, "replicas": 1}})
+    ready = ("--for=jsonpath={.status.ready}=1/1", f"--timeout={SECONDS_MAX}s")
+    node.kubectl(f"--namespace={namespace}", "wait", "etcdcluster/config", *ready)
