@@ -21,6 +21,7 @@ from kvserver.tools.operator.state import Instance, Pod
 
 STARTING_REASONS = ("ContainerCreating", "PodInitializing")
 MESSAGE_CHARACTERS_MAX = 300
+KILLED = 137
 CRASH_LOOP_SECONDS = 60.0
 """How long after a restart the previous exit still explains why a container isn't ready."""
 
@@ -114,6 +115,8 @@ def _container_problem(container: Any, now: float) -> str:
         return ""
     if ended.reason == "OOMKilled":
         return "OOMKilled: raise the memory limit in spec.podTemplate.resources"
+    if ended.exitCode == KILLED:  # its log says nothing about the cause
+        return f"{container.name} was killed (exit code {KILLED})"
     return _text(f"{container.name} exited with code {ended.exitCode}", _last_words(ended.message))
 
 

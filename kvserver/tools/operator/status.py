@@ -60,8 +60,13 @@ def problem_text(health: Health) -> str:
         return f"{health.quorum_finding.title}. {health.quorum_finding.summary}"
     if health.has_finding("credentials-rejected"):
         return PASSWORD_ADVICE
-    texts = [f"{finding.summary} {finding.advice}".strip() for finding in health.problems]
-    return " ".join(texts) or "Waiting for the members to respond"
+    texts = [
+        text
+        for finding in health.problems
+        # That advice is about tunnels and advertised URLs, and the operator uses neither.
+        for text in (finding.summary, "" if finding.id == "member-unreachable" else finding.advice)
+    ]
+    return " ".join(filter(None, texts)) or "Waiting for the members to respond"
 
 
 def new_status(

@@ -96,6 +96,9 @@ POD_PROBLEMS = {
     "etcd exited with code 2: see its log": waiting(
         "CrashLoopBackOff", "back-off 10s", exitCode=2, message="  --name\n    The name.\n"
     ),
+    "etcd was killed (exit code 137)": waiting(
+        "CrashLoopBackOff", "back-off 10s", exitCode=137, message="peer became active"
+    ),
     "Unschedulable: 0/1 nodes": pod(
         {"phase": "Pending", "conditions": [{**UNSCHEDULABLE, "message": "0/1 nodes"}]}
     ),
@@ -109,6 +112,13 @@ def test_cluster_with_a_failed_pod_is_degraded_and_shows_the_pods_reason(reason:
     assert (status["ready"], status["Degraded"]["status"]) == ("2/3", "True")
     assert status["reason"].startswith(f"c-c: {reason}")
     assert status["members"][2]["reason"].startswith(reason)
+
+
+def test_member_that_only_its_peers_reach_is_reported_without_advice_about_tunnels() -> None:
+    """That is the case while its pod terminates."""
+    observation = replace(SILENT, peers={SILENT.members[0].id: True})
+    text = problem_text(diagnose_pods(SPEC, observation, NAMES))
+    assert "c-a is running, but not reachable" in text and "tunnel" not in text
 
 
 def test_old_crash_is_not_given_as_the_reason_for_an_unready_pod() -> None:
