@@ -174,27 +174,43 @@ class Kubernetes:
             )
         )
 
-        def is_connected() -> bool:  # kube-proxy may not have the Service's rules yet
-            try:
-                client.read(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest(), 10)
-            except CallFailed as error:
-                return error.code not in FAILOVER_CODES
-            return True
-
-        self.wait(f"{target[1]} responds", is_connected)
+        self.retry(f"{target[1]} responds", lambda: _connect(client))
         return client
 
+    def read(self, cluster: str, select_method: Any, request: Any, *, pod: str = "") -> Any:
+        with closing(self.etcd_client(cluster, pod=pod)) as client:
+            return self.retry("a read", lambda: client.read(select_method, request, 30))
+
     def put(self, cluster: str, key: bytes, value: bytes) -> None:
-        """Write a key through the Service, and repeat that until it is acknowledged."""
+        """Write a key through the Service. It may be written more than once."""
         request = rpc_pb2.PutRequest(key=key, value=value)
+        with closing(self.etcd_client(cluster)) as client:
+            self.retry("a write", lambda: client.write(lambda stubs: stubs.kv.Put, request, 30))
 
-        def is_written() -> bool:
-            with suppress(CallFailed), closing(self.etcd_client(cluster)) as client:
-                client.write(lambda stubs: stubs.kv.Put, request, 30)
-                return True
-            return False
+    def retry(self, what: str, call: Callable[[], Any]) -> Any:
+        """Return the result of a call, repeating it while the cluster is unavailable."""
+        results = []
 
-        self.wait(f"{key!r} is written", is_written)
+        def has_result() -> bool:
+            try:
+                results.append(call())
+            except CallFailed as error:
+                if error.code not in FAILOVER_CODES:
+                    raise
+            return bool(results)
+
+        self.wait(what, has_result)
+        return results[0]
+
+
+def _connect(client: Client) -> None:
+    """Raise `CallFailed` if no member responds, for example because kube-proxy doesn't have the
+    Service's rules yet."""
+    try:
+        client.read(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest(), 10)
+    except CallFailed as error:
+        if error.code in FAILOVER_CODES:
+            raise
 
 
 @contextmanager
@@ -273,9 +289,9 @@ class Writer:
         expected = set(self.acknowledged)
         request = rpc_pb2.RangeRequest(key=b"w/", range_end=b"w0", keys_only=True)
         for member in self._kubernetes.status(self._cluster)["members"]:
-            with closing(self._kubernetes.etcd_client(self._cluster, pod=member["name"])) as client:
-                found = client.read(lambda stubs: stubs.kv.Range, request, 60)
-            assert expected <= {kv.key for kv in found.kvs}, member["name"]
+            name = member["name"]
+            found = self._kubernetes.read(self._cluster, lambda s: s.kv.Range, request, pod=name)
+            assert expected <= {kv.key for kv in found.kvs}, name
 
     def _run(self) -> None:
         keys = (b"w/%08d" % number for number in count())

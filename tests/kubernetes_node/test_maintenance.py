@@ -80,15 +80,10 @@ S3_SERVER = {
 }
 
 
-def read(kubernetes: Kubernetes, name: str, pick: Any, request: Any) -> Any:
-    with closing(kubernetes.etcd_client(name)) as client:
-        return client.read(pick, request, 30)
-
-
 def hash_kv(kubernetes: Kubernetes, name: str) -> tuple[int, int]:
     """Return the HashKV over all revisions, and the current revision."""
-    found = read(
-        kubernetes, name, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=0)
+    found = kubernetes.read(
+        name, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=0)
     )
     return found.hash, found.header.revision
 
@@ -123,8 +118,8 @@ def test_backup_is_verified_and_restored(kubernetes: Kubernetes) -> None:
     assert hash_kv(kubernetes, "same") == (hash_before, revision)
     with pytest.raises(CallFailed, match="compacted"):
         past = rpc_pb2.RangeRequest(key=b"k1", revision=revision)
-        read(kubernetes, "later", lambda stubs: stubs.kv.Range, past)
-    found = read(kubernetes, "later", lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"k1"))
+        kubernetes.read("later", lambda stubs: stubs.kv.Range, past)
+    found = kubernetes.read("later", lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"k1"))
     assert found.kvs[0].value == b"15" and found.header.revision >= revision + 1000
     kubernetes.node.kubectl("delete", "ec", "vault", "same", "later")
 
