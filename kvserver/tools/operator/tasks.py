@@ -16,6 +16,7 @@ from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod, Secret
 
 from kvserver.tools.operator.manifests import CONTAINER_SECURITY, MANAGED, POD_SECURITY, Manifest
 from kvserver.tools.operator.objects import GROUP, Objects, Refused, labels_of
+from kvserver.tools.operator.pods import pod_problem
 from kvserver.tools.operator.spec import ClusterSpec
 
 TASK = "keydeck.dev/task"
@@ -62,7 +63,7 @@ def start(objects: Objects, request: Mapping[str, Any], spec: ClusterSpec, task:
 def result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
     """Return `result_of` the request's pod, or None if there is no pod."""
     found = objects.find(Pod, pod_name(request))
-    return None if found is None else result_of(found.to_dict())
+    return None if found is None else result_of(found)
 
 
 def _check_target(objects: Objects, target: Mapping[str, Any]) -> None:
@@ -78,33 +79,26 @@ def _check_target(objects: Objects, target: Mapping[str, Any]) -> None:
         raise Refused(f"{kind.__name__} {name} must exist and have the label {FOR_BACKUPS}=true")
 
 
-def result_of(pod: Mapping[str, Any]) -> Manifest:
+def result_of(pod: Any) -> Manifest:
     """Return the status fields that describe the backup. Raises `Unfinished` with the pod's own
     reason unless the pod has succeeded."""
-    status, name = pod.get("status", {}), pod["metadata"]["name"]
-    state: Manifest = next(
-        (found.get("state", {}) for found in status.get("containerStatuses", [])), {}
-    )
-    ended = state.get("terminated", {})
-    if status.get("phase") == "Succeeded" and ended.get("message", "").startswith("{"):
-        found = json.loads(ended["message"])
-        return {
-            "revision": found["revision"],
-            "hash": f"{found['hash']:x}",
-            "keys": found["totalKey"],
-            "size": found["totalSize"],
-        }
-    scheduling = [
-        found for found in status.get("conditions", []) if found["type"] == "PodScheduled"
-    ]
-    causes = [status, state.get("waiting", {}), ended, *scheduling]
-    cause: Manifest = next((found for found in causes if found.get("reason")), {})
-    why = ": ".join(cause[key].strip()[-500:] for key in ("reason", "message") if cause.get(key))
-    if status.get("phase") in ("Succeeded", "Failed"):
-        raise Unfinished(FAILED, f"Pod {name} ended without a result. {why}".strip())
-    if status.get("phase") == "Running":
+    name, phase = pod.metadata.name, pod.status.phase
+    for container in pod.status.containerStatuses or []:
+        ended = container.state.terminated
+        if phase == "Succeeded" and ended and ended.message:
+            found = json.loads(ended.message)
+            return {
+                "revision": found["revision"],
+                "hash": f"{found['hash']:x}",
+                "keys": found["totalKey"],
+                "size": found["totalSize"],
+            }
+    problem = pod_problem(pod, now=0.0)  # the time matters only for containers that restart
+    if phase in ("Succeeded", "Failed"):
+        raise Unfinished(FAILED, f"Pod {name} ended without a result. {problem}".strip())
+    if phase == "Running":
         raise Unfinished(RUNNING, f"Pod {name} is running")
-    raise Unfinished(PENDING, f"Waiting for pod {name} to start. {why}".strip())
+    raise Unfinished(PENDING, f"Waiting for pod {name} to start. {problem}".strip())
 
 
 def pod_name(request: Mapping[str, Any]) -> str:

@@ -100,6 +100,8 @@ class FakeApi:
                 raise _error(code, f"{prefix} is rejected")
         if key in self.stored:
             raise _error(409, "already exists")
+        if key[0] == "Pod":
+            new.setdefault("status", {"phase": "Pending"})
         if not dry_run:
             self.stored[key] = new
         return from_dict(deepcopy(new))

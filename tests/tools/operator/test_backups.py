@@ -15,6 +15,7 @@ import click
 import pytest
 import yaml
 from lightkube.codecs import from_dict
+from lightkube.resources.core_v1 import Pod
 from obstore.store import MemoryStore
 from prometheus_client import REGISTRY
 
@@ -134,7 +135,8 @@ def test_values_of_the_user_cannot_expand_to_credentials() -> None:
 
 
 def container(**state: Any) -> Any:
-    return {"containerStatuses": [{"state": state}]}
+    required = {"name": "c", "image": "i", "imageID": "", "ready": False, "restartCount": 0}
+    return {"containerStatuses": [{**required, "state": state}]}
 
 
 @pytest.mark.parametrize(
@@ -145,22 +147,33 @@ def container(**state: Any) -> Any:
             "Pending",
             {
                 "conditions": [
-                    {"type": "PodScheduled", "reason": "Unschedulable", "message": "full"}
+                    {
+                        "type": "PodScheduled",
+                        "status": "False",
+                        "reason": "Unschedulable",
+                        "message": "full",
+                    }
                 ]
             },
             "Pending",
             "Unschedulable: full",
         ),
         ("Failed", {"reason": "Evicted", "message": "no memory"}, "Failed", "Evicted: no memory"),
-        ("Failed", container(terminated={"reason": "OOMKilled"}), "Failed", "OOMKilled"),
+        (
+            "Failed",
+            container(terminated={"reason": "OOMKilled", "exitCode": 137}),
+            "Failed",
+            "OOMKilled",
+        ),
         ("Succeeded", {}, "Failed", "without a result"),
     ],
 )
 def test_request_without_a_result_shows_the_reason_of_its_pod(
     pod_phase: str, status: Any, phase: str, text: str
 ) -> None:
+    pod = {"metadata": {"name": "p"}, "status": {"phase": pod_phase, **status}}
     with pytest.raises(Unfinished, match=text) as raised:
-        result_of({"metadata": {"name": "p"}, "status": {"phase": pod_phase, **status}})
+        result_of(Pod.from_dict(pod))
     assert raised.value.phase == phase
 
 
