@@ -1,0 +1,143 @@
+"""Backups and restores as docs/kubernetes.md describes them, next to objects that are wrong."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from lightkube.resources.core_v1 import PersistentVolumeClaim, Secret, Service
+
+from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore
+from kvserver.tools.operator.restores import REPLACED_BY
+from tests.kubernetes_node.guide import Shell, blocks
+from tests.support.kubernetes_node import ETCD, KEYDECK, Node
+from tests.support.servers import wait_until
+
+SECONDS_MAX = 600
+TARGET = {"persistentVolumeClaim": "backups"}
+CLEAN_UP = """
+kubectl delete etcdrestores,etcdbackups,etcdclusters --all
+helm uninstall keydeck --wait
+kubectl delete --ignore-not-found --wait=false service/shop pvc/backups
+kubectl delete pvc,secrets,configmaps --timeout=10m \
+  --selector app.kubernetes.io/managed-by=keydeck-operator
+"""
+
+
+@pytest.fixture(scope="module")
+def shell(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
+    shell = Shell(node, tmp_path_factory.mktemp("shell"))
+    try:
+        shell.follow("Install the operator")
+        yield shell
+    finally:
+        print(node.kubectl("get", "ec,eb,er,pods,pvc"))  # pytest shows it after a failure
+        shell.run(CLEAN_UP)
+
+
+def resource(kind: str, name: str, /, **spec: Any) -> dict[str, Any]:
+    metadata = {"name": name}
+    return {"apiVersion": "keydeck.dev/v1alpha1", "kind": kind, "metadata": metadata, "spec": spec}
+
+
+def wait_for(node: Node, kind: Any, name: str, text: str = "", **fields: str) -> Any:
+    """Wait until an object's status has these fields and contains `text`; return the status."""
+
+    def status() -> Any:
+        return node.client.get(kind, name).get("status", {})
+
+    def is_reached() -> bool:
+        found = status()
+        is_expected = fields.items() <= found.items() and text in json.dumps(found)
+        assert is_expected or found.get("phase") not in ("Completed", "Failed"), found
+        return is_expected
+
+    wait_until(is_reached, SECONDS_MAX, f"{name} has {text} {fields}", poll_seconds=0.5)
+    return status()
+
+
+def etcdctl(node: Node, cluster: str, *arguments: str) -> str:
+    """Run etcdctl in the only member of a cluster, once that is ready."""
+    member = wait_for(node, EtcdCluster, cluster, ready="1/1")["members"][0]["name"]
+    return node.kubectl("exec", member, "--", "etcdctl", "--command-timeout=2m", *arguments).strip()
+
+
+def test_restore_under_the_old_name_runs_once_although_manifests_are_applied_again(
+    node: Node, shell: Shell
+) -> None:
+    cluster = resource("EtcdCluster", "config", image=KEYDECK, replicas=1)
+    node.apply(cluster)
+    etcdctl(node, "config", "put", "k", "good")
+    shell.follow("Back up a cluster")
+    etcdctl(node, "config", "put", "k", "damaged")
+    authority = node.client.get(Secret, "config-ca").data
+
+    restore, delete_old_volumes = blocks("Restore a backup")
+    shell.run(restore.replace("replicas: 3", "replicas: 1"))
+    assert etcdctl(node, "config", "get", "k", "--print-value-only") == "good"
+    assert node.client.get(Secret, "config-ca").data == authority
+    replaced = {REPLACED_BY: "config-from-first"}
+    assert len(list(node.client.list(PersistentVolumeClaim, labels=replaced))) == 1
+    shell.run(delete_old_volumes)
+
+    etcdctl(node, "config", "put", "k", "new")
+    wanted = node.client.get(EtcdRestore, "config-from-first")["spec"]
+    del wanted["backup"]
+    wanted["source"] = {**TARGET, "file": "first.db"}
+    node.kubectl("delete", "etcdrestore/config-from-first", "etcdbackup/first", "ec/config")
+    node.apply(resource("EtcdRestore", "config-from-first", **wanted))
+    wait_for(node, EtcdRestore, "config-from-first", "was applied before", phase="Failed")
+    node.apply(cluster, resource("EtcdBackup", "first", cluster="config", target=TARGET))
+    assert etcdctl(node, "config", "get", "k", "--print-value-only") == "new"
+    wait_for(node, EtcdBackup, "first", "never overwritten", phase="Failed")
+
+    copy = {"name": "copy", "cluster": {"image": ETCD, "replicas": 1}}
+    node.apply(resource("EtcdRestore", "copy", **copy, source=wanted["source"]))
+    wait_for(node, EtcdRestore, "copy", phase="Completed")
+    assert etcdctl(node, "copy", "get", "k", "--print-value-only") == "good"
+
+
+@pytest.mark.usefixtures("shell")
+def test_bad_objects_report_their_own_errors_and_leave_others_alone(node: Node) -> None:
+    node.kubectl("create", "service", "clusterip", "shop", "--tcp=80:80")
+    service = node.client.get(Service, "shop").to_dict()
+    schedule = {"schedule": "0 0 31 2 *", "target": TARGET}
+    source = {"persistentVolumeClaim": "unlabeled", "file": "f"}
+    invalid = {"image": KEYDECK, "options": {"name": "x"}}
+    node.apply(
+        resource("EtcdCluster", "shop", image=KEYDECK),
+        resource("EtcdCluster", "never", image=KEYDECK, replicas=1, paused=True, backup=schedule),
+        resource("EtcdBackup", "orphan", cluster="absent", target=TARGET),
+        resource("EtcdRestore", "invalid", name="invalid", source=source, cluster=invalid),
+        resource("EtcdRestore", "over", name="never", source=source, cluster={"image": KEYDECK}),
+        resource("EtcdRestore", "waits", name="waits", source=source, cluster={"image": KEYDECK}),
+    )
+    wait_for(node, EtcdCluster, "shop", "Service shop already exists")
+    wait_for(node, EtcdCluster, "never", "spec.backup.schedule is invalid")
+    wait_for(node, EtcdBackup, "orphan", "absent doesn't exist", phase="Failed")
+    wait_for(node, EtcdRestore, "invalid", "options can't set names", phase="Failed")
+    wait_for(node, EtcdRestore, "over", "never exists", phase="Failed")
+    wait_for(node, EtcdRestore, "waits", "keydeck.dev/backups=true", phase="Pending")
+    assert node.client.get(Service, "shop").to_dict() == service
+
+
+@pytest.mark.usefixtures("shell")
+def test_api_server_rejects_invalid_schedules_and_restores(node: Node) -> None:
+    schedules = ["60 * * * *", "0 24 * * *", "0 0 0 * *", "0 0 1 13 *", "0 0 * * 8", "*/0 * * * *"]
+    clusters = [
+        resource("EtcdCluster", "x", image=KEYDECK, backup={"schedule": text, "target": TARGET})
+        for text in schedules
+    ]
+    assert node.apply(*clusters, fails=True).count("the fields are minute") == len(schedules)
+    valid = {"name": "x", "backup": "b", "cluster": {"image": KEYDECK}}
+    changes: dict[str, Any] = {
+        "spec.name": {"name": "a.b"},
+        "spec.cluster.image": {"cluster": {}},
+        "spec.cluster.replicas": {"cluster": {"image": KEYDECK, "replicas": 0}},
+        "storage.medium": {"cluster": {"image": KEYDECK, "storage": {"medium": "Memory"}}},
+    }
+    restores = [resource("EtcdRestore", "x", **valid | change) for change in changes.values()]
+    errors = node.apply(*restores, fails=True)
+    assert all(field in errors for field in changes), errors
