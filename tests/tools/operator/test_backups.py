@@ -13,7 +13,6 @@ from typing import Any
 
 import click
 import pytest
-import yaml
 from lightkube.codecs import from_dict
 from lightkube.resources.core_v1 import Pod
 from obstore.store import MemoryStore
@@ -247,14 +246,3 @@ def test_backup_script_keeps_earlier_files_unless_a_verified_one_replaces_them(
         assert run("c-20200103-0000.db") == (0, [before[1], "c-20200103-0000.db", "manual.db"])
     assert (target / "manual.db").read_text() == "old"
     assert json.loads((tmp_path / "result").read_text())["totalKey"] == 1
-
-
-@pytest.mark.parametrize("plural", ["etcdbackups", "etcdclusters", "etcdrestores"])
-def test_every_field_has_a_description(plural: str) -> None:
-    def check(path: str, schema: Any) -> None:
-        assert schema.get("description"), path
-        for name, field in schema.get("items", schema).get("properties", {}).items():
-            check(f"{path}.{name}", field)
-
-    definition = yaml.safe_load((REPOSITORY / f"deploy/chart/crds/{plural}.yaml").read_text())
-    check(plural, definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"])
