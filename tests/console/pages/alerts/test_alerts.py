@@ -440,6 +440,6 @@ def test_invalid_or_dangerous_address_is_rejected(as_root, address) -> None:
 
 
 def test_webhook_url_of_a_known_service_gets_that_format(monkeypatch) -> None:
-    monkeypatch.setattr("socket.getaddrinfo", lambda *args: [])
+    monkeypatch.setattr("socket.getaddrinfo", lambda *args, **options: [])
     assert senders.describe("https://hooks.slack.com/services/T1/B2/C3") == "Slack"
     assert senders.describe("https://example.com/notify/keydeck") == "Webhook"
