@@ -18,6 +18,9 @@ BACKUP_FAILED, BACKUP_OVERDUE = "backup-failed", "backup-overdue"
 BACKUP_KINDS = (BACKUP_FAILED, BACKUP_OVERDUE)
 PART_OF_OUTAGE = ("member-down", "member-unknown", "election")
 """Findings that add nothing to an alert about the quorum."""
+BEHIND_TUNNEL = "member-unreachable"
+"""The finding for members that are known to be running. It is permanent behind a tunnel, so it
+raises no alert."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +49,8 @@ def cluster_problems(health: Health) -> list[Problem]:
     """Return one problem for each kind of finding in the diagnosis."""
     problems = []
     for kind in dict.fromkeys(finding.id for finding in health.problems):
-        if kind in PART_OF_OUTAGE and health.quorum_finding.severity is Severity.DANGER:
+        is_outage = health.quorum_finding.severity is Severity.DANGER
+        if kind == BEHIND_TUNNEL or (is_outage and kind in PART_OF_OUTAGE):
             continue
         findings = [finding for finding in health.problems if finding.id == kind]
         worst = findings[0]
