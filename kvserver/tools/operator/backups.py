@@ -42,7 +42,8 @@ if [ -n "$S3_BUCKET" ]; then
 else
   sync "$BACKUPS"
   if [ -n "$KEEP" ]; then
-    ls -r "$BACKUPS/$CLUSTER"-????????-????.db | tail -n +$((KEEP + 1)) | xargs -r rm --
+    four='[0-9][0-9][0-9][0-9]'
+    ls -r "$BACKUPS/$CLUSTER"-$four$four-$four.db | tail -n +$((KEEP + 1)) | xargs -r rm --
   fi
 fi
 echo "$result" > "$RESULT"

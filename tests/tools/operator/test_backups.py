@@ -215,6 +215,18 @@ def test_upload_never_overwrites_and_detects_a_damaged_copy(tmp_path: Path) -> N
 
 
 @pytest.mark.processes
+def test_schedule_neither_counts_nor_deletes_files_with_similar_names(tmp_path: Path) -> None:
+    manual, new = ["c-snapshot-prod.db", "c-snapshot-test.db"], "c-20200102-0000.db"
+    for name in ("c-20200101-0000.db", *manual):
+        (tmp_path / name).touch()
+    tools = 'kvctl() { touch "$4"; }; kvutl() { :; }'
+    variables = {"BACKUPS": str(tmp_path), "RESULT": os.devnull, "S3_BUCKET": ""}
+    variables |= {"FILE": new, "CLUSTER": "c", "KEEP": "1", "ENDPOINTS": "e"}
+    subprocess.run(["sh", "-euc", tools + backups.SCRIPT], env=os.environ | variables, check=True)
+    assert sorted(path.name for path in tmp_path.iterdir()) == [new, *manual]
+
+
+@pytest.mark.processes
 def test_backup_script_keeps_earlier_files_unless_a_verified_one_replaces_them(
     tmp_path: Path,
 ) -> None:
