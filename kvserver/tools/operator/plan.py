@@ -186,7 +186,7 @@ def _need_quorum(state: ClusterState) -> Step | None:
     if state.members is not None:
         return None
     for instance in state.instances:
-        if state.is_durable and instance.has_data and (step := _restart(state, instance)):
+        if state.is_durable and instance.has_volume and (step := _restart(state, instance)):
             return step
     return Wait(state.problem, True)
 

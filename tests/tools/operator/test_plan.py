@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.tools.operator import steps
 from kvserver.tools.operator.plan import plan, recovery_refusal
-from kvserver.tools.operator.state import Image, Recovery
+from kvserver.tools.operator.state import Image, Pod, Recovery
 from kvserver.tools.operator.steps import Step, Wait
 from tests.tools.operator.histories import settle
 from tests.tools.operator.world import (
@@ -95,6 +95,14 @@ def test_ready_member_that_the_list_does_not_include_keeps_its_pod_and_volume() 
     """A first member whose volume was emptied founds a new cluster and answers for it."""
     state = settled().observe()
     assert isinstance(plan(replace(state, members=state.voters[:1])), Wait)
+
+
+def test_unschedulable_pod_gets_corrected_settings_although_its_first_node_is_gone() -> None:
+    """A network volume outlives the node for which it was provisioned."""
+    state = settled(1).observe()
+    (only,) = state.instances
+    only = replace(only, has_data=False, pod=Pod("outdated", is_ready=False))
+    assert isinstance(plan(replace(state, members=None, instances=(only,))), steps.StopPod)
 
 
 def test_scaling_to_zero_replicas_keeps_the_data() -> None:
