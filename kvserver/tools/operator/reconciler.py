@@ -74,6 +74,8 @@ class Reconciler:
         """
         spec = ClusterSpec.parse(cluster, self._settings.tools_image)
         last = cluster.get("status") or {}
+        if not spec.deletes_volumes:  # neither a pause nor a failure may delay this protection
+            self._objects.follow_reclaim(spec, self._objects.volumes(spec))
         if not spec.is_paused:
             self._prepare(spec)
         snapshot = self._observer.observe(spec, last)

@@ -83,6 +83,16 @@ def test_volumes_and_authority_follow_the_reclaim_policy(policies: tuple[str, st
             assert bool(api.stored[key]["metadata"].get("ownerReferences")) == (policy == "Delete")
 
 
+@pytest.mark.parametrize("is_paused", [True, False])
+def test_volumes_are_retained_although_the_cluster_is_paused_or_fails(is_paused: bool) -> None:
+    api = FakeApi()
+    api.add_volume(api.add_cluster("shop", storage={"reclaim": "Delete"}), "shop-a")
+    api.add("Service", "shop")
+    api.stored["EtcdCluster", "shop"]["spec"] |= {"storage": {}, "paused": is_paused}
+    api.reconcile_cluster("shop")
+    assert not api.stored["PersistentVolumeClaim", "shop-a"]["metadata"]["ownerReferences"]
+
+
 def test_key_of_a_member_without_pod_and_volume_is_deleted() -> None:
     api = FakeApi()
     spec = api.add_cluster("shop", **ISSUER)
