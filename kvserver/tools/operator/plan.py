@@ -14,6 +14,7 @@ from kvserver.tools.operator.steps import (
     AddLearner,
     AnnounceDowngrade,
     BeginRecovery,
+    CancelRecovery,
     ChangePassword,
     CreateVolume,
     DeleteVolume,
@@ -107,6 +108,8 @@ def _recover(state: ClusterState) -> Step | None:
             return None
         return BeginRecovery(state.recovery.member)
     name, pod = chosen.name, chosen.pod
+    if state.members is not None and pod is not None and not pod.forces_new_cluster:
+        return CancelRecovery(name)
     others = {found.name: found.pod for found in state.instances if found is not chosen}
     for other, other_pod in others.items():
         if other_pod is not None and not other_pod.is_terminating:

@@ -164,6 +164,8 @@ class Reconciler:
                 objects.label_volume(spec, name, {JOINED: "true"})
             case steps.BeginRecovery(name):
                 objects.label_volume(spec, name, {RECOVERING: "true"})
+            case steps.CancelRecovery(name):
+                objects.label_volume(spec, name, {RECOVERING: None})
             case steps.NoteRecovered(name):
                 for other in snapshot.volumes:
                     if other != name:

@@ -98,11 +98,21 @@ class NoteJoined(Step):
 @dataclass(frozen=True, slots=True)
 class BeginRecovery(Step):
     """An operator step that labels the chosen member's volume. From then on, the recovery continues
-    whatever happens to the request, the pods or the operator."""
+    whatever happens to the request or the operator, unless `CancelRecovery` ends it."""
 
     name: str
 
     EVENT = "Began to recover the cluster from the data of {name}"
+
+
+@dataclass(frozen=True, slots=True)
+class CancelRecovery(Step):
+    """An operator step that ends a recovery because the quorum has returned while the chosen member
+    still has its old pod. Continuing would discard the writes since the outage."""
+
+    name: str
+
+    EVENT = "Canceled the recovery from the data of {name}: the cluster has a quorum again"
 
 
 @dataclass(frozen=True, slots=True)

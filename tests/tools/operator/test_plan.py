@@ -179,6 +179,23 @@ def test_recovery_runs_once_although_the_request_stays() -> None:
     assert world.cluster is recovered
 
 
+def test_interrupted_recovery_is_canceled_if_the_quorum_has_returned() -> None:
+    world = settled()
+    cluster, (chosen, *others) = world.cluster, world.pods
+    for name in world.pods:
+        world.kill_container(name, inf)
+    assert not actions(world)
+    world.request_recovery(chosen)
+    assert world.tick() == steps.BeginRecovery(chosen)
+    world.operator_down_until = world.now + 100
+    for name in others:
+        world.kill_container(name, 0)
+    actions(world)
+    world.kill_container(chosen, 0)
+    settle(world)
+    assert world.cluster is cluster
+
+
 def test_recovery_does_not_wait_for_pods_on_failed_nodes() -> None:
     world = settled()
     kept, *others = world.cluster.members

@@ -339,6 +339,8 @@ class World:
                 assert not self.has_quorum(), "recovery of a cluster that has a quorum"
                 assert self.requested_at == self.acknowledged, "recovery for another outage"
                 self.volumes[name].is_recovering = True
+            case steps.CancelRecovery(name):
+                self.volumes[name].is_recovering = False
             case steps.NoteRecovered(name):
                 for other, volume in self.volumes.items():
                     volume.is_retired, volume.is_recovering = other != name, False
