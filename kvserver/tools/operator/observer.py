@@ -19,7 +19,7 @@ from kvserver.tools.operator.members import Members, Report, diagnose_pods, is_r
 from kvserver.tools.operator.objects import Objects, address_of
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.passwords import Passwords
-from kvserver.tools.operator.pods import instances, is_ready, is_unschedulable
+from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Instance, Member
 from kvserver.tools.operator.status import known_members, problem_text, unhealthy_since
@@ -155,7 +155,7 @@ class ClusterObserver:
 
     def _is_stranded(self, pod: Pod, volume: Any) -> bool:
         """Whether a pod can't run because its volume is on a deleted node (spec/operator.md R6)."""
-        if volume is None or not is_unschedulable(pod):
+        if volume is None or not has_no_node_for_volume(pod):
             return False
         node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")
         return bool(node) and self._objects.is_node_gone(node)

@@ -87,10 +87,15 @@ def recovery_refusal(state: ClusterState) -> str:
         return f"it names another outage than the current one, {state.outage}"
     if not state.is_durable:
         return "the members keep their data in memory, and a recovery restarts them"
-    usable = [found.name for found in state.instances if _has_member_data(found)]
-    usable = [name for name in usable if name in state.known_voters]
+    usable = [
+        found.name
+        for found in state.instances
+        if found.name in state.known_voters and _has_member_data(found)
+        if not (found.pod and found.pod.is_overdue)
+    ]
     if state.recovery.member not in usable:
-        return f"fromMember must be a voter that has data: {', '.join(usable) or 'there is none'}"
+        names = ", ".join(usable) or "there is none"
+        return f"fromMember must be a voter that has data and a working node: {names}"
     return ""
 
 
@@ -108,8 +113,11 @@ def _recover(state: ClusterState) -> Step | None:
             return None
         return BeginRecovery(state.recovery.member)
     name, pod = chosen.name, chosen.pod
-    if state.members is not None and pod is not None and not pod.forces_new_cluster:
-        return CancelRecovery(name)
+    if pod is not None and not pod.forces_new_cluster:
+        if state.members is not None:
+            return CancelRecovery(name, "the cluster has a quorum again")
+        if pod.is_overdue:
+            return CancelRecovery(name, "its pod doesn't end")
     others = {found.name: found.pod for found in state.instances if found is not chosen}
     for other, other_pod in others.items():
         if other_pod is not None and not other_pod.is_terminating:

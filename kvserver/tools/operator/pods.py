@@ -4,6 +4,7 @@ functions."""
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
@@ -83,9 +84,11 @@ def is_ready(pod: Any) -> bool:
     return is_running and _condition(pod, "Ready", "True") is not None
 
 
-def is_unschedulable(pod: Any) -> bool:
-    """Whether no node can run the pod, for example because its volume is on a deleted node."""
-    return _condition(pod, "PodScheduled", "False") is not None
+def has_no_node_for_volume(pod: Any) -> bool:
+    """Whether the scheduler names the node affinity of its volume as a reason why a pod is pending.
+    Its wording differs between Kubernetes releases."""
+    condition = _condition(pod, "PodScheduled", "False")
+    return bool(condition and re.search("volume('s)? node affinity", condition.message or "", re.I))
 
 
 def pod_problem(pod: Any, now: float) -> str:

@@ -19,7 +19,7 @@ from kvserver.tools.operator.backups import backup_problem, scheduled_backups
 from kvserver.tools.operator.certificates import KeyPair, issue, new_authority, renewal_due
 from kvserver.tools.operator.manifests import JOINED, RECOVERING, RETIRED, VOTER, Start
 from kvserver.tools.operator.members import name_of
-from kvserver.tools.operator.objects import INVALID, EtcdCluster, Objects, is_voter
+from kvserver.tools.operator.objects import INVALID, EtcdCluster, Objects, Refused, is_voter
 from kvserver.tools.operator.observer import ClusterObserver, Snapshot
 from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.pods import is_ready
@@ -76,8 +76,14 @@ class Reconciler:
         last = cluster.get("status") or {}
         if not spec.deletes_volumes:  # neither a pause nor a failure may delay this protection
             self._objects.follow_reclaim(spec, self._objects.volumes(spec))
-        if not spec.is_paused:
-            self._prepare(spec)
+        problem = ""
+        try:
+            if not spec.is_paused:
+                self._prepare(spec)
+        except (ApiError, Refused) as error:
+            if not last.get("formed"):
+                raise
+            problem = str(error)  # a running cluster still needs its pods and a true status
         snapshot = self._observer.observe(spec, last)
         step = plan(snapshot.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
@@ -86,6 +92,8 @@ class Reconciler:
             if step.is_action:
                 step = self._attempt(spec, snapshot, step)
             self._follow_changes(spec, snapshot)
+        if problem and type(step) is Step:
+            step = Wait(problem, True)
         self._report(spec, cluster, last, snapshot, step)
         return IDLE_SECONDS if type(step) is Step else BUSY_SECONDS
 

@@ -107,12 +107,13 @@ class BeginRecovery(Step):
 
 @dataclass(frozen=True, slots=True)
 class CancelRecovery(Step):
-    """An operator step that ends a recovery because the quorum has returned while the chosen member
-    still has its old pod. Continuing would discard the writes since the outage."""
+    """An operator step that ends a recovery while the chosen member still has its old pod, because
+    the quorum has returned or that pod's node has failed."""
 
     name: str
+    reason: str
 
-    EVENT = "Canceled the recovery from the data of {name}: the cluster has a quorum again"
+    EVENT = "Canceled the recovery from the data of {name}: {reason}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,15 @@ def test_foreign_object_is_unchanged_and_named_in_the_status(
     assert f"{kind} {name} already exists" in degraded["message"]
 
 
+def test_foreign_object_does_not_freeze_the_status_of_a_formed_cluster() -> None:
+    api = FakeApi()
+    api.add("PodDisruptionBudget", "shop")
+    api.add_cluster("shop")
+    api.stored["EtcdCluster", "shop"]["status"] = {"formed": True, "ready": "3/3"}
+    api.reconcile_cluster("shop")
+    assert api.status("EtcdCluster", "shop")["ready"] == "0/3"
+
+
 def test_foreign_pods_and_volumes_are_not_members() -> None:
     api = FakeApi()
     spec = api.add_cluster("shop")

@@ -206,6 +206,18 @@ def test_recovery_does_not_wait_for_pods_on_failed_nodes() -> None:
     settle(world)
 
 
+def test_recovery_from_a_member_on_a_failed_node_can_be_corrected() -> None:
+    world = settled()
+    kept, *others = world.cluster.members
+    for name in others:
+        world.fail_node(name, inf)
+    assert not actions(world)
+    world.request_recovery(others[0])
+    actions(world)
+    world.request_recovery(kept)
+    settle(world)
+
+
 def test_recovery_is_refused_while_the_operator_cannot_reach_ready_pods() -> None:
     world = settled()
     world.unreachable_until = inf

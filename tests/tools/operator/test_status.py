@@ -14,7 +14,7 @@ from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE
 from kvserver.tools.operator.members import diagnose_pods
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.plan import plan
-from kvserver.tools.operator.pods import instances, is_ready
+from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Member, Recovery
 from kvserver.tools.operator.status import known_members, new_status, problem_text, timestamp
@@ -104,6 +104,20 @@ POD_PROBLEMS = {
     ),
     "Terminating: node n1": pod(READY, deletionTimestamp=timestamp(999)),
 }
+
+
+@pytest.mark.parametrize(
+    ("reason", "expected"),
+    [
+        ("had volume node affinity conflict", True),
+        ("didn't match PersistentVolume's node affinity", True),
+        ("didn't match Pod's node affinity/selector", False),
+        ("Insufficient cpu", False),
+    ],
+)
+def test_pending_pod_is_stranded_only_if_its_volume_is_the_reason(reason, expected) -> None:
+    pending = pod({"phase": "Pending", "conditions": [{**UNSCHEDULABLE, "message": reason}]})
+    assert has_no_node_for_volume(pending) is expected
 
 
 @pytest.mark.parametrize("reason", POD_PROBLEMS)
