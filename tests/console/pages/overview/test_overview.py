@@ -140,7 +140,7 @@ def test_overview_shows_every_member_as_members_fail(db, three: list[ServerProce
     assert "member-down" in text
     states = dict(zip(cell(text, "Member"), cell(text, "State"), strict=True))
     [dead] = [state for name, state in states.items() if name.startswith("m2")]
-    assert dead == "down"
+    assert dead == "Down"
     three[1].kill()
     live = reverse("overview_live", args=["three"])
     wait_until(lambda: "quorum-lost" in browser.get(live).text, 120, "the quorum is lost")

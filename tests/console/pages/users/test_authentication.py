@@ -326,7 +326,8 @@ def test_every_page_requires_a_cluster_login_first(vera: Browser) -> None:
     assert foreign.headers["Location"] == url("keys")
 
 
-def test_failed_cluster_logins_are_counted_and_delayed(vera: Browser) -> None:
+def test_failed_cluster_logins_are_counted_and_delayed(vera: Browser, monkeypatch) -> None:
+    monkeypatch.setattr("console.domain.accounts.throttle.WAIT_SECONDS_FIRST", 300.0)
     response = sign_in(vera, "rita", "wrong")
     assert response.status_code == 401
     assert "invalid user ID or password" in plain(response.text)
