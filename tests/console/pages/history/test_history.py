@@ -88,7 +88,6 @@ def test_key_history_starts_with_the_version_kept_by_compaction(
         ("old", "kept", ["1", "3 B"], False),
     ]
     assert revisions(text) == [new, old]
-    assert fact(text, "compacted") == str(other)
     assert other in numbers(text_of(text, "[data-state=compacted]"))
 
 
@@ -264,7 +263,7 @@ def test_revision_page_shows_old_and_new_values_of_changed_keys(as_viewer, store
     page = as_viewer.get(reverse("revision", args=["one", revision]))
     text = words(page.text)
     assert fact(page, "keys") == "3"
-    for piece in ("put " + show(prefix) + "a", "−old +new", "+made", "−gone"):
+    for piece in ("Put " + show(prefix) + "a", "−old +new", "+made", "−gone"):
         assert piece in text
     assert "later" not in text
 

@@ -268,7 +268,7 @@ async def test_watch_socket_sends_events_with_their_diffs(
     a = await sync_to_async(store.put)(prefix, b"old\n")
     b = await sync_to_async(store.put)(prefix, b"new\n")
     c = await sync_to_async(store.delete)(prefix)
-    await watch.until(lambda w: len(w.revisions) == 3 and "<b>3</b> events" in w.text)
+    await watch.until(lambda w: len(w.revisions) == 3 and "<b>3</b> new events" in w.text)
     assert watch.revisions == [c, b, a]
     assert '<div class="add">' in watch.text
     assert json.loads(watch.position)["at"][0][2] == str(c + 1)
