@@ -160,7 +160,7 @@ class ResumableWatch:
             self._seen += sum(event.kv.mod_revision == newest for event in events)
             self._delivered = max(self._delivered, self._seen)
         else:
-            self.next_revision, self._delivered = newest + 1, 0
+            self.next_revision, self._delivered, self._seen = newest + 1, 0, 0
         if len(events) > skip:
             yield Events(events[skip:], response.header)
         return max(0, skip - len(events))

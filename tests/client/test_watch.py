@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -257,3 +258,21 @@ def test_permission_error_ends_the_watch(kind: str, tmp_path) -> None:
         assert not watcher.has(Resuming)
         rita.close()
         root.close()
+
+
+def test_watch_resumes_within_the_second_of_two_fragmented_revisions(monkeypatch) -> None:
+    def response(revision: int, keys: str, *, fragment: bool) -> rpc_pb2.WatchResponse:
+        events = [{"kv": {"key": key.encode(), "mod_revision": revision}} for key in keys]
+        return rpc_pb2.WatchResponse(events=events, fragment=fragment)
+
+    first = [response(2, "ab", fragment=True), response(2, "c", fragment=False)]
+    second = [response(3, "d", fragment=True), response(3, "efg", fragment=False)]
+    streams = [MagicMock(__iter__=lambda _, r=r: iter(r)) for r in ([*first, second[0]], second)]
+    monkeypatch.setattr("kvserver.client.resumable_watch.WatchStream", Mock(side_effect=streams))
+    received = b""
+    for update in ResumableWatch(MagicMock(), rpc_pb2.WatchCreateRequest(), start=2):
+        if isinstance(update, Events):
+            received += b"".join(event.kv.key for event in update.events)
+        if received.endswith(b"g"):
+            break
+    assert received == b"abcdefg"
