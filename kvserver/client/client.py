@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.errors import FAILOVER_CODES, LEADER_CHANGED, CallFailed
+from kvserver.client.errors import FAILOVER_CODES, LEADER_CHANGED, NOT_FOR_LEARNER, CallFailed
 from kvserver.client.hedged_read import HedgedRead, StartCall, probe_succeeded
 from kvserver.client.stubs import Stubs
 from kvserver.errors import Code
@@ -113,7 +113,7 @@ class Client:
                 response = call.result()
             except grpc.RpcError as error:
                 failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
-                if failure.code not in FAILOVER_CODES:
+                if failure.code not in FAILOVER_CODES and failure.message != NOT_FOR_LEARNER:
                     break
                 if failure.message == LEADER_CHANGED:
                     read.retry(endpoint, LEADER_CHANGE_RETRY_SECONDS)

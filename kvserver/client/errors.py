@@ -16,6 +16,8 @@ FAILOVER_CODES = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
 LEADER_CHANGED = "etcdserver: leader changed"
 """The error of a read that was in progress when the leader changed. It succeeds when it is
 repeated."""
+NOT_FOR_LEARNER = "etcdserver: rpc not supported for learner"
+"""The error of a learner for a request that only voters serve."""
 DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster"})
 """Error messages that prove a write wasn't applied, although their gRPC code is in TRANSIENT_CODES
 (spec/cluster.md §3.6)."""

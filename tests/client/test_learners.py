@@ -1,0 +1,33 @@
+"""The client when one of its endpoints is a learner."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from kvserver.client import Client, ClientConfig
+from kvserver.proto import rpc_pb2
+from tests.support.clusters import join, running_cluster
+from tests.support.ports import free_port
+from tests.support.servers import KEYDECK
+
+pytestmark = pytest.mark.processes
+
+SECONDS_MAX = 60.0
+
+
+def test_read_that_a_learner_rejects_goes_to_a_voter(tmp_path) -> None:
+    peer = f"http://127.0.0.1:{free_port()}"
+    with running_cluster(KEYDECK, tmp_path, size=1) as (voter,), closing(voter.client()) as admin:
+        request = rpc_pb2.MemberAddRequest(peerURLs=[peer], isLearner=True)
+        members = admin.write(lambda s: s.cluster.MemberAdd, request, SECONDS_MAX).members
+        cluster = ",".join(f"{member.name or 'm4'}={member.peerURLs[0]}" for member in members)
+        learner = join(KEYDECK, tmp_path / "m4", peer, cluster)
+        endpoints = (learner.client_endpoint, voter.client_endpoint)
+        try:
+            with closing(Client(ClientConfig(endpoints))) as client:
+                status = rpc_pb2.AuthStatusRequest()
+                assert not client.read(lambda s: s.auth.AuthStatus, status, SECONDS_MAX).enabled
+        finally:
+            learner.terminate()
