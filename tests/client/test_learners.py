@@ -6,15 +6,25 @@ from contextlib import closing
 
 import pytest
 
-from kvserver.client import Client, ClientConfig
+from kvserver.client import CallFailed, Client, ClientConfig
+from kvserver.client.errors import NOT_FOR_LEARNER
 from kvserver.proto import rpc_pb2
 from tests.support.clusters import join, running_cluster
 from tests.support.ports import free_port
-from tests.support.servers import KEYDECK
+from tests.support.servers import KEYDECK, ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60.0
+
+
+def rejects_reads(learner: ServerProcess) -> bool:
+    with closing(learner.client()) as client:
+        try:
+            client.read(lambda s: s.auth.AuthStatus, rpc_pb2.AuthStatusRequest(), SECONDS_MAX)
+        except CallFailed as error:
+            return error.message == NOT_FOR_LEARNER
+    return False
 
 
 def test_read_that_a_learner_rejects_goes_to_a_voter(tmp_path) -> None:
@@ -26,6 +36,7 @@ def test_read_that_a_learner_rejects_goes_to_a_voter(tmp_path) -> None:
         learner = join(KEYDECK, tmp_path / "m4", peer, cluster)
         endpoints = (learner.client_endpoint, voter.client_endpoint)
         try:
+            wait_until(lambda: rejects_reads(learner), SECONDS_MAX, "the learner responds")
             with closing(Client(ClientConfig(endpoints))) as client:
                 status = rpc_pb2.AuthStatusRequest()
                 assert not client.read(lambda s: s.auth.AuthStatus, status, SECONDS_MAX).enabled
