@@ -2,5 +2,5 @@
 
 `python -m bench` starts a real etcd and Keydeck with the same settings and new data directories on
 the same disk, runs the same load on both in alternating order, and prints ratios. It asserts
-nothing; docs/performance.md has results.
+nothing; docs/explanations/performance.md has results.
 """

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/kubernetes.md on the node, as they are written."""
+"""Runs the commands of docs/guides/kubernetes.md on the node, as they are written."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BLOCK = re.compile(r"^( *)```sh\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 
 def blocks(heading: str) -> list[str]:
     """Return the shell code blocks of a section."""
-    sections = (REPOSITORY / "docs/kubernetes.md").read_text().split("\n## ")
+    sections = (REPOSITORY / "docs/guides/kubernetes.md").read_text().split("\n## ")
     (section,) = (text for text in sections if text.startswith(f"{heading}\n"))
     found = [dedent(code) for _, code in BLOCK.findall(section)]
     assert found, f"{heading} has no commands"

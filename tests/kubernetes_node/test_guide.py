@@ -1,4 +1,4 @@
-"""The installations that docs/kubernetes.md and the chart's notes describe."""
+"""The installations that docs/guides/kubernetes.md and the chart's notes describe."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node's own control plane moves to Keydeck and back, as docs/kubernetes.md describes.
+"""The node's own control plane moves to Keydeck and back, as docs/guides/kubernetes.md describes.
 
 The node stays usable, but a failure would break it, so this module's name sorts last.
 """
