@@ -19,8 +19,8 @@ from bench.measures import Measure, Run, Sample, WrongResult
 from bench.report import Samples
 from bench.targets import SETTINGS, Target
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.testing.ports import free_port
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
 
 LEADER_SECONDS_MAX = 120.0

@@ -24,8 +24,8 @@ from bench.cluster import ClusterTarget
 from bench.hostile_clients import ATTACKS
 from bench.targets import SETTINGS, Target
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.testing.ports import free_port
 from tests.support.etcd_binaries import REPOSITORY, EtcdRelease, release_at
-from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server
 
 WAIT_SECONDS_MAX = 30.0

@@ -19,10 +19,10 @@ from kvserver.config.sources import read_file
 from kvserver.errors import FatalError
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
+from kvserver.testing.ports import free_port
 from kvserver.transport import HttpRequest, HttpResponse, Server
 from tests.support.certificates import Authority
 from tests.support.in_process import Lines, config
-from tests.support.ports import free_port
 
 
 def listeners(found: Config, lines: Lines) -> Listeners:

@@ -10,8 +10,8 @@ import pytest
 from bench.cluster import MEASURES, ClusterTarget
 from bench.measures import QUICK, Run
 from bench.report import ROWS
+from kvserver.testing.ports import free_port
 from tests.support.clusters import CALM
-from tests.support.ports import free_port
 from tests.support.servers import keydeck_server
 
 

@@ -9,8 +9,8 @@ import pytest
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.errors import NOT_FOR_LEARNER
 from kvserver.proto import rpc_pb2
+from kvserver.testing.ports import free_port
 from tests.support.clusters import join, running_cluster
-from tests.support.ports import free_port
 from tests.support.servers import KEYDECK, ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes

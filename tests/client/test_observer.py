@@ -13,8 +13,8 @@ from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.client.observation import Cause
 from kvserver.client.observer import Observer
 from kvserver.proto import rpc_pb2
+from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster
-from tests.support.ports import free_port
 from tests.support.servers import ETCD, wait_until
 
 pytestmark = pytest.mark.processes

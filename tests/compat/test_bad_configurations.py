@@ -20,9 +20,9 @@ import pytest
 from kvserver.app.server import MemberServer
 from kvserver.config import load
 from kvserver.errors import KeydeckError
+from kvserver.testing.ports import free_port
 from tests.support.certificates import Authority
 from tests.support.etcd_binaries import etcd_release
-from tests.support.ports import free_port
 
 pytestmark = pytest.mark.processes
 

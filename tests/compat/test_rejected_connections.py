@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.testing.ports import free_port
 from tests.support.certificates import Authority, Identity
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
 
 pytestmark = pytest.mark.processes

@@ -19,9 +19,9 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.wal import Wal
+from kvserver.testing.ports import free_port
 from tests.compat.members import StartMember
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
-from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running, wait_until
 from tests.support.snapshots import (
     change,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.testing.ports import free_port
 from tests.e2e.ledger import MakeMember
-from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, make_subject
 
 

@@ -14,10 +14,10 @@ import pytest
 from kvserver.platform.file_limits import RESERVED, raise_limit
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.testing.ports import free_port
 from kvserver.transport.http2.frames import PREFACE
 from tests.support.certificates import Authority
 from tests.support.clusters import cluster_of
-from tests.support.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
 
 pytestmark = pytest.mark.processes

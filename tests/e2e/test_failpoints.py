@@ -13,10 +13,10 @@ import pytest
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.testing.ports import free_port
 from tests.e2e.ledger import Housekeeping, Ledger, Load, audit
 from tests.support.clusters import cluster_of
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, make_subject, wait_until
 
 pytestmark = pytest.mark.processes

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvserver.testing.ports import free_port
 from tests.support.image import Builder
-from tests.support.ports import free_port
 from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.processes

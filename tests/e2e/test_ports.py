@@ -1,4 +1,4 @@
-"""Ports for tests: each is given to only one test and process (tests/support/ports.py)."""
+"""Ports for tests: each is given to only one test and process (kvserver/testing/ports.py)."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import socket
 import subprocess
 import sys
 
+from kvserver.testing.ports import OUTGOING, free_ports, is_free, range_for_servers
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.ports import OUTGOING, free_ports, is_free, range_for_servers
 
 COUNT = 150
 ASK = f"""
-from tests.support.ports import free_port
+from kvserver.testing.ports import free_port
 print(*(free_port() for _ in range({COUNT})))
 """
 

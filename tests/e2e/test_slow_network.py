@@ -9,10 +9,10 @@ from itertools import permutations
 from pathlib import Path
 
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.testing.ports import free_port
 from tests.support.certificates import Authority
 from tests.support.clusters import Cluster, cluster_of
 from tests.support.peer_proxy import PeerProxy
-from tests.support.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND
 
 DELAY_SECONDS = 0.3

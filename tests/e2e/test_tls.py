@@ -21,11 +21,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.testing.ports import free_ports
 from kvserver.tls.certificates import serial_text
 from tests.support.certificates import Authority, Identity
 from tests.support.clusters import running_cluster
 from tests.support.etcd_binaries import etcd_release
-from tests.support.ports import free_ports
 from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes

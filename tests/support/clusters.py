@@ -22,7 +22,7 @@ import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.support.ports import free_port
+from kvserver.testing.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, program, wait_until
 
 SECONDS_MAX = 120.0

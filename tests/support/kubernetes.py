@@ -12,7 +12,7 @@ from pathlib import Path
 import yaml
 from lightkube import Client, KubeConfig
 
-from tests.support.ports import free_port
+from kvserver.testing.ports import free_port
 from tests.support.servers import ServerProcess, wait_until
 from tests.support.tools import system_program
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import grpc
 
-from tests.support.ports import free_port
+from kvserver.testing.ports import free_port
 
 
 @dataclass

@@ -28,8 +28,8 @@ import grpc
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.testing.ports import free_port
 from tests.support.etcd_binaries import REPOSITORY, EtcdRelease, etcd_release, release_at
-from tests.support.ports import free_port
 
 ETCD = "etcd"
 KEYDECK = "keydeck"

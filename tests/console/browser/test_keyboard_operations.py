@@ -15,13 +15,13 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from kvserver.client import Client, ClientConfig
 from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
+from kvserver.testing.ports import free_port
 from tests.console.support.browser import expect_job, expect_state, expect_success
 from tests.console.support.keyboard import Keyboard, keyboard_visit
 from tests.console.support.leader import SECONDS_MAX, make_leader, wait_until_in_sync
 from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import join, running_cluster
-from tests.support.ports import free_port
 from tests.support.servers import KEYDECK, ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes

@@ -24,9 +24,9 @@ from console.domain.accounts.throttle import FREE_ATTEMPTS
 from console.serving.ports import taken
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.testing.ports import free_ports
 from tests.console.support.serving import ServeProcess
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.ports import free_ports
 from tests.support.servers import ETCD, KEYDECK, kinds, program
 
 pytestmark = pytest.mark.processes

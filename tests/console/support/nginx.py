@@ -11,8 +11,8 @@ from pathlib import Path
 import trustme
 
 from console.serving.ports import taken
+from kvserver.testing.ports import free_ports
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.ports import free_ports
 from tests.support.servers import wait_until
 from tests.support.tools import system_program
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import psycopg
 
+from kvserver.testing.ports import free_ports
 from tests.support.missing import missing
-from tests.support.ports import free_ports
 
 
 class Postgres:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from kvserver.testing.ports import free_ports
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 120.0

@@ -14,11 +14,11 @@ from pathlib import Path
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.testing.ports import free_port, is_free
 from tests.support.chaos.disks import Disk
 from tests.support.chaos.namespaces import Namespaces
 from tests.support.clusters import ClusterMember
 from tests.support.peer_proxy import PeerProxy
-from tests.support.ports import free_port, is_free
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess
 
 HEARTBEAT_MS = 50

@@ -12,12 +12,12 @@ from typing import Any
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 
+from kvserver.testing.ports import free_port
 from kvserver.wire.decoding import decode_trusted
 from tests.support.auth_session import METHODS, SHORT, Refusal
 from tests.support.certificates import Authority
 from tests.support.clusters import CALL_SECONDS_MAX, SECONDS_MAX, cluster_of
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, wait_until
 
 CERTIFICATES = {"root": ("root",), "u": ("u",), "v": ("root", "v"), "nobody": ()}

@@ -19,6 +19,7 @@ import grpc
 
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.testing.ports import free_port
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.clusters import (
     CALL_SECONDS_MAX,
@@ -29,7 +30,6 @@ from tests.support.clusters import (
     retry_during_elections,
 )
 from tests.support.etcd_binaries import etcd_release
-from tests.support.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND, wait_until
 from tests.support.takeover.clients import Writers, is_transient, log_in
 from tests.support.takeover.plan import Plan

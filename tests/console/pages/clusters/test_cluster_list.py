@@ -14,11 +14,11 @@ from console.models import Cluster, Snapshot
 from console.monitoring.sampler import sampler
 from kvserver.client import Endpoint
 from kvserver.client.observer import certificate_end
+from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import plain, select, states
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.ports import free_ports
 
 
 @pytest.fixture(autouse=True)

@@ -12,9 +12,9 @@ from console import encryption as secrets
 from console.cluster_api.probe import HINTS
 from console.models import AuditRow, Cluster
 from console.pages.clusters import views
+from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import counts, errors, fact, plain, select, states, texts
-from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess
 
 

@@ -17,13 +17,13 @@ from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
+from kvserver.testing.ports import free_port, free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import wait_until_in_sync
 from tests.console.support.pages import Page, counts, errors, fact, plain, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import join, running_cluster
-from tests.support.ports import free_port, free_ports
 from tests.support.servers import ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.processes

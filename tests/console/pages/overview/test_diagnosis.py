@@ -30,6 +30,7 @@ from console.monitoring.recorder import record
 from console.monitoring.sampler import sampler
 from kvserver.client import Client, ClientConfig
 from kvserver.proto import rpc_pb2
+from kvserver.testing.ports import free_port
 from kvserver.tools.kvctl.main import run_kvctl
 from kvserver.tools.operator.members import Members, diagnose_pods
 from kvserver.tools.operator.status import known_members
@@ -39,7 +40,6 @@ from tests.console.support.pages import select, states
 from tests.support.certificates import Authority
 from tests.support.clusters import CALM, cluster_of, running_cluster
 from tests.support.clusters import Cluster as Servers
-from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, kinds, program, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("kind", kinds())]

@@ -26,6 +26,7 @@ from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
 from kvserver.client import Client
 from kvserver.client.observer import Observer
+from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
@@ -33,7 +34,6 @@ from tests.console.support.pages import cell, plain
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import ClusterMember, running_cluster
 from tests.support.observations import health_of, responding
-from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.also_on_etcd

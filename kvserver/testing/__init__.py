@@ -1,0 +1,1 @@
+"""Keydeck members as child processes, for the tests of any project."""
