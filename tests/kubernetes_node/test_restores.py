@@ -1,4 +1,4 @@
-"""Backups and restores as docs/guides/kubernetes.md describes them, next to objects that are wrong."""
+"""The backups and restores of docs/guides/kubernetes.md, next to objects that are wrong."""
 
 from __future__ import annotations
 
