@@ -10,7 +10,7 @@ PYTHON ?= $(shell for check in '$(SUITABLE); $(HEADERS)' '$(SUITABLE)'; do for p
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
-PACKAGES := -c constraints.txt --config-settings editable_mode=compat -e '.[test,dev]'
+PACKAGES := -c constraints.txt --config-settings editable_mode=compat -e '.[test,dev,docs]'
 BIOME := $(PY) -m tests.support.biome
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE

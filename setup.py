@@ -1,12 +1,12 @@
-"""Adds to wheels what pyproject.toml can't describe: the console's templates and static files, and
-compiled modules (kvserver/platform/compiled.py). Without a C compiler, or with KEYDECK_COMPILED=0,
-a wheel contains only the sources.
+"""Adds to wheels what pyproject.toml can't describe: the console's templates and static files, the
+guides, and compiled modules (kvserver/platform/compiled.py). Without a C compiler, or with
+KEYDECK_COMPILED=0, a wheel contains only the sources.
 """
 
 import os
 import sys
 from pathlib import Path
-from shutil import copytree
+from shutil import copytree, ignore_patterns
 
 from pybind11.setup_helpers import ParallelCompile
 from setuptools import setup
@@ -18,13 +18,16 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 
 class BuildPackages(build_py):
-    """The folders stand beside the console in a checkout, and in its package when installed."""
+    """These folders are next to the packages in a checkout, and inside them when installed."""
 
     def run(self) -> None:
         super().run()
         if not self.editable_mode:
             for folder in ("templates", "static"):
                 copytree(folder, Path(self.build_lib, "console", folder), dirs_exist_ok=True)
+            site_only = ignore_patterns("spec", "reference", "index.md", "*.py", "*.css", "__*")
+            guides = Path(self.build_lib, "kvserver", "docs")
+            copytree("docs", guides, ignore=site_only, dirs_exist_ok=True)
 
 
 class BuildCompiledModules(build_ext):

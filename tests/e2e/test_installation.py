@@ -18,7 +18,7 @@ pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 300
 SOURCES = (
-    *("kvserver", "console", "templates", "static"),
+    *("kvserver", "console", "templates", "static", "docs"),
     *("pyproject.toml", "setup.py", "README.md", "LICENSE"),
 )
 
