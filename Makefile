@@ -10,31 +10,46 @@ PYTHON ?= $(shell for check in '$(SUITABLE); $(HEADERS)' '$(SUITABLE)'; do for p
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
-PACKAGES := -c constraints.txt --config-settings editable_mode=compat -e '.[test,dev,docs]'
+EXTRAS := test,dev,docs
+RUN_STAMP := $(VENV)/.installed-to-run
+VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' kvserver/__init__.py)
 BIOME := $(PY) -m tests.support.biome
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run cluster tools test quick processes alone node check format lock compile bench \
-  bench-console bench-kubernetes chaos differential takeover sim fuzz proto image manifests clean
+  bench-console bench-kubernetes chaos differential takeover sim fuzz proto image dist manifests clean
 
 help: ## List the targets; their options are described in the Makefile
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "make %-17s %s\n", $$1, $$2 }' Makefile
 
-# uv takes a tenth of pip's time, but doesn't read pip's configuration: if it fails, pip is tried.
+# Installs the checkout with the extras $(1). uv takes a tenth of pip's time, but doesn't read pip's
+# configuration: if it fails, pip is tried.
+PACKAGES = -c constraints.txt --config-settings editable_mode=compat -e '.[$(1)]'
+define INSTALL
+@$(PYTHON) -c '$(SUITABLE)' 2> /dev/null || tests/install-packages python3-venv
+@test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
+@$(PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
+@$(VENV)/bin/uv pip install --quiet --compile-bytecode --python $(PY) $(PACKAGES) \
+  || $(PY) -m pip install --quiet --disable-pip-version-check $(PACKAGES)
+@touch $(RUN_STAMP) $@
+endef
+
+$(RUN_STAMP): pyproject.toml constraints.txt
+	@echo "Installing the Python packages that Keydeck needs into $(VENV). This takes about a minute, once."
+	$(call INSTALL,compile)
+	@echo "Installed. If gcc and Python's headers are present, the server is compiled in the background"
+	@echo "while it runs. That takes a few minutes and makes it faster from its next start on."
+
 $(STAMP): pyproject.toml constraints.txt
-	@$(PYTHON) -c '$(SUITABLE)' 2> /dev/null || tests/install-packages python3-venv
-	test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
-	$(PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
-	$(VENV)/bin/uv pip install --quiet --compile-bytecode --python $(PY) $(PACKAGES) \
-	  || $(PY) -m pip install --quiet --disable-pip-version-check $(PACKAGES)
-	touch $@
+	@echo "Installing the Python packages for tests and development into $(VENV). This takes about a minute, once."
+	$(call INSTALL,$(EXTRAS))
 
-run: $(STAMP) ## Start a member and the console, and print the address and the initial password
-	$(PY) manage.py serve
+run: $(RUN_STAMP) ## Start a member and the console, and print the address and the initial password
+	@$(PY) manage.py serve
 
-cluster: $(STAMP) ## The same with three members (MEMBERS=5 for five)
-	$(PY) manage.py serve --members $(or $(MEMBERS),3)
+cluster: $(RUN_STAMP) ## The same with three members (MEMBERS=5 for five)
+	@$(PY) manage.py serve --members $(or $(MEMBERS),3)
 
 # Takes about two minutes. ARGS="-n 0 -k lease tests/raft" selects, as in pytest;
 # COVERAGE=1 lists the lines that none of them runs.
@@ -79,10 +94,10 @@ lock: $(STAMP) ## Update the pinned versions in constraints.txt
 	  --no-emit-index-url --no-annotate --custom-compile-command 'make lock' pyproject.toml -o constraints.txt
 
 # `make run` does this in the background.
-compile: $(STAMP) ## Compile the server's busiest modules
+compile: $(RUN_STAMP) ## Compile the server's busiest modules
 	$(PY) -m kvserver.tools.compile
 
-bench: compile ## Compare Keydeck's speed with etcd's
+bench: $(STAMP) compile ## Compare Keydeck's speed with etcd's
 	$(PY) -m bench $(if $(QUICK),--quick) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
 
 # For example, ARGS="--keys 100000 --etcd"
@@ -90,7 +105,7 @@ bench-console: $(STAMP) ## Measure the console's processor time with a million k
 	$(PY) -m bench.console $(ARGS)
 
 # For example, ARGS="--objects 10000"
-bench-kubernetes: compile ## Compare them as the storage of kube-apiserver
+bench-kubernetes: $(STAMP) compile ## Compare them as the storage of kube-apiserver
 	$(PY) -m bench.kubernetes $(ARGS)
 
 # Options: MINUTES=10 MEMBERS=3 SEED=… MIXED=1 NETNS=1
@@ -141,7 +156,25 @@ static/vendor/codemirror.js: static/vendor/codemirror.exports.js Makefile
 BUILDER := $(shell command -v buildah || command -v docker)
 image: ## Build the container image
 	$(BUILDER) build $(if $(findstring buildah,$(BUILDER)),--format docker --ignorefile deploy/image/Dockerfile.dockerignore) \
-	  $(ARGS) --file deploy/image/Dockerfile --tag $(or $(IMAGE),keydeck:0.1.0) .
+	  $(ARGS) --file deploy/image/Dockerfile --tag $(or $(IMAGE),keydeck:$(VERSION)) .
+
+# See docs/releasing.md. QUICK=1 compiles without optimization, for tests; ARGS goes to buildah.
+RELEASE := dist/keydeck-$(VERSION)
+BUILD := $(VENV)/bin/uv build --quiet --python $(PY) --build-constraints constraints.txt --no-create-gitignore
+dist: $(STAMP) ## Build a release in dist/: sdist, wheels, image, chart and checksums
+	@tests/install-packages buildah gcc libc6-dev python3-dev
+	rm -rf dist build/wheel *.egg-info
+	$(BUILD) --sdist
+	KEYDECK_COMPILED=0 $(BUILD) --wheel $(RELEASE).tar.gz --out-dir dist
+	@echo "Compiling the server. This takes a few minutes."
+	KEYDECK_COMPILED=$(if $(QUICK),quick,1) $(BUILD) --wheel $(RELEASE).tar.gz --out-dir build/wheel
+	PATH="$(abspath $(VENV))/bin:$$PATH" auditwheel repair --wheel-dir dist build/wheel/*.whl
+	$(MAKE) image BUILDER=buildah IMAGE=keydeck:$(VERSION) \
+	  ARGS="$(ARGS) --build-arg=KEYDECK_COMPILED=0 --build-arg=PACKAGE=$$(echo dist/*linux*.whl)"
+	buildah push --quiet keydeck:$(VERSION) docker-archive:$(RELEASE)-image.tar:keydeck:$(VERSION)
+	programs=$$($(PY) -c 'from tests.support import tools; print(tools.kubernetes_programs())') \
+	  && "$$programs/helm" package deploy/chart --destination dist
+	cd dist && sha256sum keydeck-* > SHA256SUMS
 
 HELM ?= helm
 MANIFESTS ?= deploy/manifests

@@ -1,6 +1,8 @@
 """Adds to wheels what pyproject.toml can't describe: the console's templates and static files, the
-guides, and compiled modules (kvserver/platform/compiled.py). Without a C compiler, or with
-KEYDECK_COMPILED=0, a wheel contains only the sources.
+guides, and compiled modules (kvserver/platform/compiled.py).
+
+If compiling fails, for example without a C compiler, a wheel contains only the sources.
+KEYDECK_COMPILED=1 makes that an error, and 0 compiles nothing. `quick` is 1 without optimization.
 """
 
 import os
@@ -12,9 +14,16 @@ from pybind11.setup_helpers import ParallelCompile
 from setuptools import setup
 from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
-from setuptools.errors import BaseError
+from setuptools.errors import BaseError, CCompilerError
 
 sys.path.insert(0, str(Path(__file__).parent))
+MODE = os.environ.get("KEYDECK_COMPILED")
+
+
+def fall_back_to_sources(error: BaseException) -> None:
+    if MODE in ("1", "quick"):
+        raise error
+    print(f"The server isn't compiled, it will run from its sources: {error}")
 
 
 class BuildPackages(build_py):
@@ -37,19 +46,23 @@ class BuildCompiledModules(build_ext):
         try:
             with ParallelCompile():
                 super().run()
-        except (BaseError, OSError) as error:
-            print(f"The server isn't compiled, it will run from its sources: {error}")
+        except (BaseError, CCompilerError, OSError) as error:
+            fall_back_to_sources(error)
             for output in self.get_outputs():
                 Path(output).unlink(missing_ok=True)
             self.extensions = []
 
 
 def extensions() -> list:
-    if "bdist_wheel" not in sys.argv or os.environ.get("KEYDECK_COMPILED") == "0":
+    if "bdist_wheel" not in sys.argv or MODE == "0":
         return []
     from kvserver.tools.compile import extensions
 
-    return extensions("build/c")
+    try:
+        return extensions("build/c", optimizes=MODE != "quick")
+    except (Exception, SystemExit) as error:  # a newer mypy or Python may reject the sources
+        fall_back_to_sources(error)
+        return []
 
 
 setup(

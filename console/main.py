@@ -6,7 +6,8 @@ import os
 import sys
 from argparse import ArgumentParser
 from importlib import import_module
-from importlib.metadata import version
+
+from kvserver import __version__
 
 COMMANDS = {
     "serve": "start the web console, with or without local members",
@@ -20,7 +21,7 @@ def main() -> None:
         description="The web console for Keydeck and etcd.",
         epilog="Related commands: kvserver (the server), kvctl (the client), kvutl (data files).",
     )
-    parser.add_argument("--version", action="version", version=f"keydeck {version('keydeck')}")
+    parser.add_argument("--version", action="version", version=f"keydeck {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name, summary in COMMANDS.items():
         commands.add_parser(name, help=summary, add_help=False)

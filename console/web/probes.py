@@ -7,7 +7,6 @@ no cluster, account or address.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from importlib.metadata import version
 from time import monotonic
 
 from django.conf import settings
@@ -22,11 +21,12 @@ from prometheus_client.registry import Collector
 
 from console.models import Heartbeat, Job
 from console.monitoring.background import lease, stalled_tasks
+from kvserver import __version__
 
 
 class _State(Collector):
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        yield _gauge("build_info", "The console's version.", "version", {version("keydeck"): 1})
+        yield _gauge("build_info", "The console's version.", "version", {__version__: 1})
         yield GaugeMetricFamily(
             "keydeck_console_background_leader",
             "Whether this process runs the background tasks.",

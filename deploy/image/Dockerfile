@@ -21,8 +21,10 @@ RUN python3 -m venv /tools && /tools/bin/pip install --quiet --no-cache-dir -c c
     && /tools/bin/uv pip install --quiet -c constraints.txt -r pyproject.toml --extra operator --extra postgres
 
 FROM dependencies AS build
+# The sources, or the wheel that `make dist` has compiled.
+ARG PACKAGE=.
 COPY . /source
-RUN /tools/bin/uv pip install --quiet --no-deps --prefix /program .
+RUN /tools/bin/uv pip install --quiet --no-deps --prefix /program "$PACKAGE"
 
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Keydeck" \
