@@ -20,13 +20,13 @@ from bench.delays import long_operations, watch_during_large_responses
 from bench.measures import FULL, MEASURES, QUICK, Measure, Run, Scale, WrongResult, load_small
 from bench.report import Samples, table
 from bench.targets import NO_SECURITY, Security, Target, etcd_target, keydeck_target
+from kvserver.testing.process import ServerFailed
 from tests.support.etcd_binaries import (
     REPOSITORY,
     EtcdRelease,
     etcd_release,
     release_at,
 )
-from tests.support.servers import ServerFailed
 
 OUT = REPOSITORY / "bench" / "out"
 ALL_MEASURES = (

@@ -20,6 +20,7 @@ from bench.report import Samples
 from bench.targets import SETTINGS, Target
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port
+from kvserver.testing.process import form_cluster, start_together
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
 
@@ -38,12 +39,10 @@ class ClusterTarget:
         self.leader = self.members[0]
 
     def start(self) -> None:
-        initial = ",".join(f"{m.server.name}={m.server.peer_url}" for m in self.members)
+        servers = [member.server for member in self.members]
+        form_cluster(servers)
+        start_together(servers)
         for member in self.members:
-            member.server.initial_cluster = initial
-            member.server.spawn()
-        for member in self.members:
-            member.server.wait_ready()
             member.channel = member.server.channel()
         self.find_leader()
 

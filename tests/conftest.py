@@ -39,6 +39,8 @@ settings.load_profile("same")
 PROCESS_FIXTURES = {
     "rpc_client",
     "chromium",
+    "keydeck",
+    "keydeck_cluster",
     "make_member",
     "member",
     "server",

@@ -31,7 +31,7 @@ def free_ports(count: int) -> list[int]:
     ports = range_for_servers()
     turn = Path(tempfile.gettempdir()) / f"keydeck-test-ports-{os.getuid()}"
     found: list[int] = []
-    with turn.open("a+") as file:
+    with open(turn, "a+", opener=_open_private) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
         written = file.read().strip()
@@ -45,8 +45,14 @@ def free_ports(count: int) -> list[int]:
         file.truncate(0)
         file.write(str(place))
         file.flush()
-    assert len(found) == count, f"{ports} are all taken"
+    if len(found) < count:
+        raise OSError(f"The ports from {ports[0]} to {ports[-1]} are all in use.")
     return found
+
+
+def _open_private(path: str, flags: int) -> int:
+    """Open a file in a directory in which other users could have put a symbolic link."""
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
 
 
 def range_for_servers() -> range:

@@ -22,7 +22,7 @@ import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from kvserver.testing.ports import free_port
+from kvserver.testing.process import form_cluster, start_together
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, program, wait_until
 
 SECONDS_MAX = 120.0
@@ -197,11 +197,7 @@ class Cluster:
         return [member for member in self.members if member.process.running()]
 
     def start(self) -> None:
-        for member in self.members:
-            if not member.process.running():
-                member.process.spawn()
-        for member in self.members:
-            member.process.wait_ready(SECONDS_MAX)
+        start_together([member.process for member in self.members])
 
     def leader(self, among: Sequence[ClusterMember] = ()) -> ClusterMember:
         """Wait until all of `among` report the same leader, which is one of them."""
@@ -265,10 +261,8 @@ class Cluster:
     ) -> ClusterMember:
         """Create a member with a fixed peer URL, without starting it or adding it to the
         cluster."""
-        process = ServerProcess(
-            command, self.directory / name / "data", name, flags, client_port=free_port(),
-            peer_port=free_port(),
-        )  # fmt: skip
+        process = ServerProcess(command, self.directory / name / "data", name, flags)
+        process.allocate_ports()
         known = [f"{m.process.name}={m.process.peer_url}" for m in self.members]
         process.initial_cluster = ",".join([*known, f"{name}={process.peer_url}"])
         process.flags = ("--initial-cluster-state=existing", *flags)
@@ -286,19 +280,12 @@ def cluster_of(
     scheme: str = "http",
 ) -> Iterator[Cluster]:
     """Create a cluster with one member per command. All members stop when the block ends."""
-    members = [
-        ClusterMember(
-            ServerProcess(
-                command, directory / f"m{i}" / "data", f"m{i}", flags, client_port=free_port(),
-                peer_port=free_port(), peer_scheme=scheme,
-            )
-        )
+    processes = [
+        ServerProcess(command, directory / f"m{i}" / "data", f"m{i}", flags, peer_scheme=scheme)
         for i, command in enumerate(commands)
-    ]  # fmt: skip
-    initial = ",".join(f"{m.process.name}={m.process.peer_url}" for m in members)
-    for member in members:
-        member.process.initial_cluster = initial
-    cluster = Cluster(members, directory)
+    ]
+    form_cluster(processes)
+    cluster = Cluster([ClusterMember(process) for process in processes], directory)
     try:
         if starts:
             cluster.start()
@@ -306,8 +293,7 @@ def cluster_of(
     finally:
         for member in cluster.members:
             member.close()
-            if member.process.running():
-                member.process.kill()
+            member.process.kill()
 
 
 @contextlib.contextmanager

@@ -1,7 +1,7 @@
 """Members as real processes: etcd or Keydeck, on free ports.
 
-A `ServerProcess` keeps its data directory and ports, so that it can be killed and started again on
-the same state. A test waits until the member answers a linearizable read, never for a fixed time.
+`ServerProcess` adds clients and measurements to the harness of `kvserver.testing`. A test waits
+until the member answers a linearizable read, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import socket
 import ssl
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,7 +27,7 @@ import grpc
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from kvserver.testing.ports import free_port
+from kvserver.testing.process import POLL_SECONDS, MemberProcess, polls
 from tests.support.etcd_binaries import REPOSITORY, EtcdRelease, etcd_release, release_at
 
 ETCD = "etcd"
@@ -38,18 +37,10 @@ KEYDECK_COMMAND = tuple(
 )
 """The command that runs a Keydeck member. The environment variable can replace it, for example with
 a profiler."""
-READY_SECONDS_MAX = 120.0
-STOP_SECONDS_MAX = 60.0
 REQUEST_SECONDS_MAX = 30.0
-"""Timeout of requests to a running member. Only a hanging test reaches these timeouts."""
-POLL_SECONDS = 0.01
-START_ATTEMPTS_MAX = 3
+"""Timeout of requests to a running member. Only a hanging test reaches it."""
 STOPPED = -signal.SIGTERM
 """The exit status of a member, etcd or Keydeck, that was stopped by SIGTERM."""
-
-
-class ServerFailed(AssertionError):
-    """The server exited or never became ready. The message contains the end of its log."""
 
 
 def wait_until(
@@ -60,31 +51,18 @@ def wait_until(
 ) -> None:
     """Poll `condition` until it is true. On timeout, raise an AssertionError that mentions
     `what`."""
-    deadline = time.monotonic() + seconds_max
-    pause = threading.Event()
-    while not condition():
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {seconds_max} s: {what}")
-        pause.wait(poll_seconds)
+    for _ in polls(seconds_max, poll_seconds):
+        if condition():
+            return
+    raise AssertionError(f"not within {seconds_max} s: {what}")
 
 
 @dataclass
-class ServerProcess:
-    """One etcd or Keydeck member as a child process. etcd's flags are appended to `command`."""
+class ServerProcess(MemberProcess):
+    """One etcd or Keydeck member, with clients for it."""
 
-    command: Sequence[str]
-    data_dir: Path
-    name: str = "default"
-    flags: Sequence[str] = ()
-    environment: Mapping[str, str] = field(default_factory=dict)
-    client_port: int = 0
-    peer_port: int = 0
-    host: str = "127.0.0.1"
-    initial_cluster: str = ""
-    peer_scheme: str = "http"
     tls: Mapping[str, Any] = field(default_factory=dict)
     """The `tls_` arguments of `ClientConfig`, if the member requires TLS."""
-    process: subprocess.Popen[bytes] | None = None
 
     @property
     def endpoint(self) -> str:
@@ -99,78 +77,8 @@ class ServerProcess:
         """The client URL as an `Endpoint` for `kvserver.client`."""
         return Endpoint.parse(self.client_url)
 
-    @property
-    def peer_url(self) -> str:
-        return f"{self.peer_scheme}://{self.host}:{self.peer_port}"
-
-    @property
-    def log_path(self) -> Path:
-        return self.data_dir.with_name(self.data_dir.name + ".log")
-
-    @property
-    def pid(self) -> int:
-        assert self.process is not None
-        return self.process.pid
-
-    def arguments(self) -> list[str]:
-        client, peer = self.client_url, self.peer_url
-        return [
-            *self.command,
-            f"--name={self.name}",
-            f"--data-dir={self.data_dir}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster={self.initial_cluster or f'{self.name}={peer}'}",
-            *self.flags,
-        ]
-
-    def spawn(self) -> None:
-        """Start the process without waiting for it to be ready."""
-        assert self.process is None or self.process.poll() is not None, "already running"
-        self.client_port = self.client_port or free_port()
-        self.peer_port = self.peer_port or free_port()
-        self.data_dir.parent.mkdir(parents=True, exist_ok=True)
-        environment = {**os.environ, **self.environment}
-        environment["PYTHONPATH"] = str(REPOSITORY)
-        with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(
-                self.arguments(),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment,
-                cwd=self.data_dir.parent,
-            )
-
-    def start(self) -> None:
-        """Start the process and wait until it answers a linearizable read."""
-        fresh_ports = not self.client_port
-        for attempt in range(START_ATTEMPTS_MAX):
-            self.spawn()
-            try:
-                self.wait_ready()
-                return
-            except ServerFailed:
-                taken = "address already in use" in self.log().lower()
-                if not (fresh_ports and taken) or attempt == START_ATTEMPTS_MAX - 1:
-                    raise
-                self.client_port = self.peer_port = 0
-
-    def wait_ready(self, seconds_max: float = READY_SECONDS_MAX) -> None:
-        def ready() -> bool:
-            if self.process is None or self.process.poll() is not None:
-                raise ServerFailed(self._failure_message("ended before it was ready"))
-            return self.answers()
-
-        try:
-            wait_until(ready, seconds_max, "the member answers")
-        except ServerFailed:
-            raise
-        except AssertionError:
-            self.kill()
-            raise ServerFailed(self._failure_message("was not ready in time")) from None
+    def variables(self) -> dict[str, str]:
+        return {**super().variables(), "PYTHONPATH": str(REPOSITORY)}
 
     def answers(self) -> bool:
         """Whether a linearizable read succeeds. `/health` would be false during an alarm."""
@@ -221,38 +129,6 @@ class ServerProcess:
             self.host, self.client_port, timeout=REQUEST_SECONDS_MAX, context=context
         )
 
-    def running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
-
-    def terminate(self, seconds_max: float = STOP_SECONDS_MAX) -> int:
-        """Send SIGTERM and wait; returns the exit status, -9 if it had to be killed."""
-        if self.process is None:
-            return 0
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
-        return self.wait_exit(seconds_max)
-
-    def wait_exit(self, seconds_max: float) -> int:
-        assert self.process is not None
-        try:
-            return self.process.wait(seconds_max)
-        except subprocess.TimeoutExpired:
-            return self.kill()
-
-    def kill(self) -> int:
-        """Send SIGKILL and wait."""
-        assert self.process is not None
-        if self.process.poll() is None:
-            self.process.kill()
-        return self.process.wait(STOP_SECONDS_MAX)
-
-    def log(self, bytes_max: int = 6000) -> str:
-        try:
-            data = self.log_path.read_bytes()
-        except FileNotFoundError:
-            return ""
-        return data[-bytes_max:].decode(errors="replace")
-
     def cpu_seconds(self) -> float:
         """Processor time that the member has used, in user and kernel mode."""
         return cpu_seconds(Path(f"/proc/{self.pid}/stat"))
@@ -270,9 +146,6 @@ class ServerProcess:
             if name in {"VmRSS", "RssAnon", "RssFile"}:
                 found[name] = int(rest.split()[0]) * 1024
         return found
-
-    def _failure_message(self, what: str) -> str:
-        return f"{self.command[0]} {what}\n--- end of {self.log_path.name} ---\n{self.log()}"
 
 
 def cpu_seconds(stat: Path) -> float:
@@ -325,8 +198,7 @@ def running(server: ServerProcess) -> Iterator[ServerProcess]:
         server.start()
         yield server
     finally:
-        if server.process is not None:
-            server.terminate()
+        server.terminate()
 
 
 def wait_for_output(process: subprocess.Popen[bytes], wanted: bytes, seconds_max: float) -> bytes:

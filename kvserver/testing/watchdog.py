@@ -1,0 +1,46 @@
+"""Kills the members and removes their data when the process that started them ends, however it
+ends.
+
+The watchdog is a shell that reads from a pipe to which nothing is written. The kernel closes the
+pipe when this process ends; the shell then kills its process group, which contains the members.
+Linux's PR_SET_PDEATHSIG isn't suitable: it fires when the starting thread ends, and setting it
+needs `preexec_fn`, which can deadlock in a process with threads.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+# An orphaned process group gets SIGHUP if one of its processes is paused.
+SCRIPT = 'trap "" HUP; read -r line; command -p rm -rf -- "$1"; kill -s KILL 0'
+
+
+class Watchdog(NamedTuple):
+    """The process group that is killed and the directory that is removed."""
+
+    process_group: int
+    directory: Path
+
+
+def watchdog() -> Watchdog:
+    """Return this process's watchdog, which starts on first use."""
+    return _watchdog_of(os.getpid())
+
+
+@functools.cache
+def _watchdog_of(pid: int) -> Watchdog:
+    directory = tempfile.mkdtemp(prefix=f"keydeck-{pid}-")
+    reading, _open_until_exit = os.pipe()
+    streams = [
+        (os.POSIX_SPAWN_DUP2, reading, 0),
+        (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+        (os.POSIX_SPAWN_DUP2, 1, 2),
+    ]
+    arguments = ["sh", "-c", SCRIPT, "keydeck-watchdog", directory]
+    shell = os.posix_spawn("/bin/sh", arguments, {}, file_actions=streams, setpgroup=0)
+    os.close(reading)
+    return Watchdog(shell, Path(directory))
