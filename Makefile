@@ -17,7 +17,7 @@ BIOME := $(PY) -m tests.support.biome
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run cluster tools test quick processes alone node check format lock compile bench \
+.PHONY: help run cluster tools test quick processes alone node check docs format lock compile bench \
   bench-console bench-kubernetes chaos differential takeover sim fuzz proto image dist manifests clean
 
 help: ## List the targets; their options are described in the Makefile
@@ -78,12 +78,18 @@ alone: tools ## Run the tests that need the machine to themselves (benchmarks, c
 node: tools ## Run the tests of the image, the chart and the operator on a real Kubernetes node
 	$(PY) -m pytest tests/kubernetes_node $(ARGS)
 
-check: $(STAMP) ## Check formatting, lint, types and imports
+check: $(STAMP) ## Check formatting, lint, types, imports and the documentation
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/ruff check .
 	$(BIOME) format
 	$(VENV)/bin/mypy
 	PYTHONPATH=. $(VENV)/bin/lint-imports --no-logo
+	@$(MAKE) --no-print-directory docs
+
+# Always a full build, because Sphinx doesn't know which code the reference is generated from.
+docs: $(STAMP) ## Build the documentation site
+	$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs . build/site
+	@echo "Open $(CURDIR)/build/site/docs/index.html"
 
 format: $(STAMP) ## Format Python, CSS and JavaScript
 	$(VENV)/bin/ruff format .

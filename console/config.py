@@ -1,4 +1,4 @@
-"""Reading the console's configuration from environment and files."""
+"""The console's settings, and how they are read from the environment and from files."""
 
 import logging
 import math
@@ -8,23 +8,95 @@ import secrets
 from importlib.util import find_spec
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
+
+
+class Variable(NamedTuple):
+    """An environment variable. `default` is parsed like a user's value; `help` is Markdown."""
+
+    default: str
+    help: str
+
+
+VARIABLES = {
+    "KEYDECK_DATA_DIR": Variable(
+        "", "The directory for the database, keys, uploads and local members. Without it, `data`."
+    ),
+    "KEYDECK_DATABASE_URL": Variable(
+        "",
+        "`sqlite:///PATH` or `postgresql://USER:PASSWORD@HOST/NAME`. Without it, SQLite in the "
+        "data directory.",
+    ),
+    "KEYDECK_SNAPSHOT_DIR": Variable(
+        "", "The directory for saved backups. Without it, `snapshots` in the data directory."
+    ),
+    "KEYDECK_UPLOAD_MIB": Variable("2048", "The size of the largest backup that can be uploaded."),
+    "KEYDECK_ALLOWED_HOSTS": Variable(
+        "localhost,127.0.0.1,[::1]", "The console's host names, without ports, separated by commas."
+    ),
+    "KEYDECK_BASE_PATH": Variable(
+        "", "The sub-path under which a proxy serves the console, such as `/keydeck`."
+    ),
+    "KEYDECK_HTTPS": Variable("0", "`1` behind TLS: secure cookies, HSTS and a redirect to HTTPS."),
+    "KEYDECK_BEHIND_PROXY": Variable("0", "`1` if a proxy always sets `X-Forwarded-Proto`."),
+    "KEYDECK_TRUSTED_PROXIES": Variable(
+        "", "Addresses or networks whose `X-Forwarded-For` is trusted, separated by commas."
+    ),
+    "KEYDECK_TRUSTED_ORIGINS": Variable(
+        "", "Further origins of forms and WebSockets, such as `https://ops.example.com`."
+    ),
+    "KEYDECK_SESSION_HOURS": Variable("10", "The time from sign-in to the end of a session."),
+    "KEYDECK_OIDC_ISSUER": Variable(
+        "", "The provider for single sign-on (OpenID Connect). It redirects to `login/sso/end`."
+    ),
+    "KEYDECK_OIDC_CLIENT_ID": Variable("", "The console's client ID at the provider."),
+    "KEYDECK_OIDC_CLIENT_SECRET": Variable("", "The secret of that client."),
+    "KEYDECK_OIDC_ROLES": Variable(
+        "", "The roles of the provider's groups: `platform=admin, shop=editor@CLUSTER, *=viewer`."
+    ),
+    "KEYDECK_OIDC_GROUPS_CLAIM": Variable("groups", "The claim that lists a person's groups."),
+    "KEYDECK_OIDC_SCOPE": Variable("openid email profile", "The scopes that the console requests."),
+    "KEYDECK_OIDC_NAME": Variable("Single sign-on", "The provider's name on the sign-in page."),
+    "KEYDECK_CLUSTER_CERTIFICATES": Variable(
+        "",
+        "A directory with `ca.crt`, `tls.crt` and `tls.key` for the cluster of `serve "
+        "--endpoints`. Changed files are read again.",
+    ),
+    "KEYDECK_SECRET_KEY": Variable(
+        "", "Signs sessions. Without it, a key is created in the data directory."
+    ),
+    "KEYDECK_ENCRYPTION_KEY": Variable(
+        "",
+        "Encrypts stored credentials; 32 bytes in base64. Without it, a key is created in the "
+        "data directory.",
+    ),
+    "KEYDECK_MEMBER_COMMAND": Variable(
+        "", "The program that `serve` starts instead of `kvserver`, such as `etcd`."
+    ),
+    "KEYDECK_LOG_LEVEL": Variable("WARNING", "`DEBUG`, `INFO`, `WARNING` or `ERROR`."),
+    "KEYDECK_DEBUG": Variable("0", "`1` turns on Django's debug mode. For development only."),
+}
+
+
+def text(name: str) -> str:
+    """Return the value of one of `VARIABLES`, or its default if it isn't set."""
+    return os.environ.get(name, VARIABLES[name].default)
 
 
 def flag(name: str) -> bool:
     """Whether an environment variable is set to anything but "", 0, no, false or off."""
-    return os.environ.get(name, "").strip().lower() not in {"", "0", "no", "false", "off"}
+    return text(name).strip().lower() not in {"", "0", "no", "false", "off"}
 
 
-def listed(name: str, default: str) -> list[str]:
+def listed(name: str) -> list[str]:
     """Split a comma-separated environment variable into a list, without empty items."""
-    return [word.strip() for word in os.environ.get(name, default).split(",") if word.strip()]
+    return [word.strip() for word in text(name).split(",") if word.strip()]
 
 
-def positive_number(name: str, default: float) -> float:
+def positive_number(name: str) -> float:
     try:
-        number = float(os.environ.get(name) or default)
+        number = float(text(name) or VARIABLES[name].default)
     except ValueError:
         number = 0
     if not 0 < number < math.inf:
@@ -33,7 +105,7 @@ def positive_number(name: str, default: float) -> float:
 
 
 def log_level(name: str) -> str:
-    level = (os.environ.get(name) or "WARNING").upper()
+    level = (text(name) or VARIABLES[name].default).upper()
     if level not in logging.getLevelNamesMapping():
         raise ValueError(f"{name} must be DEBUG, INFO, WARNING or ERROR")
     return level
@@ -41,7 +113,7 @@ def log_level(name: str) -> str:
 
 def base_path(name: str) -> str:
     """Read a URL path such as /keydeck. It has no trailing slash, so the root is empty."""
-    path = f"/{os.environ.get(name, '').strip('/')}".rstrip("/")
+    path = f"/{text(name).strip('/')}".rstrip("/")
     if not re.fullmatch(r"(/[\w~-][\w.~-]*)*", path, re.ASCII):
         raise ValueError(f"{name} must be a path such as /keydeck, without scheme and host")
     return path
@@ -49,7 +121,7 @@ def base_path(name: str) -> str:
 
 def origins(name: str) -> list[str]:
     """Read a comma-separated list of origins such as https://example.com."""
-    found = [word.rstrip("/") for word in listed(name, "")]
+    found = [word.rstrip("/") for word in listed(name)]
     if not all(re.fullmatch(r"https?://[^/]+", word) for word in found):
         raise ValueError(f"{name} must list origins such as https://example.com, without a path")
     return found
@@ -61,7 +133,7 @@ Network = IPv4Network | IPv6Network
 def networks(name: str) -> list[Network]:
     """Parse an environment variable with comma-separated IP addresses and networks."""
     try:
-        return [ip_network(word, strict=False) for word in listed(name, "")]
+        return [ip_network(word, strict=False) for word in listed(name)]
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
 

@@ -1,35 +1,10 @@
-"""Django settings of the console: safe defaults, changed by KEYDECK_* variables only.
+"""Django settings of the console: safe defaults, changed by the variables of `config.py` only.
 
 Importing this module writes nothing and starts nothing. Secrets are in files next to the
 database, never in it; `manage.py serve` creates them, and without them a process gets a
 random secret that ends with it.
-
-    KEYDECK_DATA_DIR          where everything is kept (./data)
-    KEYDECK_DATABASE_URL      sqlite:///path or postgresql://... (SQLite in the data dir)
-    KEYDECK_BASE_PATH         the sub-path under which a proxy serves the console, e.g. /keydeck
-    KEYDECK_HTTPS             1 behind TLS: secure cookies, HSTS, redirect
-    KEYDECK_BEHIND_PROXY      1 when X-Forwarded-Proto comes from a proxy that sets it itself
-    KEYDECK_TRUSTED_PROXIES   addresses or networks whose X-Forwarded-For is trusted, with commas
-    KEYDECK_ALLOWED_HOSTS     host names, with commas (localhost,127.0.0.1,[::1])
-    KEYDECK_TRUSTED_ORIGINS   https://... origins of forms and sockets, in addition to the host
-    KEYDECK_OIDC_ISSUER       the provider of a single sign-on (OpenID Connect); its address for the
-                              console to come back to ends in /login/sso/end
-    KEYDECK_OIDC_CLIENT_ID, KEYDECK_OIDC_CLIENT_SECRET
-    KEYDECK_OIDC_ROLES        roles of its groups: platform=admin, shop=editor@CLUSTER, *=viewer
-    KEYDECK_OIDC_GROUPS_CLAIM, KEYDECK_OIDC_SCOPE, KEYDECK_OIDC_NAME   (groups, "openid email
-                              profile", "Single sign-on")
-    KEYDECK_SESSION_HOURS     a session ends this long after sign-in (10)
-    KEYDECK_SNAPSHOT_DIR      where saved snapshots go (snapshots in the data dir)
-    KEYDECK_UPLOAD_MIB        the largest backup that can be sent to the snapshot browser (2048)
-    KEYDECK_CLUSTER_CERTIFICATES   a directory with ca.crt, tls.crt and tls.key for the cluster of
-                              `serve --endpoints`; changes are read
-    KEYDECK_SECRET_KEY, KEYDECK_ENCRYPTION_KEY   instead of the files
-    KEYDECK_LOG_LEVEL         (WARNING)
-    KEYDECK_MEMBER_COMMAND    what `serve` starts as the member (python -m kvserver)
-    KEYDECK_DEBUG             1 for development
 """
 
-import os
 from pathlib import Path
 
 from console.config import (
@@ -42,6 +17,7 @@ from console.config import (
     origins,
     positive_number,
     read_or_random,
+    text,
 )
 from console.domain.accounts.group_roles import parse_roles
 
@@ -51,21 +27,21 @@ FILES_DIR = CHECKOUT if (CHECKOUT / "manage.py").exists() else PACKAGE
 """The directory that contains `templates` and `static`, in a checkout or in the installed
 package."""
 DATA_DIR = Path(
-    os.environ.get("KEYDECK_DATA_DIR") or (CHECKOUT if FILES_DIR == CHECKOUT else Path()) / "data"
+    text("KEYDECK_DATA_DIR") or (CHECKOUT if FILES_DIR == CHECKOUT else Path()) / "data"
 ).resolve()
 CONSOLE_DIR = DATA_DIR / "console"
-SNAPSHOT_DIR = Path(os.environ.get("KEYDECK_SNAPSHOT_DIR", DATA_DIR / "snapshots")).resolve()
+SNAPSHOT_DIR = Path(text("KEYDECK_SNAPSHOT_DIR") or DATA_DIR / "snapshots").resolve()
 
-CLUSTER_CERTIFICATES = os.environ.get("KEYDECK_CLUSTER_CERTIFICATES", "")
+CLUSTER_CERTIFICATES = text("KEYDECK_CLUSTER_CERTIFICATES")
 
 SECRET_KEY_FILE = CONSOLE_DIR / "secret-key"
 ENCRYPTION_KEY_FILE = CONSOLE_DIR / "encryption-key"
-SECRET_KEY = os.environ.get("KEYDECK_SECRET_KEY") or read_or_random(SECRET_KEY_FILE)
+SECRET_KEY = text("KEYDECK_SECRET_KEY") or read_or_random(SECRET_KEY_FILE)
 
 DEBUG = flag("KEYDECK_DEBUG")
 HTTPS = flag("KEYDECK_HTTPS")
 TRUSTED_PROXIES = networks("KEYDECK_TRUSTED_PROXIES")
-ALLOWED_HOSTS = listed("KEYDECK_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]")
+ALLOWED_HOSTS = listed("KEYDECK_ALLOWED_HOSTS")
 CSRF_TRUSTED_ORIGINS = origins("KEYDECK_TRUSTED_ORIGINS")
 BASE_PATH = base_path("KEYDECK_BASE_PATH")
 
@@ -129,7 +105,7 @@ TEMPLATES = [
     }
 ]
 
-DATABASES = {"default": database_from_url(os.environ.get("KEYDECK_DATABASE_URL"), CONSOLE_DIR)}
+DATABASES = {"default": database_from_url(text("KEYDECK_DATABASE_URL"), CONSOLE_DIR)}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 
@@ -148,16 +124,16 @@ AUTH_PASSWORD_VALIDATORS = [
 ]
 LOGIN_URL = "login"
 
-OIDC_ISSUER = os.environ.get("KEYDECK_OIDC_ISSUER", "")
-OIDC_CLIENT_ID = os.environ.get("KEYDECK_OIDC_CLIENT_ID", "")
-OIDC_CLIENT_SECRET = os.environ.get("KEYDECK_OIDC_CLIENT_SECRET", "")
-OIDC_SCOPE = os.environ.get("KEYDECK_OIDC_SCOPE", "openid email profile")
-OIDC_GROUPS_CLAIM = os.environ.get("KEYDECK_OIDC_GROUPS_CLAIM", "groups")
-OIDC_NAME = os.environ.get("KEYDECK_OIDC_NAME", "Single sign-on")
-OIDC_ROLES = parse_roles(os.environ.get("KEYDECK_OIDC_ROLES", ""))
+OIDC_ISSUER = text("KEYDECK_OIDC_ISSUER")
+OIDC_CLIENT_ID = text("KEYDECK_OIDC_CLIENT_ID")
+OIDC_CLIENT_SECRET = text("KEYDECK_OIDC_CLIENT_SECRET")
+OIDC_SCOPE = text("KEYDECK_OIDC_SCOPE")
+OIDC_GROUPS_CLAIM = text("KEYDECK_OIDC_GROUPS_CLAIM")
+OIDC_NAME = text("KEYDECK_OIDC_NAME")
+OIDC_ROLES = parse_roles(text("KEYDECK_OIDC_ROLES"))
 
 # A session ends this long after sign-in.
-SESSION_COOKIE_AGE = int(positive_number("KEYDECK_SESSION_HOURS", 10) * 3600)
+SESSION_COOKIE_AGE = int(positive_number("KEYDECK_SESSION_HOURS") * 3600)
 SESSION_COOKIE_NAME = "keydeck_session"
 SESSION_COOKIE_SAMESITE = "Lax"
 SESSION_COOKIE_SECURE = HTTPS
@@ -181,7 +157,7 @@ if flag("KEYDECK_BEHIND_PROXY"):
 DATA_UPLOAD_MAX_MEMORY_SIZE = 16 * 1024 * 1024
 
 # The limit for an uploaded backup; etcd advises against databases of more than 8 GiB.
-UPLOAD_BYTES_MAX = int(positive_number("KEYDECK_UPLOAD_MIB", 2048) * 1024 * 1024)
+UPLOAD_BYTES_MAX = int(positive_number("KEYDECK_UPLOAD_MIB") * 1024 * 1024)
 
 STATIC_URL = f"{BASE_PATH}/static/"
 STATICFILES_DIRS = [FILES_DIR / "static"]

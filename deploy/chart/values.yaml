@@ -28,7 +28,7 @@ console:
   # Set this behind an Ingress that terminates TLS and sets X-Forwarded-Proto. Plain HTTP, as
   # through `kubectl port-forward`, is then redirected to HTTPS.
   https: false
-  # More environment variables, as in a Pod. console/settings.py lists the console's settings.
+  # More environment variables, as in a Pod. console/config.py lists the console's settings.
   env: []
   # An empty storageClassName selects the default class.
   storage: {size: 2Gi, storageClassName: ""}

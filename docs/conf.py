@@ -1,0 +1,101 @@
+"""The configuration of the documentation site, which `make docs` builds.
+
+The source directory is the repository's root, so that relative links work on the site too."""
+
+from __future__ import annotations
+
+import os
+import re
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import django
+from django.core.management import call_command
+from pygments.lexers.special import TextLexer
+from sphinx.application import Sphinx
+from sphinx.environment import BuildEnvironment
+from sphinx.util.logging import getLogger
+
+from docs.generate import PLACEHOLDER, PUBLIC_MODULES, generated
+from kvserver.version import KEYDECK_VERSION
+
+ROOT = Path(__file__).parent.parent
+
+project = html_title = "Keydeck"
+release = KEYDECK_VERSION
+root_doc = "docs/index"
+include_patterns = ["*.md", "docs/**"]
+exclude_patterns = [path.name for path in ROOT.iterdir() if path.is_dir() and path.name != "docs"]
+extensions = ["myst_parser", "sphinx.ext.autodoc"]
+myst_enable_extensions = ["deflist"]
+myst_heading_anchors = 4
+highlight_language = "text"
+smartquotes = False  # it would turn the two hyphens of a flag into a dash
+suppress_warnings = ["misc.highlighting_failure"]  # examples may contain placeholders
+
+autodoc_member_order = "bysource"
+autodoc_preserve_defaults = True
+autoclass_content = "both"
+python_maximum_signature_line_length = 90
+add_module_names = False
+toc_object_entries_show_parents = "hide"
+
+html_theme = "furo"
+html_favicon = "../static/icon.svg"
+html_static_path = ["site.css", "../static/fonts"]
+html_css_files = ["fonts.css", "site.css"]
+html_copy_source = html_show_copyright = html_show_sphinx = False
+html_theme_options = {
+    f"{theme}_css_variables": {
+        **{f"color-brand-{use}": accent for use in ("primary", "content", "visited")},
+        "font-stack": "Inter, system-ui, sans-serif",
+        "font-stack--monospace": "'JetBrains Mono', ui-monospace, monospace",
+    }
+    for theme, accent in (("light", "#0b6e69"), ("dark", "#4fd1c5"))
+}
+
+
+def start_django(app: Sphinx) -> None:
+    """Give the console an empty database, from which it collects some of its metrics."""
+    os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"
+    os.environ["KEYDECK_DATABASE_URL"] = "sqlite::memory:"
+    django.setup()
+    call_command("migrate", verbosity=0)
+
+
+def complete_page(app: Sphinx, name: str, source: list[str]) -> None:
+    if name == "docs/spec/README":
+        source[0] += "\n```{toctree}\n:hidden:\n:glob:\n\n*\n```\n"
+    if name.startswith("docs/reference/"):
+        source[0] = source[0].replace(PLACEHOLDER, generated(Path(name).name))
+
+
+def convert_docstring(app: Sphinx, *details: Any) -> None:
+    """Rewrite the code spans and indented examples of a docstring as reStructuredText."""
+    lines: list[str] = details[-1]
+    blocks = re.split(r"\n\n+(?=\S)|(?<=\n\n)(?= {4})", "\n".join(lines))
+    converted, is_example = [], False
+    for block in blocks:
+        if not block.startswith("    "):
+            block = re.sub(r"`([^`]+)`", r"\\ ``\1``\\ ", block.replace("::\n", ":\n"))
+        elif not is_example:
+            converted.append(".. code-block:: python")
+        is_example = block.startswith("    ")
+        converted.append(block)
+    lines[:] = [*"\n\n".join(converted).splitlines(), ""]
+
+
+def check_python_api(app: Sphinx, environment: BuildEnvironment) -> None:
+    for module in PUBLIC_MODULES:
+        for name in getattr(import_module(module), "__all__", ()):
+            if f"{module}.{name}" not in environment.domains.python_domain.objects:
+                getLogger(__name__).warning("the reference lacks %s.%s", module, name)
+
+
+def setup(app: Sphinx) -> None:
+    app.add_lexer("mermaid", TextLexer)  # drawing it would load a script from the network
+    app.connect("builder-inited", start_django)
+    app.connect("source-read", complete_page)
+    app.connect("autodoc-process-docstring", convert_docstring)
+    app.connect("env-check-consistency", check_python_api)

@@ -1,0 +1,214 @@
+"""Generates the pages in docs/reference from the code. Each function returns Markdown."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from argparse import ArgumentParser
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+import yaml
+from django.core.management import load_command_class
+from prometheus_client import REGISTRY, generate_latest
+
+from console.config import VARIABLES
+from console.main import COMMANDS
+from kvserver.config import flags
+from kvserver.testing.ports import free_ports
+from kvserver.tools.kvctl.main import kvctl
+from kvserver.tools.kvutl.main import kvutl
+from kvserver.tools.operator.__main__ import main as operator
+from kvserver.tools.proxy.command import gateway, grpc_proxy
+
+PLACEHOLDER = "*`make docs` generates the rest of this page from the code.*"
+RESOURCES = Path(__file__).parent.parent / "deploy" / "chart" / "crds"
+PUBLIC_MODULES = ("kvserver.client", "kvserver.testing")
+LIMITS = ("minimum", "maximum", "maxLength", "maxItems")
+
+
+def escaped(text: str) -> str:
+    """Turn a help text into one line of Markdown. Only its code spans remain markup."""
+    parts = re.split(r"(`[^`]*`)", " ".join(text.split()))
+    parts[::2] = [re.sub(r"[\\*_<\[{]", r"\\\g<0>", part) for part in parts[::2]]
+    return "".join(parts)
+
+
+def entry(term: str, text: str, **facts: object) -> str:
+    """Return an item of a definition list, with the facts that aren't empty."""
+    listed = [
+        f"{name.replace('_', ' ').capitalize()}: `{value}`."
+        for name, value in facts.items()
+        if value not in ("", None)
+    ]
+    if text and text[-1] not in ".]":
+        text += "."
+    return f"`{term.strip()}`\n: {' '.join([text, *listed]).strip() or '&nbsp;'}\n"
+
+
+def server_flags() -> Iterator[str]:
+    for group in flags.GROUPS:
+        yield f"## {group}\n"
+        for flag in (flag for flag in flags.FLAGS.values() if flag.group == group):
+            text, derived = re.fullmatch(r"(.*?)(?: \[(.*)\])?", flag.help).groups()
+            key = "not available" if flag.key == flags.NO_FILE_KEY else flag.key
+            term = f"--{flag.name} {flag.kind.name}"
+            yield entry(term, escaped(text), default=flag.default or derived, in_the_file=key)
+    yield "## Older names\n"
+    yield from (entry(f"--{old}", f"Now `--{new}`.") for old, new in flags.ALIASES.items())
+    for old, gate in flags.GATE_FLAGS.items():
+        yield entry(f"--{old}", f"Now the feature gate `{gate}`.")
+    yield "## Removed flags\n"
+    yield "These are accepted without effect, unless their value turns on a removed feature:"
+    yield ", ".join(f"`--{name}`" for name in flags.REMOVED) + "."
+
+
+def option_entry(option: click.Option, context: click.Context) -> str:
+    value = "" if option.is_flag else option.make_metavar(context)
+    text = escaped(option.help or "")
+    default = option.default if isinstance(option.default, str | int | float) else None
+    if default and value == "DURATION":
+        default = f"{default:g}s"
+    return entry(
+        f"{', '.join(option.opts)} {value}",
+        text[:1].upper() + text[1:],
+        default=None if "default" in text else default or None,
+        variable=option.envvar,
+    )
+
+
+def command(found: click.Command, name: str, level: int = 2) -> Iterator[str]:
+    """Describe a command of Click with its options and all commands below it."""
+    context = click.Context(found, info_name=name)
+    yield f"{'#' * level} {name}\n\n{escaped(found.help or '')}\n"
+    if isinstance(found, click.Group):
+        for word, child in found.commands.items():
+            yield from command(child, f"{name} {word}", level + 1) if not child.hidden else ()
+    else:
+        yield f"```\n{name} {' '.join(found.collect_usage_pieces(context))}\n```\n"
+    for option in found.params:
+        if isinstance(option, click.Option) and not option.hidden:
+            yield option_entry(option, context)
+
+
+def tool(root: Any) -> Iterator[str]:
+    yield "## Options of every command\n"
+    yield from (option_entry(option, click.Context(root)) for option in root.global_options)
+    for word, child in root.commands.items():
+        yield from command(child, f"{root.name} {word}")
+
+
+def proxies() -> Iterator[str]:
+    for proxy in (gateway, grpc_proxy):
+        yield from command(proxy.commands["start"], f"kvserver {proxy.name} start")
+
+
+def console_settings() -> Iterator[str]:
+    yield "## Environment variables\n"
+    yield from (entry(name, text, default=default) for name, (default, text) in VARIABLES.items())
+    for name in COMMANDS:
+        found = load_command_class("console", name.replace("-", "_"))
+        parser = ArgumentParser(f"keydeck {name}", description=found.help, add_help=False)
+        found.add_arguments(parser)
+        yield f"## keydeck {name}\n\n```\n{parser.format_help()}```\n"
+
+
+def scrape_member() -> str:
+    """Start a member, and return its metrics."""
+    client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    with tempfile.TemporaryDirectory() as directory:
+        options = [f"--data-dir={directory}", "--metrics=extensive", "--log-level=error"]
+        options += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
+        options += [f"--listen-peer-urls={peer}"]
+        with subprocess.Popen([sys.executable, "-m", "kvserver", *options]) as member:
+            try:
+                while member.poll() is None:
+                    try:
+                        return urllib.request.urlopen(f"{client}/metrics").read().decode()
+                    except OSError:
+                        time.sleep(0.1)
+            finally:
+                member.terminate()
+    raise RuntimeError("the member did not start")
+
+
+def metric_entries(exposition: str, prefix: str = "") -> Iterator[str]:
+    families = re.findall(r"^# HELP (\S+) (.*)\n# TYPE \S+ (\w+)", exposition, re.MULTILINE)
+    for name, text, kind in sorted(families):
+        if name.startswith(prefix) and not name.endswith("_created"):
+            yield entry(name, escaped(text), type=kind)
+
+
+def metrics() -> Iterator[str]:
+    from console.web import probes  # needs Django's models
+
+    yield "## Server\n"
+    yield from metric_entries(scrape_member())
+    yield "## Console\n"
+    yield from metric_entries(probes.metrics().content.decode())
+    yield "## Operator\n"
+    yield from metric_entries(generate_latest(REGISTRY).decode(), "keydeck_operator_")
+
+
+def fields(schema: dict[str, Any], path: str) -> Iterator[str]:
+    if "items" in schema:
+        yield from fields(schema["items"], f"{path}[]")
+    for name, field in schema.get("properties", {}).items():
+        text = escaped(field.get("description", ""))
+        default = field.get("default")
+        yield entry(
+            f"{path}.{name}",
+            f"**Required.** {text}".strip() if name in schema.get("required", ()) else text,
+            type=" | ".join(field.get("enum", ())) or field.get("type"),
+            default=None if isinstance(default, dict) else _as_yaml(default),
+            **{re.sub("[A-Z]", r"_\g<0>", limit): field.get(limit) for limit in LIMITS},
+        )
+        yield from fields(field, f"{path}.{name}")
+
+
+def _as_yaml(value: object) -> object:
+    return str(value).lower() if isinstance(value, bool) else value
+
+
+def resources() -> Iterator[str]:
+    definitions = [yaml.safe_load(path.read_text())["spec"] for path in RESOURCES.glob("*.yaml")]
+    for definition in sorted(definitions, key=lambda found: found["names"]["kind"]):
+        names, [version] = definition["names"], definition["versions"]
+        schema = version["schema"]["openAPIV3Schema"]
+        yield f"## {names['kind']}\n\n{escaped(schema['description'])}\n"
+        yield f"`apiVersion: {definition['group']}/{version['name']}`, "
+        yield f"short name `{names['shortNames'][0]}`.\n"
+        for part in ("spec", "status"):
+            yield f"### {names['kind']} {part}\n"
+            yield from fields(schema["properties"][part], part)
+    yield from command(operator, "python -m kvserver.tools.operator")
+
+
+def python_api() -> Iterator[str]:
+    for module in PUBLIC_MODULES:
+        yield f"## {module}\n\n```{{eval-rst}}\n.. automodule:: {module}"
+        yield "   :members:\n   :undoc-members:"
+        yield "   :inherited-members: BaseException, tuple, str, int\n```\n"
+
+
+PAGES: dict[str, Callable[[], Iterator[str]]] = {
+    "server": server_flags,
+    "proxies": proxies,
+    "kvctl": lambda: tool(kvctl),
+    "kvutl": lambda: tool(kvutl),
+    "console-settings": console_settings,
+    "metrics": metrics,
+    "custom-resources": resources,
+    "python-api": python_api,
+}
+
+
+def generated(page: str) -> str:
+    """Return the text that replaces `PLACEHOLDER` in a page of docs/reference."""
+    return "\n".join(PAGES[page]())
