@@ -19,7 +19,6 @@ from bench.measures import Measure, Run, Sample, WrongResult
 from bench.report import Samples
 from bench.targets import SETTINGS, Target
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.testing.ports import free_port
 from kvserver.testing.process import form_cluster, start_together
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
@@ -178,11 +177,11 @@ def running(
     """Run an etcd cluster and a Keydeck cluster with `count` members each."""
 
     def member(number: int, release: EtcdRelease | None, kind: str) -> ServerProcess:
-        ports = {"client_port": free_port(), "peer_port": free_port(), "name": f"m{number}"}
+        name = f"m{number}"
         place = data / f"{kind}-{number}" / "data"
         if release is not None:
-            return etcd_server(release, place, flags=SETTINGS, **ports)
-        return keydeck_server(place, flags=(*SETTINGS, "--log-level=warn"), **ports)
+            return etcd_server(release, place, flags=SETTINGS, name=name)
+        return keydeck_server(place, flags=(*SETTINGS, "--log-level=warn"), name=name)
 
     label = f"subject etcd {subject.version}" if subject else f"{count} x Keydeck"
     pair = (

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 # An orphaned process group gets SIGHUP if one of its processes is paused.
 SCRIPT = 'trap "" HUP; read -r line; command -p rm -rf -- "$1"; kill -s KILL 0'
+_open_pipes: list[int] = []
 
 
 class Watchdog(NamedTuple):
@@ -26,15 +27,12 @@ class Watchdog(NamedTuple):
     directory: Path
 
 
+@functools.cache
 def watchdog() -> Watchdog:
     """Return this process's watchdog, which starts on first use."""
-    return _watchdog_of(os.getpid())
-
-
-@functools.cache
-def _watchdog_of(pid: int) -> Watchdog:
-    directory = tempfile.mkdtemp(prefix=f"keydeck-{pid}-")
-    reading, _open_until_exit = os.pipe()
+    directory = tempfile.mkdtemp(prefix="keydeck-members-")
+    reading, writing = os.pipe()
+    _open_pipes.append(writing)
     streams = [
         (os.POSIX_SPAWN_DUP2, reading, 0),
         (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
@@ -44,3 +42,13 @@ def _watchdog_of(pid: int) -> Watchdog:
     shell = os.posix_spawn("/bin/sh", arguments, {}, file_actions=streams, setpgroup=0)
     os.close(reading)
     return Watchdog(shell, Path(directory))
+
+
+def _leave_to_parent() -> None:
+    """Keep a forked child, such as a worker of a process pool, from holding the pipe open."""
+    watchdog.cache_clear()
+    while _open_pipes:
+        os.close(_open_pipes.pop())
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)

@@ -25,11 +25,15 @@ pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 120
 RUN_UNTIL_KILLED = """
-import sys
+import os, sys
 from kvserver.testing import running_cluster
 
 with running_cluster(2) as cluster:
     cluster.members[0].pause()
+    if (child := os.fork()) == 0:  # a child that outlives its parent
+        sys.stdin.read()
+        os._exit(0)
+    os.setpgid(child, child)
     print(*(member.pid for member in cluster.members), cluster.members[0].data_dir, flush=True)
     sys.stdin.read()
 """
@@ -105,9 +109,9 @@ def test_members_and_their_data_are_gone_after_their_parent_was_killed() -> None
         data_dir = Path(data.strip())
         assert data_dir.is_dir()
         os.killpg(parent.pid, signal.SIGKILL)
-    for member in members:
-        assert select.select([member], [], [], SECONDS_MAX)[0], "a member is still running"
-        os.close(member)
+        for member in members:
+            assert select.select([member], [], [], SECONDS_MAX)[0], "a member is still running"
+            os.close(member)
     wait_until(lambda: not data_dir.parent.parent.exists(), SECONDS_MAX, "the data is removed")
 
 

@@ -15,6 +15,7 @@ import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port, is_free
+from kvserver.testing.process import form_cluster
 from tests.support.chaos.disks import Disk
 from tests.support.chaos.namespaces import Namespaces
 from tests.support.clusters import ClusterMember
@@ -157,9 +158,7 @@ class ChaosCluster:
         for number in range(size):
             command = etcd if etcd and number == 0 else ()
             self._create_member(command)
-        initial = ",".join(f"{m.name}={m.peer_url}" for m in self.members)
-        for member in self.members:
-            member.process.initial_cluster = initial
+        form_cluster([member.process for member in self.members])
 
     def _pids(self) -> dict[str, int]:
         return {m.name: m.process.pid for m in self.members if m.process.process is not None}
