@@ -1,5 +1,5 @@
 """Finds the prefix rules that apply to a key. A prefix rule is a Keydeck feature that restricts the
-values that may be written under a key prefix (README.md)."""
+values that may be written under a key prefix (docs/guides/tools.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The console behind nginx: as the README configures it, and with the usual mistakes."""
+"""The console behind nginx: as the guide configures it, and with the usual mistakes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import requests
 from playwright.sync_api import Browser, expect
 
 from tests.console.support.browser import Visit, expect_state, visit
-from tests.console.support.nginx import readme_block, readme_settings, running_nginx
+from tests.console.support.nginx import guide_block, guide_settings, running_nginx
 from tests.console.support.pages import states, text_of
 from tests.console.support.serving import ServeProcess
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 
-LOCATION = readme_block("nginx")
+LOCATION = guide_block("nginx")
 ROOT_LOCATION = LOCATION.replace("/keydeck/", "/")
 URLS = """() => [...document.querySelectorAll("*")].flatMap(element => [...element.attributes])
     .filter(each => /^(href|src|action|formaction|hx-get|hx-post|ws-connect)$/.test(each.name))
@@ -37,7 +37,7 @@ def serving(
 
 @pytest.fixture(scope="module")
 def under_path(server: ServerProcess, tmp_path_factory) -> Iterator[ServeProcess]:
-    yield from serving(server, tmp_path_factory.mktemp("path"), readme_settings())
+    yield from serving(server, tmp_path_factory.mktemp("path"), guide_settings())
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +56,7 @@ def expect_live(at: Visit) -> None:
     expect(at.page.locator("[data-live=on]").first).to_be_visible()
 
 
-def test_readme_configuration_serves_everything_under_the_sub_path(
+def test_guide_configuration_serves_everything_under_the_sub_path(
     under_path: ServeProcess, chromium: Browser, store, prefix: bytes, tmp_path: Path
 ) -> None:
     key = f"{prefix.decode()}folder/greeting"
@@ -106,7 +106,7 @@ def test_proxy_may_strip_the_sub_path(
         at.assert_no_errors()
 
 
-def test_readme_configuration_works_at_the_root(at_root: ServeProcess, chromium, tmp_path) -> None:
+def test_guide_configuration_works_at_the_root(at_root: ServeProcess, chromium, tmp_path) -> None:
     with (
         running_nginx(tmp_path, ROOT_LOCATION, at_root.console_port) as (origin, _),
         visit(chromium, origin) as at,

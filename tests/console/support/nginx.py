@@ -1,4 +1,4 @@
-"""Debian's nginx in front of a console, by default with the README's configuration."""
+"""Debian's nginx in front of a console, by default with the guide's configuration."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.support.tools import system_program
 TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
-def readme_block(language: str) -> str:
-    section = (REPOSITORY / "README.md").read_text().partition("## Deploying the console")[2]
+def guide_block(language: str) -> str:
+    section = (REPOSITORY / "docs/guides/console.md").read_text().partition("## Behind a proxy")[2]
     return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[0]
 
 
-def readme_settings() -> dict[str, str]:
-    settings = readme_block("ini").replace("ops.example.com", "localhost")
+def guide_settings() -> dict[str, str]:
+    settings = guide_block("ini").replace("ops.example.com", "localhost")
     return dict(line.split("=") for line in settings.splitlines())
 
 

@@ -143,7 +143,7 @@ def test_payload_has_the_documented_fields(observe, recipient) -> None:
     hook = recipient()
     observe(FULL)
     example = re.search(
-        r"## Alerts.*?```json(.*?)```", (REPOSITORY / "README.md").read_text(), re.S
+        r"```json(.*?)```", (REPOSITORY / "docs/guides/monitoring.md").read_text(), re.S
     )
     assert example and json.loads(example[1]).keys() == hook.received[0].keys()
 

@@ -1,0 +1,39 @@
+"""The examples of the README, the tutorial and the guides work as they are written."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.docs.examples import read_examples
+from tests.docs.runner import run_page
+from tests.support.etcd_binaries import REPOSITORY, etcd_release
+from tests.support.restricted import check_requirements
+from tests.support.tools import system_program
+
+ON_A_NODE = "kubernetes.md"
+"""`tests/kubernetes_node/test_guide.py` runs this guide."""
+GUIDES = sorted(path for path in REPOSITORY.glob("docs/guides/*.md") if path.name != ON_A_NODE)
+PAGES = [REPOSITORY / "docs/tutorial.md", *GUIDES]
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+
+
+@pytest.mark.processes
+@each_page
+def test_examples_work_as_written(page: Path) -> None:
+    check_requirements()
+    system_program("curl")
+    system_program("openssl")
+    programs = [Path(sys.executable).parent]
+    if any(example.code.startswith("etcd") for example in read_examples(page.read_text())):
+        programs.append(etcd_release().etcd.parent)
+    run_page(page, *programs)
+
+
+@each_page
+def test_example_that_is_not_run_names_an_existing_test(page: Path) -> None:
+    for example in read_examples(page.read_text()):
+        if name := example.options.get("covered by"):
+            assert "def test_" in (REPOSITORY / name).read_text(), name
