@@ -1,0 +1,42 @@
+"""The monitoring guide has one section for each kind of alert and finding."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+
+import yaml
+
+from console.domain.alerts import BACKUP_KINDS
+from kvserver.client.diagnosis import LATENCY_LIMITS, SILENT_FINDINGS
+from tests.support.etcd_binaries import REPOSITORY
+
+
+def literal_kinds() -> Iterator[str]:
+    """The first arguments of `Finding(…)` and `Problem(…)`, except for findings that are fine."""
+    for path in (*REPOSITORY.glob("kvserver/**/*.py"), *REPOSITORY.glob("console/**/*.py")):
+        source = path.read_text()
+        if "Severity." not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
+            match node:
+                case ast.Call(ast.Name("Finding" | "Problem"), [ast.Constant(kind), severity, *_]):
+                    if ast.unparse(severity) != "Severity.OK":
+                        yield kind
+
+
+def prometheus_alerts() -> list[str]:
+    groups = yaml.safe_load((REPOSITORY / "deploy/chart/files/alerts.yaml").read_text())["groups"]
+    return [rule["alert"] for group in groups for rule in group["rules"]]
+
+
+def test_sections_of_the_monitoring_guide_are_the_kinds_of_alerts() -> None:
+    guide = (REPOSITORY / "docs/guides/monitoring.md").read_text()
+    assert set(re.findall(r"^### (.+)\n\n[^#]", guide, re.MULTILINE)) == {
+        *literal_kinds(),
+        *BACKUP_KINDS,
+        *(kind for kind, *_ in SILENT_FINDINGS.values()),
+        *(f"slow-{name}" for name, *_ in LATENCY_LIMITS),
+        *prometheus_alerts(),
+    }

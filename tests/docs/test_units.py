@@ -1,0 +1,55 @@
+"""The commands of the units in deploy/systemd start with the units' variables.
+
+systemd itself isn't run, so the units' restrictions aren't tested.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.docs.runner import run_page
+from tests.support.etcd_binaries import REPOSITORY
+from tests.support.restricted import check_requirements
+
+UNITS = REPOSITORY / "deploy/systemd"
+PAGE = """
+<!-- test: keeps running as server -->
+```sh
+{server}
+```
+<!-- test: keeps running as console -->
+```sh
+{console}
+```
+```text
+... with the password ... Ctrl-C stops it.
+```
+<!-- test: repeat -->
+```sh
+kvctl put greeting hello
+curl -f http://127.0.0.1:8000/healthz
+test -d keydeck/server/member -a -d keydeck/console/console
+```
+"""
+
+
+def script(unit: str, variables: str = "") -> str:
+    """The unit's command as a shell script that uses the current directory for /var/lib."""
+    text = (UNITS / unit).read_text().replace("/var/lib/", "").replace("/opt/keydeck/bin/", "")
+    (defaults,), (command,) = (
+        re.findall(f"^{name}=(.*)", text, re.MULTILINE) for name in ("Environment", "ExecStart")
+    )
+    return f"set -a\n{defaults}\n{variables}\n{command}"
+
+
+@pytest.mark.processes
+def test_commands_of_the_units_start_a_member_and_its_console(tmp_path: Path) -> None:
+    check_requirements()
+    server = script("keydeck.service", (UNITS / "server.env").read_text())
+    page = tmp_path / "units.md"
+    page.write_text(PAGE.format(server=server, console=script("keydeck-console.service")))
+    run_page(page, Path(sys.executable).parent)
