@@ -31,7 +31,7 @@ WRONG = {
 @pytest.mark.parametrize(("text", "message"), WRONG.values(), ids=WRONG)
 def test_wrong_example_fails(text: str, message: str, tmp_path: Path) -> None:
     check_requirements()
-    page = tmp_path / "page.md"
+    page = tmp_path / "page"
     page.write_text(text)
     with pytest.raises(PageError, match=message):
         run_page(page, Path(sys.executable).parent)

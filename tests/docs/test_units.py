@@ -50,6 +50,6 @@ def script(unit: str, variables: str = "") -> str:
 def test_commands_of_the_units_start_a_member_and_its_console(tmp_path: Path) -> None:
     check_requirements()
     server = script("keydeck.service", (UNITS / "server.env").read_text())
-    page = tmp_path / "units.md"
+    page = tmp_path / "units"
     page.write_text(PAGE.format(server=server, console=script("keydeck-console.service")))
     run_page(page, Path(sys.executable).parent)
