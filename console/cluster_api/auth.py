@@ -190,7 +190,7 @@ def _change(writer: Writer, method: Any, request: Any) -> None:
         _changes[writer.cluster.pk] += 1
         # Every change invalidates older signed tokens (spec/auth.md §2). Changing a password or
         # disabling authentication also invalidates simple tokens.
-        writer._client.forget_token()
+        writer._client.transport.forget_token()
 
 
 def try_sign_in(cluster: Cluster) -> None:

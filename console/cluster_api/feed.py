@@ -14,8 +14,9 @@ from typing import Any
 from console.cluster_api import conversion
 from console.cluster_api.errors import domain_error
 from console.domain.records import Event
-from kvserver.client import CallFailed, Client, Events, Gap, Progress, ResumableWatch, Resuming
+from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import KeyRange
+from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.proto import kv_pb2, rpc_pb2
 
 KEPT_BYTES_MAX = 8 * 1024 * 1024
@@ -219,7 +220,7 @@ def feed_of(
             request.filters.append(rpc_pb2.WatchCreateRequest.NOPUT)
         if not deletes:
             request.filters.append(rpc_pb2.WatchCreateRequest.NODELETE)
-        feed.parts.append(Part(feed, keys, ResumableWatch(client, request, start=start)))
+        feed.parts.append(Part(feed, keys, ResumableWatch(client.transport, request, start=start)))
     return feed
 
 

@@ -31,7 +31,9 @@ def defragment(writer: Writer, member: Member) -> Sizes | None:
     verify_member(writer, endpoint, member)
     request, seconds = rpc_pb2.DefragmentRequest(), DEFRAGMENT_SECONDS_MAX
     with writer.sending():
-        writer._client.write_to(endpoint, lambda s: s.maintenance.Defragment, request, seconds)
+        writer._client.with_options(endpoint=endpoint).write(
+            lambda s: s.maintenance.Defragment, request, seconds
+        )
     try:
         return Sizes.of(verify_member(writer, endpoint, member))
     except ClusterError:

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from console.cluster_api import conversion
 from console.cluster_api.reader import Reader
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading
-from kvserver.client import Endpoint, EndpointResult
+from kvserver.client import Endpoint
+from kvserver.client.fan_out import EndpointResult
 from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from console.cluster_api.writer import WRITE_SECONDS, Writer
 from kvserver.client import Endpoint
-from kvserver.client.client import MethodSelector
 from kvserver.client.observation import Member
+from kvserver.client.stubs import MethodSelector
 from kvserver.proto import rpc_pb2
 
 PROMOTE_SECONDS = 15.0
@@ -62,4 +62,6 @@ def _write_to(
     writer: Writer, member: Member, method: MethodSelector, request: Any, seconds: float
 ) -> Any:
     with writer.sending():
-        return writer._client.write_to(Endpoint.parse(member.reached_at), method, request, seconds)
+        return writer._client.with_options(endpoint=Endpoint.parse(member.reached_at)).write(
+            method, request, seconds
+        )

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 from console.cluster_api.client_pool import client_config
 from console.models import Cluster
-from kvserver.client import CallFailed, Client, EndpointResult
+from kvserver.client import CallFailed, Client
+from kvserver.client.fan_out import EndpointResult
 from kvserver.client.observation import Cause
 from kvserver.client.observer import cause_of, failure_reason
 from kvserver.errors import Code

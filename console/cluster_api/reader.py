@@ -17,11 +17,11 @@ from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
 from kvserver.client import Client, Endpoint
-from kvserver.client.client import MethodSelector
 from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.key_ranges import KeyRange
 from kvserver.client.metrics import LATENCIES, Metrics, read_metrics
 from kvserver.client.observation import Member
+from kvserver.client.stubs import MethodSelector
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
@@ -240,5 +240,6 @@ class Reader:
 
     def _read(self, method: MethodSelector, request: Any) -> Any:
         with cluster_errors():
-            read = self._client.read_again if self._is_in_series else self._client.read
-            return read(method, request, READ_SECONDS)
+            return self._client.with_options(is_series=self._is_in_series).read(
+                method, request, READ_SECONDS
+            )

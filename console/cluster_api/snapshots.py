@@ -26,7 +26,7 @@ class SnapshotStream(SnapshotDownload):
         """The member's revision just before the download; the snapshot has at least this
         revision."""
         with cluster_errors():
-            super().__init__(reader._client, endpoint, SNAPSHOT_SECONDS_MAX)
+            super().__init__(reader._client.transport, endpoint, SNAPSHOT_SECONDS_MAX)
 
     def __iter__(self) -> Iterator[bytes]:
         with cluster_errors():

@@ -13,7 +13,7 @@ from console.cluster_api.txns import txn_result
 from console.domain.keys.txn import TxnResult
 from console.domain.records import LeaseTime, Written
 from console.models import Cluster
-from kvserver.client.client import MethodSelector
+from kvserver.client.stubs import MethodSelector
 from kvserver.client.txn import Delete, Get, Put, Txn, txn_request, unchanged
 from kvserver.proto import rpc_pb2
 
@@ -95,11 +95,8 @@ class Writer(Reader):
     def keep_lease_alive(self, lease: int) -> LeaseTime:
         """Renew a lease once and return its TTL, or -1 seconds if it has expired (spec/lease.md
         K3)."""
-        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
         with self.sending():
-            answer = self._client.write_once(
-                lambda stubs: stubs.lease.LeaseKeepAlive, request, WRITE_SECONDS
-            )
+            answer = self._client.with_options(timeout_seconds=WRITE_SECONDS).renew_lease(lease)
         return LeaseTime(lease, answer.TTL or -1, answer.TTL)
 
     def revoke_lease(self, lease: int) -> int:

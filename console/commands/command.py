@@ -12,7 +12,7 @@ from typing import Any
 
 from console.domain.values.masking import is_masked
 from kvserver.client.key_ranges import KeyRange
-from kvserver.client.txn import COMPARE_FIELDS, Delete, Guard, Operation, Put, Txn
+from kvserver.client.txn import COMPARE_FIELDS, Compare, Delete, Operation, Put, Txn
 
 VALUE_BYTES_MAX = 4096
 """The longest value that a displayed command includes. Longer ones are shown as a size."""
@@ -147,7 +147,7 @@ def txn_call(txn: Txn) -> Call:
 SIGNS = {"=": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
 
 
-def _compare(guard: Guard) -> Body:
+def _compare(guard: Compare) -> Body:
     field = COMPARE_FIELDS.get(guard.target, guard.target)
     operand = guard.given
     given = shown_value(guard.key, operand) if isinstance(operand, bytes) else str(operand)

@@ -21,7 +21,7 @@ from console.commands.command import (
 )
 from console.domain.byte_text import is_plain, show
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
-from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn, unchanged
+from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn, unchanged
 
 BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 # A doubled backslash is matched first, so that what follows it is not taken for an escape.
@@ -195,7 +195,7 @@ OMITTED_COMPARES = (
 )
 
 
-def _is_supported(guard: Guard) -> bool:
+def _is_supported(guard: Compare) -> bool:
     return not guard.end and guard.target != "lease"
 
 
@@ -212,7 +212,7 @@ def _size(key: bytes, data: bytes) -> str:
     return f'"... {len(data)} bytes ..."'
 
 
-def _compare(guard: Guard, value: Callable[[bytes, bytes], str]) -> str:
+def _compare(guard: Compare, value: Callable[[bytes, bytes], str]) -> str:
     if isinstance(guard.given, bytes):
         given = value(guard.key, guard.given)
     else:

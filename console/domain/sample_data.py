@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 
 from kvserver.client.key_ranges import prefix_range
-from kvserver.client.txn import Delete, Guard, Put, Txn, unchanged
+from kvserver.client.txn import Compare, Delete, Put, Txn, unchanged
 
 PREFIX = b"/keydeck-sample/"
 LEASE_SECONDS = (3600, 8 * 3600, 24 * 3600)
@@ -54,7 +54,7 @@ CHANGES = (
 
 def creation(leases: Sequence[int]) -> Txn:
     """Return the transaction that creates all keys, if the prefix is empty."""
-    is_empty = Guard(PREFIX, "create", "=", 0, prefix_range(PREFIX).end)
+    is_empty = Compare(PREFIX, "create", "=", 0, prefix_range(PREFIX).end)
     return Txn((is_empty,), _initial_keys(leases))
 
 

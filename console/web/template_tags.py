@@ -36,7 +36,7 @@ from console.web import key_urls
 from console.web.icons import PATHS
 from kvserver.client.diagnosis import Health
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
-from kvserver.client.txn import Guard, Operation, Put
+from kvserver.client.txn import Compare, Operation, Put
 
 register = template.Library()
 register.filter(bytesize)
@@ -306,7 +306,7 @@ def under(context: Context, keys: KeyRange) -> SafeString | str:
 
 
 @register.simple_tag
-def given(guard: Guard) -> str:
+def given(guard: Compare) -> str:
     """Format the value that a transaction's compare tests against."""
     if isinstance(guard.given, bytes):
         return show(masking.masked(masking.labelled(guard.key, guard.given)))

@@ -1,33 +1,53 @@
-"""A thin synchronous client of the etcd v3 gRPC API, for Keydeck or etcd.
+"""A client of the etcd v3 API, for Keydeck and for etcd 3.4 or later; see docs/guides/python.md.
 
-It adds to the generated stubs: several endpoints with failover, TLS, an auth token that is renewed
-when it is rejected, and one rule about retries: **a read may be tried on every endpoint, a
-write is sent at most once**. If it is unknown whether a write was executed, the error says so
-(`CallFailed.is_outcome_unknown`) and the write is not repeated.
+`Client` blocks, and `AsyncClient` has the same methods for asyncio. Both fail over between members,
+renew their auth token and resume watches. **A read may be tried on every endpoint; a write is sent
+at most once**, and raises `OutcomeUnknown` if its response is lost.
 
-`Replay` reads the history of a range up to a revision; `ResumableWatch` continues after broken
-streams. The client caches nothing and keeps no leases alive. It is thread-safe: share one `Client`
-per cluster.
+The names in `__all__` are the public interface. The other modules hold the logic that kvctl, the
+console and the operator share, and may change in any release.
 """
 
-from kvserver.client.client import Client, EndpointResult
-from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.download import Download
-from kvserver.client.errors import CallFailed
-from kvserver.client.replay import Replay
-from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
+from kvserver.client.client import AsyncClient, Client
+from kvserver.client.concurrency import Lease, Lock
+from kvserver.client.config import ClientConfig, Endpoint, Options
+from kvserver.client.errors import (
+    CallFailed,
+    ClientError,
+    Compacted,
+    Denied,
+    LockLost,
+    OutcomeUnknown,
+    TlsFailed,
+    Unavailable,
+)
+from kvserver.client.txn import Compare, Delete, Get, Put
+from kvserver.client.watch import Watch
+from kvserver.errors import Code
+from kvserver.proto.kv_pb2 import Event, KeyValue
 
 __all__ = [
+    "AsyncClient",
     "CallFailed",
     "Client",
     "ClientConfig",
-    "Download",
+    "ClientError",
+    "Code",
+    "Compacted",
+    "Compare",
+    "Delete",
+    "Denied",
     "Endpoint",
-    "EndpointResult",
-    "Events",
-    "Gap",
-    "Progress",
-    "Replay",
-    "ResumableWatch",
-    "Resuming",
+    "Event",
+    "Get",
+    "KeyValue",
+    "Lease",
+    "Lock",
+    "LockLost",
+    "Options",
+    "OutcomeUnknown",
+    "Put",
+    "TlsFailed",
+    "Unavailable",
+    "Watch",
 ]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvserver.client.client import Client, MethodSelector
+from kvserver.client.client import Client
 from kvserver.client.errors import CallFailed
+from kvserver.client.stubs import MethodSelector
 from kvserver.errors import Code
 from kvserver.proto import clients_pb2
 

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import ssl
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from os import PathLike
+from pathlib import Path
+from typing import TypedDict, Unpack
 from urllib.parse import urlsplit
+
+DEFAULT_ENDPOINT = "127.0.0.1:2379"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,19 +68,42 @@ class Endpoint:
         return f"{'https' if self.is_tls else 'http'}://{self.target}"
 
 
+class Options(TypedDict, total=False):
+    """The keyword arguments of `Client` and `AsyncClient`."""
+
+    user: str
+    """The user to sign in as, with `password`."""
+    password: str
+    token: str
+    """An auth token to send instead of signing in, such as an external JWT."""
+    ca_file: str | PathLike[str]
+    """A PEM file with the authorities to trust; by default the system's."""
+    cert_file: str | PathLike[str]
+    """A PEM file with the client's certificate, whose unencrypted key is in `key_file`."""
+    key_file: str | PathLike[str]
+    server_name: str
+    """The name in the members' certificates, if it isn't the endpoint's host."""
+    timeout_seconds: float
+    """How long a call waits for a reachable member, and for its response. The default is 10."""
+
+
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """The settings of a `Client`. Certificates and keys are PEM data, not file names."""
+    """All settings of a client, which it accepts instead of endpoints and `Options`. Certificates
+    and keys are PEM data, not file names."""
 
     endpoints: tuple[Endpoint, ...]
     tls_ca: bytes | None = None
     tls_certificate: bytes | None = None
-    tls_key: bytes | None = None
+    tls_key: bytes | None = field(default=None, repr=False)
     tls_server_name: str | None = None
     user: str | None = None
-    password: str | None = None
-    token: str | None = None
+    password: str | None = field(default=None, repr=False)
+    token: str | None = field(default=None, repr=False)
     """An auth token to send with every call instead of signing in, such as an external JWT."""
+    timeout_seconds: float = 10.0
+    waits_for_ready: bool = False
+    """Whether a call waits for up to its timeout while no member is reachable, or fails at once."""
     connect_seconds: float = 2.0
     """Maximum time for an endpoint to answer the first call."""
     receive_bytes_max: int = 32 * 1024 * 1024
@@ -85,3 +115,63 @@ class ClientConfig:
     def __post_init__(self) -> None:
         if not self.endpoints:
             raise ValueError("a cluster needs at least one endpoint")
+
+    @classmethod
+    def of(
+        cls, endpoints: str | Iterable[str] | ClientConfig, **options: Unpack[Options]
+    ) -> ClientConfig:
+        """Return the settings for the arguments of `Client`."""
+        is_complete = isinstance(endpoints, ClientConfig)
+        if unknown := [name for name in options if is_complete or name not in OPTION_NAMES]:
+            raise TypeError(f"unexpected keyword argument {unknown[0]!r}")
+        if isinstance(endpoints, ClientConfig):
+            return endpoints
+        ca, certificate, key = (
+            Path(path).read_bytes() if path else None
+            for path in (options.get("ca_file"), options.get("cert_file"), options.get("key_file"))
+        )
+        _check_tls_files(options)
+        texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        prefers_tls = bool(ca or certificate or options.get("server_name"))
+        parsed = tuple(Endpoint.of_flag(text.strip(), prefers_tls=prefers_tls) for text in texts)
+        return cls(
+            parsed,
+            tls_ca=ca or (system_certificates() if any(e.is_tls for e in parsed) else None),
+            tls_certificate=certificate,
+            tls_key=key,
+            tls_server_name=options.get("server_name"),
+            user=options.get("user"),
+            password=options.get("password"),
+            token=options.get("token"),
+            timeout_seconds=options.get("timeout_seconds", 10.0),
+            waits_for_ready=True,
+        )
+
+    def endpoint(self, text: str) -> Endpoint:
+        """Parse another address of this cluster. Without a scheme, it uses TLS if the others do."""
+        return Endpoint.of_flag(text, prefers_tls=any(other.is_tls for other in self.endpoints))
+
+
+OPTION_NAMES = frozenset(Options.__annotations__)
+
+
+def system_certificates() -> bytes | None:
+    """Return the operating system's CA certificates. By default gRPC would use its bundled ones."""
+    path = ssl.get_default_verify_paths().cafile
+    return Path(path).read_bytes() if path else None
+
+
+def _check_tls_files(options: Options) -> None:
+    """Raise ValueError for files that gRPC would reject only with a line in its log."""
+    ca, certificate, key = options.get("ca_file"), options.get("cert_file"), options.get("key_file")
+    if bool(certificate) != bool(key):
+        raise ValueError("cert_file and key_file must be given together")
+    try:
+        problem = f"{ca} contains no PEM certificate"
+        if ca:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(ca)
+        problem = f"{certificate} and {key} aren't a PEM certificate and its unencrypted key"
+        if certificate:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key, b"")
+    except ssl.SSLError:
+        raise ValueError(problem) from None

@@ -9,9 +9,10 @@ from typing import Any
 
 import grpc
 
-from kvserver.client.client import Client, MethodSelector
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
+from kvserver.client.stubs import MethodSelector
+from kvserver.client.transport import Transport
 
 
 class Download:
@@ -19,7 +20,7 @@ class Download:
 
     def __init__(
         self,
-        client: Client,
+        transport: Transport,
         endpoint: Endpoint,
         select_method: MethodSelector,
         request: Any,
@@ -27,7 +28,7 @@ class Download:
     ) -> None:
         self.endpoint = endpoint
         self._is_cancelled = False
-        self._call: Any = client.stream(endpoint, select_method, request, seconds)
+        self._call: Any = transport.stream(endpoint, select_method, request, seconds)
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the messages. Raises `CallFailed` if the stream breaks, but not after `cancel`."""

@@ -1,6 +1,9 @@
-"""The exception for failed calls."""
+"""The client's exceptions."""
 
 from __future__ import annotations
+
+from functools import partial
+from typing import Any
 
 import grpc
 
@@ -18,13 +21,36 @@ LEADER_CHANGED = "etcdserver: leader changed"
 repeated."""
 NOT_FOR_LEARNER = "etcdserver: rpc not supported for learner"
 """The error of a learner for a request that only voters serve."""
-DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster"})
+DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster", NOT_FOR_LEARNER})
 """Error messages that prove a write wasn't applied, although their gRPC code is in TRANSIENT_CODES
 (spec/cluster.md §3.6)."""
+RESPONSE_DROPPED = "Received message larger"
+"""gRPC's error for a response above the size limit. Servers write theirs in lower case."""
+SIGN_IN_FAILURES = ("user name is empty", "invalid user ID or password")
+"""The errors for a missing or wrong user, which etcd reports as INVALID_ARGUMENT."""
 
 
-class CallFailed(Exception):
-    """A gRPC status other than OK, or no connection at all (code UNAVAILABLE, not sent)."""
+class ClientError(Exception):
+    """The base class of the client's exceptions."""
+
+
+class CallFailed(ClientError):
+    """A call has failed. Unless this is an `OutcomeUnknown`, it has changed nothing.
+
+    Like `OSError`, the constructor returns the subclass that fits its arguments."""
+
+    code: Code
+    """The gRPC status code."""
+    message: str
+    """The server's text, such as `etcdserver: requested lease not found`."""
+    endpoint: str
+    """The endpoint that failed, or all that were tried."""
+
+    def __new__(
+        cls, code: Code, message: str, endpoint: str, *, was_sent: bool, is_write: bool = False
+    ) -> CallFailed:
+        kind = _kind_of(code, message, is_write and was_sent) if cls is CallFailed else cls
+        return super().__new__(kind)
 
     def __init__(
         self, code: Code, message: str, endpoint: str, *, was_sent: bool, is_write: bool = False
@@ -36,25 +62,72 @@ class CallFailed(Exception):
         self.was_sent = was_sent
         self.is_write = is_write
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        create = partial(type(self), was_sent=self.was_sent, is_write=self.is_write)
+        return create, (self.code, self.message, self.endpoint)
+
     @property
     def is_outcome_unknown(self) -> bool:
         """Whether this is a write that may or may not have been applied."""
-        return (
-            self.is_write
-            and self.was_sent
-            and self.code in TRANSIENT_CODES
-            and self.message not in DEFINITE_FAILURES
-        )
+        return isinstance(self, OutcomeUnknown)
 
     @classmethod
     def from_rpc(cls, error: grpc.RpcError, endpoint: str, *, is_write: bool) -> CallFailed:
+        """Convert an error of a call that was made with gRPC's own stubs."""
         return cls(
-            code_of(error),
-            error.details() or "",
-            endpoint,
-            was_sent=True,
-            is_write=is_write,
+            code_of(error), error.details() or "", endpoint, was_sent=True, is_write=is_write
         )
+
+
+class Unavailable(CallFailed):
+    """No member answered in time. Nothing was changed, so the call can be repeated."""
+
+
+class TlsFailed(Unavailable):
+    """A TLS connection was refused, by the client or by the member. `message` says why."""
+
+
+class OutcomeUnknown(CallFailed):
+    """A write was sent, but its result didn't arrive. It may have been applied, or be applied
+    later."""
+
+
+class Denied(CallFailed):
+    """The user is missing, has a wrong password or lacks the permission."""
+
+
+class Compacted(CallFailed):
+    """The requested revision has been compacted."""
+
+
+class LockLost(ClientError):
+    """A lock or a leadership ended before its block did, so another client may have had it."""
+
+
+def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
+    if message in DEFINITE_FAILURES:
+        return CallFailed
+    if is_sent_write and (code in TRANSIENT_CODES or RESPONSE_DROPPED in message):
+        return OutcomeUnknown
+    if code in FAILOVER_CODES:
+        return Unavailable
+    if "revision has been compacted" in message:
+        return Compacted
+    if code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or message.endswith(SIGN_IN_FAILURES):
+        return Denied
+    return CallFailed
+
+
+def is_token_expired(failure: CallFailed) -> bool:
+    """Whether a call failed because its auth token is no longer valid, for example after a member's
+    restart or a change of users or roles (spec/auth.md §2, §8)."""
+    is_old = failure.message.endswith("revision of auth store is old")
+    return is_old or failure.code is Code.UNAUTHENTICATED
+
+
+def is_unreachable(failure: CallFailed) -> bool:
+    """Whether a call failed for lack of a connection, and not with a member's answer."""
+    return failure.code is Code.UNAVAILABLE and not failure.message.startswith("etcdserver: ")
 
 
 def code_of(error: grpc.RpcError) -> Code:

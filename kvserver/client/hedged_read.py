@@ -9,9 +9,9 @@ because an etcd 3.4 follower never answers a read during which its leader stoppe
 
 from __future__ import annotations
 
-import queue
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,15 +19,13 @@ import grpc
 
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import FAILOVER_CODES, code_of
-from kvserver.platform.clock import SystemClock
+from kvserver.client.waiting import Inbox, monotonic, run
 
 StartCall = Callable[[Endpoint], Any]
 """A function that starts a call to an endpoint and returns its `grpc.Future`."""
 
 RETRY_SECONDS = 2.0
 NEVER = float("inf")
-
-monotonic = SystemClock().monotonic
 
 
 @dataclass(slots=True)
@@ -38,8 +36,8 @@ class _Attempt:
 
 
 class HedgedRead:
-    """One read that is sent to several endpoints. Iterate from one thread and stop at the first
-    usable result; the remaining calls are cancelled. `probe` starts a reachability check."""
+    """One read that is sent to several endpoints. Take results in one thread, and close it at the
+    first usable one. `probe` starts a reachability check."""
 
     def __init__(
         self,
@@ -59,22 +57,27 @@ class HedgedRead:
         self._running: dict[Any, _Attempt] = {}
         self._probes: dict[Any, Any] = {}
         """The running reachability checks, each with the unanswered read that caused it."""
-        self._ended: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._ended = Inbox[Any]()
         self._next_at = monotonic()
 
+    async def next(self) -> tuple[Endpoint, Any] | None:
+        """Return the next (endpoint, finished call), or None when all have finished. For a member
+        that fails its reachability check, the failed check takes the place of the read."""
+        self._next_at = monotonic()  # the last result was unusable: try the next endpoint at once
+        while self._waiting or self._running or self._retries:
+            self._start_due_calls()
+            if outcome := self._outcome(await self._ended.take(self._seconds_to_next_event())):
+                return outcome
+        return None
+
+    def close(self) -> None:
+        """Cancel the remaining calls."""
+        for call in (*self._running, *self._probes):
+            call.cancel()
+
     def __iter__(self) -> Iterator[tuple[Endpoint, Any]]:
-        """Yield (endpoint, finished call) as the calls finish. For a member that fails its
-        reachability check, the failed check is yielded in place of the read."""
-        try:
-            while self._waiting or self._running or self._retries:
-                self._start_due_calls()
-                outcome = self._next_outcome()
-                if outcome is not None:
-                    yield outcome
-                    self._next_at = monotonic()  # result unusable: try the next endpoint at once
-        finally:
-            for call in (*self._running, *self._probes):
-                call.cancel()
+        with closing(self):
+            yield from iter(lambda: run(self.next()), None)
 
     def retry(self, endpoint: Endpoint, seconds: float) -> None:
         """Schedule the read to be sent to `endpoint` again in `seconds`, after a temporary
@@ -104,11 +107,7 @@ class HedgedRead:
         self._running[call] = attempt
         call.add_done_callback(self._ended.put)
 
-    def _next_outcome(self) -> tuple[Endpoint, Any] | None:
-        try:
-            ended = self._ended.get(timeout=self._seconds_to_next_event())
-        except queue.Empty:
-            return None
+    def _outcome(self, ended: Any) -> tuple[Endpoint, Any] | None:
         if ended in self._running:
             return self._running.pop(ended).endpoint, ended
         call = self._probes.pop(ended, None)

@@ -1,11 +1,11 @@
-"""Ranges of keys, and reading them page by page."""
+"""Keys and ranges of keys."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from kvserver.proto import kv_pb2, rpc_pb2
+Text = str | bytes
+"""A key or a value. A `str` stands for its UTF-8 encoding."""
 
 FROM_NUL = b"\x00"
 """A single zero byte. As a key, it is the smallest possible key. As a range_end, it means that the
@@ -65,23 +65,18 @@ def after(key: bytes) -> bytes:
     return key + b"\x00"
 
 
-def read_pages(
-    read: Callable[[rpc_pb2.RangeRequest], rpc_pb2.RangeResponse],
-    keys: KeyRange,
-    page_keys: int,
-    revision: int = 0,
-    *,
-    keys_only: bool = False,
-) -> Iterator[kv_pb2.KeyValue]:
-    """Yield all keys of a range, reading `page_keys` keys per request. All requests read
-    `revision`, or if that is 0, the revision of the first response."""
-    request = rpc_pb2.RangeRequest(
-        key=keys.start, range_end=keys.end, limit=page_keys, revision=revision, keys_only=keys_only
-    )
-    while True:
-        page = read(request)
-        yield from page.kvs
-        if not page.more:
-            return
-        request.key = after(page.kvs[-1].key)
-        request.revision = request.revision or page.header.revision
+def to_bytes(text: Text) -> bytes:
+    """Encode a `str` as UTF-8. Raises TypeError for anything but `str` and `bytes`."""
+    if not isinstance(text, str | bytes):
+        raise TypeError(f"keys and values are str or bytes, not {type(text).__name__}")
+    return text.encode() if isinstance(text, str) else text
+
+
+def bounds(key: Text, end: Text, is_prefix: bool) -> tuple[bytes, bytes]:
+    """Return the `key` and `range_end` of a request for a key, a range or a prefix."""
+    if not is_prefix:
+        return to_bytes(key), to_bytes(end)
+    if end:
+        raise ValueError("a range has either a prefix or an end")
+    keys = prefix_range(to_bytes(key))
+    return keys.start, keys.end

@@ -6,20 +6,17 @@ hexadecimal. The oldest key of a name holds the lock or leads; the others wait i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
 
 from kvserver.client.client import Client
-from kvserver.client.key_ranges import prefix_range, read_pages
 from kvserver.proto import kv_pb2, rpc_pb2
 
 LEASES_MAX = 2000
 """The maximum number of leases that are searched for lock keys, with one request each."""
 CALLS_AT_ONCE = 16
-PAGE_KEYS = 500
 
 
 class TooManyLeases(Exception):
@@ -52,7 +49,8 @@ class Lock:
 
 def find_locks(client: Client, prefix: bytes, seconds: float) -> list[Lock]:
     """All locks, or those under a prefix. Raises `CallFailed` and `TooManyLeases`."""
-    keys = _keys_under(client, prefix, seconds) if prefix else _leased_keys(client, seconds)
+    client = client.with_options(timeout_seconds=seconds)
+    keys = client.iterate(prefix) if prefix else _leased_keys(client)
     queues: dict[bytes, list[kv_pb2.KeyValue]] = {}
     for kv in keys:
         name = lock_name(kv.key, kv.lease)
@@ -61,8 +59,7 @@ def find_locks(client: Client, prefix: bytes, seconds: float) -> list[Lock]:
 
     @cache
     def ttl_of(lease: int) -> int:
-        request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
-        return int(client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds).TTL)
+        return client.get_lease(lease).TTL
 
     found = []
     for name in sorted(queues):
@@ -81,27 +78,16 @@ def lock_name(key: bytes, lease: int) -> bytes:
     return key.removesuffix(suffix) if lease and key.endswith(suffix) else b""
 
 
-def _leased_keys(client: Client, seconds: float) -> Iterator[kv_pb2.KeyValue]:
+def _leased_keys(client: Client) -> Iterator[kv_pb2.KeyValue]:
     """Find the keys of all locks by listing the keys attached to each lease."""
-    listed = client.read(
-        lambda stubs: stubs.lease.LeaseLeases, rpc_pb2.LeaseLeasesRequest(), seconds
-    )
+    listed = client.list_leases()
     if len(listed.leases) > LEASES_MAX:
         raise TooManyLeases
 
     def names_of(lease: rpc_pb2.LeaseStatus) -> set[bytes]:
-        request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease.ID, keys=True)
-        response = client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds)
-        return {lock_name(key, lease.ID) for key in response.keys}
+        return {lock_name(key, lease.ID) for key in client.get_lease(lease.ID, keys=True).keys}
 
     with ThreadPoolExecutor(CALLS_AT_ONCE) as pool:
         names = set[bytes]().union(*pool.map(names_of, listed.leases))
     for name in sorted(names - {b""}):
-        yield from _keys_under(client, name + b"/", seconds)
-
-
-def _keys_under(client: Client, prefix: bytes, seconds: float) -> Iterable[kv_pb2.KeyValue]:
-    def read(request: rpc_pb2.RangeRequest) -> Any:
-        return client.read(lambda stubs: stubs.kv.Range, request, seconds)
-
-    return read_pages(read, prefix_range(prefix), PAGE_KEYS)
+        yield from client.iterate(name + b"/")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import http.client
-import ssl
-import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -16,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.tls import tls_context
 
 LATENCIES = {
     "fsync": "etcd_disk_wal_fsync_duration_seconds",
@@ -77,7 +76,7 @@ def read_metrics(
             session.connect()
             if endpoint.is_tls:
                 name = config.tls_server_name or endpoint.host
-                session.sock = _tls_context(config).wrap_socket(session.sock, server_hostname=name)
+                session.sock = tls_context(config).wrap_socket(session.sock, server_hostname=name)
             session.request("GET", "/metrics")
             response = session.getresponse()
             lines = [
@@ -90,18 +89,3 @@ def read_metrics(
         return Metrics.parse("\n".join(lines), wall_seconds)
     except (ValueError, http.client.HTTPException) as error:
         raise OSError(f"invalid response: {error!r}") from None
-
-
-def _tls_context(config: ClientConfig) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # gRPC accepts any certificate as a root
-    if config.tls_ca:
-        context.load_verify_locations(cadata=config.tls_ca.decode("ascii", "ignore"))
-    else:
-        context.load_default_certs()
-    if config.tls_certificate and config.tls_key:
-        with tempfile.NamedTemporaryFile() as file:  # readable only by this user
-            file.write(config.tls_certificate + b"\n" + config.tls_key)
-            file.flush()
-            context.load_cert_chain(file.name)
-    return context

@@ -18,12 +18,21 @@ from typing import Any
 import grpc
 from cryptography import x509
 
-from kvserver.client.client import Client, EndpointResult, Timer, is_token_expired, monotonic
+from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import FAILOVER_CODES, LEADER_CHANGED, CallFailed, code_of
+from kvserver.client.errors import (
+    FAILOVER_CODES,
+    LEADER_CHANGED,
+    CallFailed,
+    code_of,
+    is_token_expired,
+)
+from kvserver.client.fan_out import EndpointResult, Timer
 from kvserver.client.hedged_read import HedgedRead
 from kvserver.client.metrics import read_metrics
 from kvserver.client.observation import Cause, Member, MemberStatus, Observation
+from kvserver.client.tls import CLIENT_REJECTED
+from kvserver.client.waiting import monotonic
 from kvserver.errors import Code, NoLeader, UserEmpty
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
@@ -53,7 +62,7 @@ class Observer:
     ) -> None:
         """Create an observer. `members` is used until the member list has been read. `locate`
         returns a member's endpoints, if they aren't the advertised ones."""
-        self._client = client
+        self._transport = client.transport
         self._members = members or [
             Member(0, "", False, (str(endpoint),)) for endpoint in client.config.endpoints
         ]
@@ -84,11 +93,11 @@ class Observer:
             result.endpoint
             for result in results
             if self._is_member(result)
-            or (result.endpoint in self._client.config.endpoints and _is_from_server(result))
+            or (result.endpoint in self._transport.config.endpoints and _is_from_server(result))
         ]
         confirmer, leaderless = self._test_quorum(responding, seconds)
-        has_token = bool(self._client.metadata(signs_in=False))
-        if self._client.config.user and (not has_token or any(map(_needs_token, results))):
+        has_token = bool(self._transport.metadata(signs_in=False))
+        if self._transport.config.user and (not has_token or any(map(_needs_token, results))):
             results = self._sign_in(results, confirmer is not None, seconds)
         # The member that confirmed the read has the current list.
         list_failure = self._read_member_list([confirmer] if confirmer else responding, seconds)
@@ -105,10 +114,10 @@ class Observer:
 
     def _endpoints(self) -> list[Endpoint]:
         located = [endpoint for member in self._members for endpoint in self._locate(member)]
-        return list(dict.fromkeys([*self._client.config.endpoints, *located]))
+        return list(dict.fromkeys([*self._transport.config.endpoints, *located]))
 
     def _advertised_endpoints(self, member: Member) -> list[Endpoint]:
-        configured = self._client.config.endpoints
+        configured = self._transport.config.endpoints
         found = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
         for url in member.endpoints:
             with suppress(ValueError):
@@ -124,12 +133,12 @@ class Observer:
     def _request_statuses(
         self, endpoints: Iterable[Endpoint], seconds: float
     ) -> list[EndpointResult]:
-        metadata = self._client.metadata(signs_in=False)
+        metadata = self._transport.metadata(signs_in=False)
         short_deadline = monotonic() + UNRESPONSIVE_SECONDS
         pending = []
         for endpoint in endpoints:
             is_unresponsive, timer = endpoint in self._unresponsive, Timer()
-            status = self._client.stubs(endpoint).maintenance.Status
+            status = self._transport.stubs(endpoint).maintenance.Status
             call = status.future(rpc_pb2.StatusRequest(), timeout=seconds, metadata=metadata)
             call.add_done_callback(timer.stop)
             call.add_done_callback(partial(self._record_outcome, endpoint))
@@ -148,7 +157,7 @@ class Observer:
                 self._record_outcome(endpoint, call)  # the callback may run only later
                 failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
                 if _closes_after_handshake(endpoint, failure, seconds):
-                    failure.message = "the client certificate is missing or was rejected"
+                    failure.message = CLIENT_REJECTED
             results.append(EndpointResult(endpoint, response, failure, timer.seconds()))
         return results
 
@@ -166,7 +175,7 @@ class Observer:
 
         def start_read(endpoint: Endpoint) -> Any:
             request = rpc_pb2.RangeRequest(key=b"health", count_only=True)
-            read = self._client.stubs(endpoint).kv.Range
+            read = self._transport.stubs(endpoint).kv.Range
             return read.future(request, timeout=seconds, metadata=REQUIRE_LEADER)
 
         leaderless: set[Endpoint] = set()
@@ -188,8 +197,8 @@ class Observer:
         failure = CallFailed(Code.UNAVAILABLE, "signing in needs a quorum", "", was_sent=False)
         if has_quorum:
             try:
-                self._client.forget_token()
-                if not self._client.metadata():
+                self._transport.forget_token()
+                if not self._transport.metadata():
                     return list(results)  # authentication is not enabled
                 return self._request_statuses([result.endpoint for result in results], seconds)
             except CallFailed as error:
@@ -202,10 +211,10 @@ class Observer:
     def _read_member_list(self, endpoints: Sequence[Endpoint], seconds: float) -> str | None:
         """Refresh the stored member list from `endpoints`. Return None, or why that failed."""
         reason = "no member responds"
-        metadata = self._client.metadata(signs_in=False)
+        metadata = self._transport.metadata(signs_in=False)
         for endpoint in endpoints:
             try:
-                member_list = self._client.stubs(endpoint).cluster.MemberList
+                member_list = self._transport.stubs(endpoint).cluster.MemberList
                 listed = member_list(rpc_pb2.MemberListRequest(), seconds, metadata)
             except grpc.RpcError as error:
                 reason = failure_reason(CallFailed.from_rpc(error, str(endpoint), is_write=False))
@@ -249,7 +258,9 @@ class Observer:
         for endpoint in endpoints:
             with suppress(OSError):
                 names = (ACTIVE_PEERS, SERVER_ID)
-                for sample in read_metrics(self._client.config, endpoint, seconds, *names).samples:
+                for sample in read_metrics(
+                    self._transport.config, endpoint, seconds, *names
+                ).samples:
                     peer_id = int(sample.labels.get("Remote") or sample.labels["server_id"], 16)
                     peers[peer_id] = peers.get(peer_id, False) or sample.value > 0
         return peers
@@ -287,7 +298,7 @@ def failure_reason(failure: CallFailed) -> str:
     if failure.code is Code.UNIMPLEMENTED or "failed parsing http/2" in failure.message.lower():
         return "this is not a client port of Keydeck or etcd"
     if "TSI_DATA_CORRUPTED" in failure.message:
-        return "the client certificate is missing or was rejected"
+        return CLIENT_REJECTED
     parts = [part for part in failure.message.split(": ") if part.lower() not in ("ok", "")]
     reason = parts[-1].partition(" (")[0].rstrip(".") if parts else failure.code.name
     return reason[:1].lower() + reason[1:120]

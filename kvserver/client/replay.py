@@ -78,8 +78,8 @@ class Replay:
         if self._seconds <= 0:
             return
         failure: CallFailed | None = None
-        for endpoint in self._client.reachable_endpoints():
-            stream = WatchStream(self._client, endpoint, seconds=self._seconds)
+        for endpoint in self._client.transport.reachable_endpoints():
+            stream = WatchStream(self._client.transport, endpoint, seconds=self._seconds)
             try:
                 yield from self._read(stream)
                 return
@@ -91,7 +91,7 @@ class Replay:
                     raise
             finally:
                 stream.close()
-        raise failure or self._client.unavailable()
+        raise failure or self._client.transport.unavailable()
 
     def _read(self, stream: WatchStream) -> Iterator[list[Any]]:
         watchers = _Watchers(stream, self._until)

@@ -11,11 +11,11 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import TRANSIENT_CODES, CallFailed
+from kvserver.client.errors import TRANSIENT_CODES, CallFailed, is_token_expired
+from kvserver.client.transport import Transport
+from kvserver.client.waiting import run
 from kvserver.client.watch_stream import WatchStream, cancellation_error
-from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
 PAUSE_SECONDS = 0.2
@@ -63,9 +63,11 @@ class ResumableWatch:
     """A watch that reconnects after errors and continues at `next_revision`. Iterate over it in one
     thread; `close` is thread-safe."""
 
-    def __init__(self, client: Client, request: rpc_pb2.WatchCreateRequest, *, start: int) -> None:
+    def __init__(
+        self, transport: Transport, request: rpc_pb2.WatchCreateRequest, *, start: int
+    ) -> None:
         assert start > 0, "a resumable watch begins at a known revision"
-        self._client = client
+        self._transport = transport
         self._request = request
         self._closed = threading.Event()
         self._stream: WatchStream | None = None
@@ -100,15 +102,15 @@ class ResumableWatch:
                 for item in self._read_stream():
                     pause, has_fresh_token = PAUSE_SECONDS, False
                     yield item
-                failure = self._client.unavailable("the member ended the watch")
+                failure = self._transport.unavailable("the member ended the watch")
             except CallFailed as error:
                 failure = error
-                if error.code is Code.UNAUTHENTICATED and not has_fresh_token:
-                    self._client.forget_token()
+                if is_token_expired(error) and not has_fresh_token:
+                    self._transport.forget_token()
                     has_fresh_token = True
                 elif error.code not in TRANSIENT_CODES:
                     raise
-            if self._closed.is_set():
+            if self._closed.is_set() or self._transport.is_closed:
                 return
             yield Resuming(self.next_revision, failure)
             self._closed.wait(pause)
@@ -116,15 +118,15 @@ class ResumableWatch:
 
     def _read_stream(self) -> Iterator[WatchUpdate]:
         """Open one watch stream and yield its updates until it ends."""
-        endpoint = next(self._client.reachable_endpoints(), None)
-        if endpoint is None:
-            raise self._client.unavailable()
+        endpoint = run(self._transport.reachable())
         # A member without a leader receives no new events: an error is better, so that another
         # member is tried (§7).
         stream = self._stream = WatchStream(
-            self._client, endpoint, needs_leader=True, probes_idle=True
+            self._transport, endpoint, needs_leader=True, probes_idle=True
         )
         try:
+            if self._closed.is_set():  # before `close` could see this stream
+                return
             self._create(stream)
             skip, self._seen = self._delivered, 0
             for response in stream:

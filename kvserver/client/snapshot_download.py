@@ -6,10 +6,10 @@ import hashlib
 from collections.abc import Iterator
 from itertools import chain
 
-from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
 from kvserver.client.download import Download
 from kvserver.client.errors import CallFailed
+from kvserver.client.transport import Transport
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -20,9 +20,9 @@ class SnapshotDownload(Download):
     """Yields the chunks of a member's snapshot file, once. The last chunk, the digest, is yielded
     only if it matches the data. Raises `CallFailed`, with DATA_LOSS for a damaged snapshot."""
 
-    def __init__(self, client: Client, endpoint: Endpoint, seconds: float) -> None:
+    def __init__(self, transport: Transport, endpoint: Endpoint, seconds: float) -> None:
         request = rpc_pb2.SnapshotRequest()
-        super().__init__(client, endpoint, lambda s: s.maintenance.Snapshot, request, seconds)
+        super().__init__(transport, endpoint, lambda s: s.maintenance.Snapshot, request, seconds)
         messages = super().__iter__()
         first = next(messages, None)
         if first is None:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from typing import Any
 
 import grpc
 
 from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.waiting import in_thread
 from kvserver.proto import changes_pb2_grpc, clients_pb2_grpc, rpc_pb2_grpc
 
 GENERATED: Any = rpc_pb2_grpc
@@ -34,6 +38,7 @@ class Stubs:
         self.kv: Any = GENERATED.KVStub(self.channel)
         self.watch: Any = GENERATED.WatchStub(self.channel)
         self.lease: Any = GENERATED.LeaseStub(self.channel)
+        self.keep_alive_once = _FirstResponse(self.lease.LeaseKeepAlive)
         self.cluster: Any = GENERATED.ClusterStub(self.channel)
         self.maintenance: Any = GENERATED.MaintenanceStub(self.channel)
         self.auth: Any = GENERATED.AuthStub(self.channel)
@@ -42,6 +47,44 @@ class Stubs:
 
     def close(self) -> None:
         self.channel.close()
+
+
+MethodSelector = Callable[[Stubs], Any]
+"""A function that selects a gRPC method: `lambda stubs: stubs.kv.Range`."""
+
+
+class _FirstResponse:
+    """Makes a bidirectional method look like a unary one."""
+
+    def __init__(self, method: Any) -> None:
+        self._method = method
+
+    def __call__(self, request: Any, **options: Any) -> Any:
+        answered = threading.Event()
+
+        def requests() -> Iterator[Any]:
+            yield request
+            answered.wait()  # etcd's proxy doesn't answer after the end of the requests
+
+        stream = self._method(requests(), **options)
+        try:
+            return next(stream)
+        except StopIteration:
+            raise _NoResponse from None
+        finally:
+            stream.cancel()
+            answered.set()
+
+    def future(self, request: Any, **options: Any) -> Future[Any]:
+        return in_thread(lambda: self(request, **options))
+
+
+class _NoResponse(grpc.RpcError):  # type: ignore[misc]
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.UNAVAILABLE
+
+    def details(self) -> str:
+        return "the stream ended without an answer"
 
 
 def channel_options(config: ClientConfig) -> tuple[tuple[str, Any], ...]:

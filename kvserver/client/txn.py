@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from typing import NamedTuple
 
+from kvserver.client.key_ranges import Text, bounds, to_bytes
 from kvserver.proto import rpc_pb2
 
 COMPARE_RESULTS = {
@@ -12,50 +14,88 @@ COMPARE_RESULTS = {
     ">": rpc_pb2.Compare.GREATER,
     "<": rpc_pb2.Compare.LESS,
 }
+COMPARE_TARGETS = ("value", "version", "create", "mod", "lease")
 COMPARE_FIELDS = {"mod": "mod_revision", "create": "create_revision"}
 
 
-@dataclass(frozen=True, slots=True)
-class Guard:
-    """One compare of an etcd transaction. It compares the field `target` of `key` with the value
-    `given`, using the operator `sign`. If `end` is set, the compare must hold for every key in
-    `[key, end)` (spec/kv.md C4)."""
+@dataclass(frozen=True, slots=True, init=False)
+class Compare:
+    """A condition of a transaction, such as `Compare("key", "value", "=", "text")`.
+
+    `target` is `value`, `version`, `create` or `mod` (revisions), or `lease`; all but the value are
+    0 for a missing key. `sign` is `=`, `!=`, `<` or `>`. With `end`, the condition must hold for
+    every key in `[key, end)` (spec/kv.md C4)."""
 
     key: bytes
     target: str
     sign: str
     given: int | bytes
-    end: bytes = b""
+    end: bytes
+
+    def __init__(
+        self, key: Text, target: str, sign: str, given: int | Text, end: Text = b""
+    ) -> None:
+        given = given if isinstance(given, int) else to_bytes(given)
+        _set(self, to_bytes(key), target, sign, given, to_bytes(end))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Put:
+    """An operation that stores a value. With `keeps_lease`, the key keeps its current lease."""
+
     key: bytes
     value: bytes
-    lease: int = 0
-    keeps_lease: bool = False
+    lease: int
+    keeps_lease: bool
+
+    def __init__(self, key: Text, value: Text, lease: int = 0, keeps_lease: bool = False) -> None:
+        _set(self, to_bytes(key), to_bytes(value), lease, keeps_lease)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Delete:
+    """An operation that deletes a key, a range or a prefix."""
+
     key: bytes
-    end: bytes = b""
+    end: bytes
+
+    def __init__(self, key: Text, end: Text = b"", *, prefix: bool = False) -> None:
+        _set(self, *bounds(key, end, prefix))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Get:
+    """An operation that reads a key, a range or a prefix."""
+
     key: bytes
-    end: bytes = b""
-    limit: int = 0
-    keys_only: bool = False
+    end: bytes
+    limit: int
+    keys_only: bool
+
+    def __init__(
+        self,
+        key: Text,
+        end: Text = b"",
+        limit: int = 0,
+        keys_only: bool = False,
+        *,
+        prefix: bool = False,
+    ) -> None:
+        _set(self, *bounds(key, end, prefix), limit, keys_only)
+
+
+def _set(frozen: Compare | Put | Delete | Get, *values: object) -> None:
+    for item, value in zip(fields(frozen), values, strict=True):
+        object.__setattr__(frozen, item.name, value)
 
 
 Operation = Put | Delete | Get
 
 
-@dataclass(frozen=True, slots=True)
-class Txn:
-    guards: tuple[Guard, ...] = ()
+class Txn(NamedTuple):
+    """The arguments of `Client.txn`."""
+
+    guards: tuple[Compare, ...] = ()
     then: tuple[Operation, ...] = ()
     otherwise: tuple[Operation, ...] = ()
 
@@ -64,10 +104,10 @@ class Txn:
         return self.then + self.otherwise
 
 
-def unchanged(key: bytes, mod_revision: int) -> Guard:
+def unchanged(key: bytes, mod_revision: int) -> Compare:
     """Return a transaction compare that succeeds if the key still has `mod_revision`. A
     `mod_revision` of 0 requires that the key doesn't exist (spec/kv.md C3)."""
-    return Guard(key, "mod", "=", mod_revision)
+    return Compare(key, "mod", "=", mod_revision)
 
 
 def txn_request(txn: Txn) -> rpc_pb2.TxnRequest:
@@ -78,7 +118,10 @@ def txn_request(txn: Txn) -> rpc_pb2.TxnRequest:
     )
 
 
-def _compare(guard: Guard) -> rpc_pb2.Compare:
+def _compare(guard: Compare) -> rpc_pb2.Compare:
+    if guard.sign not in COMPARE_RESULTS or guard.target not in COMPARE_TARGETS:
+        signs, targets = " ".join(COMPARE_RESULTS), ", ".join(COMPARE_TARGETS)
+        raise ValueError(f"a comparison needs one of {targets}, and one of {signs}")
     compare = rpc_pb2.Compare(
         key=guard.key,
         range_end=guard.end,

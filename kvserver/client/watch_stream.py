@@ -11,9 +11,10 @@ from typing import Any
 
 import grpc
 
-from kvserver.client.client import Client, monotonic
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
+from kvserver.client.transport import Transport
+from kvserver.client.waiting import monotonic
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -37,7 +38,7 @@ class WatchStream:
 
     def __init__(
         self,
-        client: Client,
+        transport: Transport,
         endpoint: Endpoint,
         *,
         seconds: float | None = None,
@@ -47,7 +48,7 @@ class WatchStream:
         """Open the stream. With `probes_idle`, it fails if it is idle and a probe gets no
         response."""
         self.endpoint = endpoint
-        self._client = client
+        self._transport = transport
         self._probes_idle = probes_idle
         self._is_lost = False
         self._last_response_at = monotonic()
@@ -55,7 +56,7 @@ class WatchStream:
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
         self._is_closed = False
         extra = (("hasleader", "true"),) if needs_leader else ()
-        self._call: Any = client.stream(
+        self._call: Any = transport.stream(
             endpoint, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
         )
 
@@ -112,7 +113,7 @@ class WatchStream:
         if monotonic() - self._last_response_at < IDLE_SECONDS:
             return True
         self._last_response_at = monotonic()
-        if self._client.is_reachable(self.endpoint):
+        if self._transport.is_reachable(self.endpoint):
             return True
         self._is_lost = True
         self._call.cancel()

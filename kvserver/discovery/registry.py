@@ -43,10 +43,9 @@ class Registry:
         warn: LogFunction,
         pause: Callable[[float], object] | None = None,
     ) -> None:
-        self._client = Client(config)
+        self._client = Client(config).with_options(timeout_seconds=request_seconds)
         self._prefix = f"{ROOT}/{token}"
         self._members_prefix = f"{self._prefix}/members/".encode()
-        self._request_seconds = request_seconds
         self._warn = warn
         self._pause = pause or threading.Event().wait
 
@@ -55,8 +54,7 @@ class Registry:
 
     def size(self) -> int:
         """Read the expected size of the new cluster from the discovery cluster."""
-        request = rpc_pb2.RangeRequest(key=f"{self._prefix}/_config/size".encode())
-        response = self._retry(lambda: self._read(request))
+        response = self._retry(lambda: self._client.range(f"{self._prefix}/_config/size"))
         if not response.kvs:
             raise FatalError("discovery: size key not found")
         try:
@@ -69,27 +67,20 @@ class Registry:
 
     def members(self) -> tuple[list[Any], int]:
         """Return the members' registrations, oldest first, and the revision of the read."""
-        request = rpc_pb2.RangeRequest(
-            key=self._members_prefix,
-            range_end=prefix_end(self._members_prefix),
-            sort_target=rpc_pb2.RangeRequest.CREATE,
-            sort_order=rpc_pb2.RangeRequest.ASCEND,
+        response = self._retry(
+            lambda: self._client.range(self._members_prefix, prefix=True, sort_by="create")
         )
-        response = self._retry(lambda: self._read(request))
         return list(response.kvs), response.header.revision
 
     def register(self, local_id: int, contents: str) -> None:
-        request = rpc_pb2.PutRequest(key=self.key_of(local_id), value=contents.encode())
-        self._retry(
-            lambda: self._client.write(lambda stubs: stubs.kv.Put, request, self._request_seconds)
-        )
+        self._retry(lambda: self._client.put(self.key_of(local_id), contents))
 
     def watch_registrations(self, revision: int) -> Iterable[Any]:
         """Yield the key-values of members that register after `revision`."""
         request = rpc_pb2.WatchCreateRequest(
             key=self._members_prefix, range_end=prefix_end(self._members_prefix)
         )
-        watch = ResumableWatch(self._client, request, start=revision + 1)
+        watch = ResumableWatch(self._client.transport, request, start=revision + 1)
         try:
             for item in watch:
                 if isinstance(item, Resuming):
@@ -106,9 +97,6 @@ class Registry:
 
     def key_of(self, local_id: int) -> bytes:
         return self._members_prefix + format_id(local_id).encode()
-
-    def _read(self, request: rpc_pb2.RangeRequest) -> Any:
-        return self._client.read(lambda stubs: stubs.kv.Range, request, self._request_seconds)
 
     def _retry(self, call: Callable[[], T]) -> T:
         """Repeat `call` until the discovery cluster responds; it may still be starting."""

@@ -11,18 +11,10 @@ from concurrent.futures import Future
 import grpc
 import pytest
 
-from kvserver.client import (
-    CallFailed,
-    Client,
-    ClientConfig,
-    Endpoint,
-    Events,
-    Progress,
-    ResumableWatch,
-    Resuming,
-)
+from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
 from kvserver.client.hedged_read import HedgedRead
+from kvserver.client.resumable_watch import Events, Progress, ResumableWatch, Resuming
 from kvserver.proto import rpc_pb2
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -184,7 +176,9 @@ def test_watch_moves_away_from_a_stopped_member(three: list[ServerProcess], monk
     client = Client(ClientConfig(endpoints, keepalive_seconds=3600))
     get_with_retries(client)  # there is a leader
     revision = put_with_retries(client)
-    watch = ResumableWatch(client, rpc_pb2.WatchCreateRequest(key=b"/standing"), start=revision + 1)
+    watch = ResumableWatch(
+        client.transport, rpc_pb2.WatchCreateRequest(key=b"/standing"), start=revision + 1
+    )
     items = iter(watch)
     assert isinstance(with_timeout(lambda: next(items)), Progress)
     [serving] = [server for server in three if server.client_endpoint == watch.endpoint]

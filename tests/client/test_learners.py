@@ -27,7 +27,7 @@ def rejects_reads(learner: ServerProcess) -> bool:
     return False
 
 
-def test_read_that_a_learner_rejects_goes_to_a_voter(tmp_path) -> None:
+def test_calls_that_a_learner_rejects_go_to_a_voter(tmp_path) -> None:
     peer = f"http://127.0.0.1:{free_port()}"
     with running_cluster(KEYDECK, tmp_path, size=1) as (voter,), closing(voter.client()) as admin:
         request = rpc_pb2.MemberAddRequest(peerURLs=[peer], isLearner=True)
@@ -40,5 +40,8 @@ def test_read_that_a_learner_rejects_goes_to_a_voter(tmp_path) -> None:
             with closing(Client(ClientConfig(endpoints))) as client:
                 status = rpc_pb2.AuthStatusRequest()
                 assert not client.read(lambda s: s.auth.AuthStatus, status, SECONDS_MAX).enabled
+            with Client(ClientConfig(endpoints)) as client:
+                client.put("k", "v")
+                assert client.get("k").version == 1
         finally:
             learner.terminate()

@@ -47,7 +47,7 @@ def test_observer_reports_a_wrong_password_when_etcd_3_4_is_reached_through_a_tu
     with running_cluster("etcd-3.4", tmp_path, flags=flags) as [server]:
         config = ClientConfig((server.client_endpoint,), user="root", password="wrong")
         with closing(Client(config)) as client:
-            auth = client.stubs(server.client_endpoint).auth
+            auth = client.transport.stubs(server.client_endpoint).auth
             auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="right"))
             auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
             auth.AuthEnable(rpc_pb2.AuthEnableRequest())

@@ -5,33 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from kvserver.client import CallFailed, Client, ClientConfig
-from kvserver.errors import Code
-from kvserver.proto import rpc_pb2
-from tests.support.certificates import Authority, Identity
+from kvserver.client import Client, TlsFailed
+from tests.support.certificates import Authority
 from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import kinds
 
 pytestmark = pytest.mark.processes
 
 
 @dataclass(frozen=True)
 class TlsServer:
-    server: ServerProcess
-    authority: Authority
-    client: Identity
-
-    def connect(self, **changes: object) -> Client:
-        config: dict[str, object] = {
-            "tls_ca": self.authority.certificate,
-            "tls_certificate": self.client.certificate,
-            "tls_key": self.client.key,
-            "tls_server_name": "db.internal",
-        }
-        return Client(ClientConfig((self.server.client_endpoint,), **(config | changes)))
+    address: str
+    options: dict[str, Any]
+    """The client's options that the server accepts."""
 
 
 @pytest.fixture(scope="module", params=kinds())
@@ -53,32 +43,73 @@ def tls_server(request, tmp_path_factory) -> Iterator[TlsServer]:
         f"--trusted-ca-file={directory / 'ca.crt'}",
         "--client-cert-auth=true",
     ]
+    cert_file, key_file = client.write(directory, "ada")
+    options = {
+        "ca_file": directory / "ca.crt",
+        "cert_file": cert_file,
+        "key_file": key_file,
+        "server_name": "db.internal",
+    }
     with running_cluster(request.param, directory, flags=flags, tls=tls) as [server]:
-        yield TlsServer(server, authority, client)
+        yield TlsServer(server.endpoint, options)
 
 
-def ask(client: Client, seconds: float = 3.0) -> int:
-    try:
-        request = rpc_pb2.RangeRequest(key=b"k")
-        return client.read(lambda s: s.kv.Range, request, seconds).header.revision
-    finally:
-        client.close()
-
-
-def test_right_certificates_allow_a_connection(tls_server: TlsServer) -> None:
-    assert ask(tls_server.connect(), 60.0) >= 1
+def test_right_certificates_allow_a_connection(tls_server: TlsServer, connect) -> None:
+    assert connect(tls_server.address, **tls_server.options).get("k") is None
 
 
 @pytest.mark.parametrize(
-    "changes",
+    ("mistake", "cause"),
     [
-        {"tls_server_name": None},
-        {"tls_ca": Authority().certificate},
-        {"tls_certificate": None, "tls_key": None},
+        ("another name", "not trusted: Hostname mismatch"),
+        ("another authority", "not trusted: (unable to get local issuer|self.signed)"),
+        ("no client certificate", "client certificate is missing or was rejected"),
+        ("a foreign client certificate", "client certificate is missing or was rejected"),
+        ("no TLS", "requires TLS; use https://"),
     ],
-    ids=["another name", "another authority", "no client certificate"],
 )
-def test_wrong_certificate_prevents_a_connection(tls_server: TlsServer, changes) -> None:
-    with pytest.raises(CallFailed) as caught:
-        ask(tls_server.connect(**changes))
-    assert caught.value.code in {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED}
+def test_tls_error_names_its_cause(
+    tls_server: TlsServer, connect, tmp_path, mistake, cause
+) -> None:
+    other = Authority()
+    (tmp_path / "ca.crt").write_bytes(other.certificate)
+    cert_file, key_file = other.issue("eve").write(tmp_path, "eve")
+    changes = {
+        "another name": {"server_name": "other.internal"},
+        "another authority": {"ca_file": tmp_path / "ca.crt"},
+        "no client certificate": {"cert_file": None, "key_file": None},
+        "a foreign client certificate": {"cert_file": cert_file, "key_file": key_file},
+        "no TLS": dict.fromkeys(tls_server.options),
+    }[mistake]
+    etcd = connect(tls_server.address, **tls_server.options | changes)
+    with pytest.raises(TlsFailed, match=cause):
+        etcd.get("k")
+    with pytest.raises(TlsFailed, match=cause):
+        etcd.put("k", "v")
+    with pytest.raises(TlsFailed, match=cause), etcd.watch("k", start_revision=1):
+        pass
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_tls_to_a_plain_port_names_its_cause(kind, tmp_path) -> None:
+    with (
+        running_cluster(kind, tmp_path) as [server],
+        Client(f"https://{server.endpoint}") as etcd,
+        pytest.raises(TlsFailed, match="doesn't use TLS; try http://"),
+    ):
+        etcd.get("k")
+
+
+def test_unusable_files_are_rejected_before_connecting(tmp_path) -> None:
+    certificate, key = Authority().issue("ada").write(tmp_path, "ada")
+    _, other_key = Authority().issue("eve").write(tmp_path, "eve")
+    with pytest.raises(ValueError, match="contains no PEM certificate"):
+        Client(ca_file=key)
+    with pytest.raises(ValueError, match="must be given together"):
+        Client(cert_file=certificate)
+    with pytest.raises(ValueError, match="aren't a PEM certificate and its unencrypted key"):
+        Client(cert_file=certificate, key_file=other_key)
+    with pytest.raises(FileNotFoundError, match="missing"):
+        Client(ca_file=tmp_path / "missing")
+    with pytest.raises(TypeError, match="'cacert'"):
+        Client(cacert=certificate)

@@ -5,20 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
-from unittest.mock import MagicMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from kvserver.client import (
-    CallFailed,
-    Client,
-    Events,
-    Gap,
-    Progress,
-    Replay,
-    ResumableWatch,
-    Resuming,
-)
+from kvserver.client import CallFailed, Client
+from kvserver.client.replay import Replay
+from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import enable_auth
@@ -108,7 +101,7 @@ def test_replay_reads_more_events_than_one_batch_of_the_server(client: Client) -
     """Members send 1000 revisions per batch (spec/watch.md V5). The range has 2500, and the newest
     revision is outside it."""
     [endpoint] = client.config.endpoints
-    send = client.stubs(endpoint).kv.Put.future
+    send = client.transport.stubs(endpoint).kv.Put.future
     wanted: list[int] = []
     for _ in range(25):
         puts = [rpc_pb2.PutRequest(key=b"k%d" % (number % 7)) for number in range(100)]
@@ -164,7 +157,7 @@ class WatchThread:
 
     def __init__(self, client: Client, start: int, key: bytes = b"k", end: bytes = b"l") -> None:
         request = rpc_pb2.WatchCreateRequest(key=key, range_end=end)
-        self.watch = ResumableWatch(client, request, start=start)
+        self.watch = ResumableWatch(client.transport, request, start=start)
         self.items: list[object] = []
         self.failure: CallFailed | None = None
         self._changed = threading.Condition()
@@ -270,7 +263,9 @@ def test_watch_resumes_within_the_second_of_two_fragmented_revisions(monkeypatch
     streams = [MagicMock(__iter__=lambda _, r=r: iter(r)) for r in ([*first, second[0]], second)]
     monkeypatch.setattr("kvserver.client.resumable_watch.WatchStream", Mock(side_effect=streams))
     received = b""
-    for update in ResumableWatch(MagicMock(), rpc_pb2.WatchCreateRequest(), start=2):
+    for update in ResumableWatch(
+        Mock(reachable=AsyncMock(), is_closed=False), rpc_pb2.WatchCreateRequest(), start=2
+    ):
         if isinstance(update, Events):
             received += b"".join(event.kv.key for event in update.events)
         if received.endswith(b"g"):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from console.domain.records import Key
 from kvserver.client.key_ranges import KeyRange, after
-from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn
+from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn
 
 TARGETS = ("mod", "create", "version", "lease", "value")
 SIGNS = ("=", "!=", ">", "<")
@@ -40,12 +40,12 @@ class TxnResult:
         ]
 
 
-def none_newer(keys: KeyRange, revision: int) -> Guard:
+def none_newer(keys: KeyRange, revision: int) -> Compare:
     """A compare that succeeds if no key of the range was written after `revision`."""
-    return Guard(keys.start, "mod", "<", revision + 1, keys.end)
+    return Compare(keys.start, "mod", "<", revision + 1, keys.end)
 
 
-def is_range(operation: Delete | Get | Guard) -> bool:
+def is_range(operation: Delete | Get | Compare) -> bool:
     return bool(operation.end) and operation.end != after(operation.key)
 
 

@@ -11,7 +11,7 @@ from console.domain.keys.txn import SIGNS, TARGETS
 from console.domain.records import INT64_MAX
 from console.domain.values.decoders import submitted_bytes
 from kvserver.client.key_ranges import FROM_NUL, prefix_range
-from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn
+from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn
 
 ROWS_MAX = 128
 GET_LIMIT = 100
@@ -101,20 +101,20 @@ def _read(row: Row, parse_row: Callable[[dict[str, str]], object]) -> object:
         return None
 
 
-def _guard(fields: dict[str, str]) -> Guard:
+def _guard(fields: dict[str, str]) -> Compare:
     target, sign, text = fields["target"], fields["sign"], fields["given"].strip()
     if target not in TARGETS or sign not in SIGNS:
         raise ValueError("unknown comparison")
     key = parse(fields["key"])
     if target == "value":
-        return Guard(key, target, sign, submitted_bytes(fields["given"]))
+        return Compare(key, target, sign, submitted_bytes(fields["given"]))
     if target == "lease":
         if text not in {"", "0"} and (why := lease_error(text)):
             raise ValueError(why.rstrip("."))
-        return Guard(key, target, sign, int(text or "0", 16))
+        return Compare(key, target, sign, int(text or "0", 16))
     if not text.isascii() or not text.isdecimal() or int(text) > INT64_MAX:
         raise ValueError(f"{target} must be compared with a whole number")
-    return Guard(key, target, sign, int(text))
+    return Compare(key, target, sign, int(text))
 
 
 def _operation(fields: dict[str, str]) -> Operation:

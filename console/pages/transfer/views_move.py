@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import islice
 from typing import Any
 
@@ -99,7 +98,7 @@ def _start(request: WriteRequest, move: Move, plan: MovePlan, page: dict[str, An
         job = begin(request, Job.Kind.MOVE, parameters, stages("Keys written", 2 * moved))
         return redirect("key_job", request.cluster.slug, job.pk)
     txn = txn_of(batch)
-    txn = replace(txn, guards=(*txn.guards, none_newer(prefix_range(move.source), plan.base)))
+    txn = txn._replace(guards=(*txn.guards, none_newer(prefix_range(move.source), plan.base)))
     command = etcdctl_for(request.cluster).txn(txn)
     count = f"{moved} key{'s' * (moved != 1)}"
     with recorded(

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import click
 
-from kvserver.client.client import MethodSelector
+from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL, prefix_end
-from kvserver.proto import auth_pb2, rpc_pb2
-from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments, expect_count
+from kvserver.proto import auth_pb2
+from kvserver.tools.cli.arguments import Switch, bad_arguments, expect_count
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
@@ -25,10 +25,10 @@ READS = (auth_pb2.Permission.READ, auth_pb2.Permission.READWRITE)
 WRITES = (auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE)
 
 
-def _change(settings: CtlSettings, select_method: MethodSelector, request: Any, done: str) -> None:
-    """Send a write request whose response has only a header, and print the message `done`."""
+def _change(settings: CtlSettings, change: Callable[[Client], Any], done: str) -> None:
+    """Make a change whose response has only a header, and print the message `done`."""
     connection = Connection(settings)
-    response = connection.write(select_method, request)
+    response = change(connection.client)
     connection.output.show([done], response, fields=header_fields(response.header, settings.hex))
 
 
@@ -42,29 +42,22 @@ auth = CtlGroup("auth", help="Turn authentication on and off.")
 def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     """Enable authentication. First grants the role `root` to the user `root` if necessary."""
     expect_count(arguments, 0, "auth enable command does not accept any arguments")
-    connection = Connection(settings)
-
-    def enable() -> None:
-        connection.write(lambda stubs: stubs.auth.AuthEnable, rpc_pb2.AuthEnableRequest())
-
+    client = Connection(settings).client
     try:
-        enable()
-    except CommandFailed as failure:
-        if str(failure) != ROOT_ROLE_MISSING:
+        client.enable_auth()
+    except CallFailed as failure:
+        if failure.message != ROOT_ROLE_MISSING:
             raise
-        role = rpc_pb2.AuthRoleAddRequest(name=ROOT)
-        connection.write(lambda stubs: stubs.auth.RoleAdd, role)
-        grant = rpc_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT)
-        connection.write(lambda stubs: stubs.auth.UserGrantRole, grant)
-        enable()
+        client.add_role(ROOT)
+        client.grant_role(ROOT, ROOT)
+        client.enable_auth()
     print("Authentication Enabled")
 
 
 @auth.command("disable", arguments=" ", help="Everybody may do everything.")
 def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 0, "auth disable command does not accept any arguments")
-    connection = Connection(settings)
-    connection.write(lambda stubs: stubs.auth.AuthDisable, rpc_pb2.AuthDisableRequest())
+    Connection(settings).client.disable_auth()
     print("Authentication Disabled")
 
 
@@ -72,7 +65,7 @@ def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 0, "auth status command does not accept any arguments")
     connection = Connection(settings)
-    response = connection.read(lambda stubs: stubs.auth.AuthStatus, rpc_pb2.AuthStatusRequest())
+    response = connection.client.auth_status()
     connection.output.show(
         [
             f"Authentication Status: {str(response.enabled).lower()}",
@@ -112,12 +105,11 @@ def add_user(
             name, password = before, after
         else:
             password = _new_password(name, is_interactive=interactive)
-    request = rpc_pb2.AuthUserAddRequest(
-        name=name,
-        password="" if no_password else password,
-        options=auth_pb2.UserAddOptions(no_password=no_password),
+    _change(
+        settings,
+        lambda c: c.add_user(name, None if no_password else password),
+        f"User {name} created",
     )
-    _change(settings, lambda stubs: stubs.auth.UserAdd, request, f"User {name} created")
 
 
 def _new_password(name: str, *, is_interactive: bool) -> str:
@@ -138,9 +130,8 @@ def _new_password(name: str, *, is_interactive: bool) -> str:
 @user.command("delete", arguments="<name>", help="Delete a user.")
 def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "user delete command requires user name as its argument")
-    request = rpc_pb2.AuthUserDeleteRequest(name=arguments[0])
     done = f"User {arguments[0]} deleted"
-    _change(settings, lambda stubs: stubs.auth.UserDelete, request, done)
+    _change(settings, lambda c: c.delete_user(arguments[0]), done)
 
 
 @user.command("get", arguments="<name>", help="Print the roles of a user.")
@@ -149,8 +140,7 @@ def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) ->
     expect_count(arguments, 1, "user get command requires user name as its argument")
     [name] = arguments
     connection = Connection(settings)
-    request = rpc_pb2.AuthUserGetRequest(name=name)
-    response = connection.read(lambda stubs: stubs.auth.UserGet, request)
+    response = connection.client.get_user(name)
     if not detail:
         roles = "".join(f" {role}" for role in response.roles)
         connection.output.show([f"User: {name}", f"Roles:{roles}"], response)
@@ -165,7 +155,7 @@ def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) ->
 def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 0, "user list command requires no arguments")
     connection = Connection(settings)
-    response = connection.read(lambda stubs: stubs.auth.UserList, rpc_pb2.AuthUserListRequest())
+    response = connection.client.list_users()
     connection.output.show(response.users, response)
 
 
@@ -174,8 +164,7 @@ def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def change_password(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
     expect_count(arguments, 1, "user passwd command requires user name as its argument")
     password = _new_password(arguments[0], is_interactive=interactive)
-    request = rpc_pb2.AuthUserChangePasswordRequest(name=arguments[0], password=password)
-    _change(settings, lambda stubs: stubs.auth.UserChangePassword, request, "Password updated")
+    _change(settings, lambda c: c.change_password(arguments[0], password), "Password updated")
 
 
 @user.command("grant-role", arguments="<user> <role>", help="Give a role to a user.")
@@ -184,18 +173,16 @@ def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         arguments, 2, "user grant command requires user name and role name as its argument"
     )
     name, role = arguments
-    request = rpc_pb2.AuthUserGrantRoleRequest(user=name, role=role)
     done = f"Role {role} is granted to user {name}"
-    _change(settings, lambda stubs: stubs.auth.UserGrantRole, request, done)
+    _change(settings, lambda c: c.grant_role(name, role), done)
 
 
 @user.command("revoke-role", arguments="<user> <role>", help="Take a role from a user.")
 def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 2, "user revoke-role requires user name and role name as its argument")
     name, role = arguments
-    request = rpc_pb2.AuthUserRevokeRoleRequest(name=name, role=role)
     done = f"Role {role} is revoked from user {name}"
-    _change(settings, lambda stubs: stubs.auth.UserRevokeRole, request, done)
+    _change(settings, lambda c: c.revoke_role(name, role), done)
 
 
 # -- role
@@ -207,15 +194,13 @@ role = CtlGroup("role", help="Manage roles and their permissions.")
 @role.command("add", arguments="<name>", help="Create a role.")
 def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "role add command requires role name as its argument")
-    request = rpc_pb2.AuthRoleAddRequest(name=arguments[0])
-    _change(settings, lambda s: s.auth.RoleAdd, request, f"Role {arguments[0]} created")
+    _change(settings, lambda c: c.add_role(arguments[0]), f"Role {arguments[0]} created")
 
 
 @role.command("delete", arguments="<name>", help="Delete a role.")
 def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "role delete command requires role name as its argument")
-    request = rpc_pb2.AuthRoleDeleteRequest(role=arguments[0])
-    _change(settings, lambda s: s.auth.RoleDelete, request, f"Role {arguments[0]} deleted")
+    _change(settings, lambda c: c.delete_role(arguments[0]), f"Role {arguments[0]} deleted")
 
 
 @role.command("get", arguments="<name>", help="Print the permissions of a role.")
@@ -225,8 +210,7 @@ def get_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 def _show_role(connection: Connection, name: str) -> None:
-    request = rpc_pb2.AuthRoleGetRequest(role=name)
-    response = connection.read(lambda stubs: stubs.auth.RoleGet, request)
+    response = connection.client.get_role(name)
     connection.output.show(
         _role_lines(name, response.perm),
         response,
@@ -257,7 +241,7 @@ def _range(permission: auth_pb2.Permission) -> bytes:
 def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 0, "role list command requires no arguments")
     connection = Connection(settings)
-    response = connection.read(lambda stubs: stubs.auth.RoleList, rpc_pb2.AuthRoleListRequest())
+    response = connection.client.list_roles()
     connection.output.show(
         response.roles, response, fields=role_list_fields(response, settings.hex)
     )
@@ -282,9 +266,7 @@ def grant_permission(
     if kind.upper() not in PERMISSION_TYPES:
         bad_arguments(f"invalid permission type: {kind}")
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
-    permission = auth_pb2.Permission(permType=kind.upper(), key=key, range_end=end)
-    request = rpc_pb2.AuthRoleGrantPermissionRequest(name=name, perm=permission)
-    _change(settings, lambda s: s.auth.RoleGrantPermission, request, f"Role {name} updated")
+    _change(settings, lambda c: c.grant_permission(name, kind, key, end), f"Role {name} updated")
 
 
 @role.command(
@@ -310,9 +292,8 @@ def revoke_permission(
         what = f"range [{shown}, <open ended>"
     else:
         what = f"range [{shown}, {shown_end})"
-    request = rpc_pb2.AuthRoleRevokePermissionRequest(role=name, key=key, range_end=end)
     done = f"Permission of {what} is revoked from role {name}"
-    _change(settings, lambda s: s.auth.RoleRevokePermission, request, done)
+    _change(settings, lambda c: c.revoke_permission(name, key, end), done)
 
 
 def permission_range(

@@ -16,8 +16,9 @@ from typing import Any
 import click
 import grpc
 
-from kvserver.client.client import monotonic
+from kvserver.client import CallFailed
 from kvserver.client.key_ranges import prefix_end
+from kvserver.client.waiting import monotonic
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_FORMAT,
@@ -27,7 +28,7 @@ from kvserver.tools.cli.arguments import (
     Switch,
 )
 from kvserver.tools.cli.progress import progress_bar
-from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
 
 PERF_SECONDS = 60
 PERF_KEY_BYTES, PERF_VALUE_BYTES = 256, 1024
@@ -80,7 +81,7 @@ def write_keys(
     """Send puts, at most `clients` at a time, and wait for all responses."""
     client = connection.client
     endpoints = client.config.endpoints
-    puts = [client.stubs(endpoint).kv.Put for endpoint in endpoints]
+    puts = [client.transport.stubs(endpoint).kv.Put for endpoint in endpoints]
     results, free = Results(), threading.Semaphore(clients)
     start = monotonic()
 
@@ -96,7 +97,7 @@ def write_keys(
                 results.errors[str(text)] += 1
             free.release()
 
-        metadata = client.metadata()
+        metadata = client.transport.metadata()
         put.future(request, timeout=PUT_SECONDS_MAX, metadata=metadata).add_done_callback(on_done)
 
     for number, request in enumerate(requests):
@@ -138,8 +139,7 @@ def _load(name: str) -> Load:
 
 
 def _expect_no_keys(connection: Connection, prefix: bytes, shown: str) -> None:
-    request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1)
-    if connection.read(lambda stubs: stubs.kv.Range, request).kvs:
+    if connection.client.range(prefix, prefix_end(prefix), limit=1).kvs:
         raise CommandFailed(
             f"prefix \"{shown}\" has keys. Delete with 'kvctl del --prefix {shown}' first",
             EXIT_BAD_INPUT,
@@ -154,28 +154,22 @@ def _clean_up(
     auto_compact: bool,
     auto_defrag: bool,
 ) -> None:
-    request = rpc_pb2.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
+    client = connection.client.with_options(timeout_seconds=CLEAN_UP_SECONDS_MAX)
     try:
-        deleted = connection.write(lambda s: s.kv.DeleteRange, request, CLEAN_UP_SECONDS_MAX)
-    except CommandFailed as failure:
-        print(f"FAIL: Cleanup failed during key deletion: ERROR({failure})")
+        deleted = client.delete(prefix, prefix_end(prefix))
+    except CallFailed as failure:
+        print(f"FAIL: Cleanup failed during key deletion: ERROR({failure_text(failure)})")
         return
     if auto_compact:
         revision = deleted.header.revision
         print(f"Compacting with revision {revision}")
-        compaction = rpc_pb2.CompactionRequest(revision=revision, physical=True)
-        connection.write(lambda stubs: stubs.kv.Compact, compaction, CLEAN_UP_SECONDS_MAX)
+        client.compact(revision, physical=True)
         print(f"Compacted with revision {revision}")
     if auto_defrag:
-        for endpoint in connection.endpoints:
-            print(f'Defragmenting "{endpoint}"')
-            endpoint_connection = Connection(settings, [endpoint])
-            endpoint_connection.write(
-                lambda stubs: stubs.maintenance.Defragment,
-                rpc_pb2.DefragmentRequest(),
-                CLEAN_UP_SECONDS_MAX,
-            )
-            print(f'Defragmented "{endpoint}"')
+        for text, endpoint in zip(connection.endpoints, client.config.endpoints, strict=False):
+            print(f'Defragmenting "{text}"')
+            client.with_options(endpoint=endpoint).defragment()
+            print(f'Defragmented "{text}"')
 
 
 def _print_errors(results: Results) -> None:

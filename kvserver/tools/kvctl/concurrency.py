@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
-import queue
 import signal
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 
 import click
 
-from kvserver.client.concurrency import Claim, Session, SessionExpired, observe_leader
+from kvserver.client import AsyncClient, LockLost
 from kvserver.client.locks import LEASES_MAX, Lock, Participant, TooManyLeases, find_locks
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
@@ -23,45 +23,22 @@ from kvserver.tools.kvctl.watch import run_program
 SESSION_SECONDS = 60
 
 
-class EventQueue:
-    """A queue on which the main thread waits for a signal or for the result of a worker thread.
+def until_signal(connection: Connection, work: Callable[[AsyncClient], Awaitable[None]]) -> None:
+    """Run `work` until it ends, or until SIGINT or SIGTERM cancels it."""
 
-    The operating system may deliver a signal to any thread. That doesn't wake the main thread,
-    where Python runs signal handlers, so a separate thread reads signals from a pipe.
-    """
+    async def run() -> None:
+        async with AsyncClient(connection.client.config) as client:
+            task = asyncio.ensure_future(work(client))
+            _on_signal(task.cancel)
+            with suppress(asyncio.CancelledError):
+                await task
 
-    SIGNAL = object()
+    asyncio.run(run())
 
-    def __init__(self) -> None:
-        self._queue: queue.SimpleQueue[object] = queue.SimpleQueue()
-        self._signals, signalled = os.pipe()
-        os.set_blocking(signalled, False)
-        signal.set_wakeup_fd(signalled)
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda _number, _frame: None)
-        self.run(self._wait_for_signal)
 
-    def _wait_for_signal(self) -> object:
-        os.read(self._signals, 1)
-        return self.SIGNAL
-
-    def run(self, function: Callable[[], object]) -> None:
-        """Run `function` in a thread and put its result or exception into the queue."""
-
-        def work() -> None:
-            try:
-                self._queue.put(function())
-            except Exception as error:
-                self._queue.put(error)
-
-        threading.Thread(target=work, daemon=True).start()
-
-    def next(self) -> object:
-        """Wait for the next item of the queue and return it, or raise it if it is an exception."""
-        found = self._queue.get()
-        if isinstance(found, Exception):
-            raise found
-        return found
+def _on_signal(function: Callable[[], object]) -> None:
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, function)
 
 
 @ctl_command(
@@ -77,53 +54,41 @@ def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     if not arguments:
         bad_arguments("lock takes a lock name argument and an optional command to execute")
     name, *program = arguments
-    connection = Connection(settings)
-
-    def run_with_lock(owned: rpc_pb2.RangeResponse) -> None:
-        variables = {
-            "ETCD_LOCK_KEY": os.fsdecode(owned.kvs[0].key),
-            "ETCD_LOCK_REV": str(owned.header.revision),
-        }
-        reason = run_program(program, variables)
-        if reason:
-            code = reason.removeprefix("exit status ")
-            raise CommandFailed(reason, int(code) if code.isdigit() else 1)
-
-    hold(connection, name, b"", ttl, "session expired", run_with_lock if program else None)
+    hold(Connection(settings), name, b"", ttl, "session expired", program)
 
 
 def hold(
-    connection: Connection,
-    name: str,
-    value: bytes,
-    ttl: int,
-    expired: str,
-    work: Callable[[rpc_pb2.RangeResponse], None] | None = None,
+    connection: Connection, name: str, value: bytes, ttl: int, expired: str, program: Sequence[str]
 ) -> None:
-    """Acquire the lock or win the election `name`, then call `work` with the key that represents
-    the ownership. If `work` is None, print that key and wait for a signal. If the lease expires,
-    raise CommandFailed with the message `expired`."""
-    events = EventQueue()
+    """Acquire the lock or win the election `name`, then run `program`; without one, print the key
+    and wait for a signal. If the lock is lost, raise CommandFailed with the message `expired`."""
+    has_held = False
+
+    async def work(client: AsyncClient) -> None:
+        nonlocal has_held
+        async with client.election(os.fsencode(name), value, ttl_seconds=ttl) as held:
+            has_held = True
+            owned = await client.range(held.key)
+            if program:
+                _on_signal(lambda: None)  # the lock is held for as long as the program runs
+                _run_with_lock(program, held.key, owned.header.revision)
+            else:
+                _show(connection, owned)
+                await held.await_lost()
+
     try:
-        session = Session(connection.client, ttl)
-        claim = Claim(session, os.fsencode(name), value)
-        try:
-            events.run(claim.wait)
-            owned = events.next()
-            if not isinstance(owned, rpc_pb2.RangeResponse):
-                raise CommandFailed("context canceled")
-            if work is not None:
-                work(owned)
-                return
-            _show(connection, owned)
-            events.run(session.ended.wait)
-            if events.next() is not EventQueue.SIGNAL:
-                raise CommandFailed(expired)
-        finally:
-            claim.withdraw()
-            session.close()
-    except SessionExpired:
+        until_signal(connection, work)
+    except LockLost:
         raise CommandFailed(expired) from None
+    if not has_held:
+        raise CommandFailed("context canceled")
+
+
+def _run_with_lock(program: Sequence[str], key: bytes, revision: int) -> None:
+    variables = {"ETCD_LOCK_KEY": os.fsdecode(key), "ETCD_LOCK_REV": str(revision)}
+    if reason := run_program(program, variables):
+        code = reason.removeprefix("exit status ")
+        raise CommandFailed(reason, int(code) if code.isdigit() else 1)
 
 
 @ctl_command(
@@ -195,13 +160,14 @@ def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> No
     if not listen:
         name, proposal = arguments
         expired = "elect: session expired"
-        hold(connection, name, os.fsencode(proposal), SESSION_SECONDS, expired)
+        hold(connection, name, os.fsencode(proposal), SESSION_SECONDS, expired, ())
         return
 
-    def show_leaders() -> None:
-        for leader in observe_leader(connection.client, os.fsencode(arguments[0])):
-            _show(connection, leader)
+    async def show_leaders(client: AsyncClient) -> None:
+        name = os.fsencode(arguments[0])
+        header = (await client.range(name + b"/", count_only=True)).header
+        async for leader in client.observe(name):
+            header.revision = max(header.revision, leader.mod_revision)
+            _show(connection, rpc_pb2.RangeResponse(header=header, kvs=[leader]))
 
-    events = EventQueue()
-    events.run(show_leaders)
-    events.next()
+    until_signal(connection, show_leaders)

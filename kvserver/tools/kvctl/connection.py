@@ -5,21 +5,21 @@ from __future__ import annotations
 
 import os
 import re
-import ssl
 import sys
-import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
-from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, EndpointResult
-from kvserver.client.client import MethodSelector, monotonic
-from kvserver.client.txn import Txn, txn_request
+from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFailed
+from kvserver.client.config import system_certificates
+from kvserver.client.errors import is_unreachable
+from kvserver.client.fan_out import EndpointResult
+from kvserver.client.stubs import MethodSelector
 from kvserver.errors import Code, FatalError
-from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     DURATION,
     EXIT_BAD_CONNECTION,
@@ -37,8 +37,6 @@ from kvserver.tools.cli.arguments import (
 )
 from kvserver.tools.cli.output import FORMATS, Output
 
-T = TypeVar("T")
-RETRY_SECONDS = 0.2
 KEEPALIVE_SECONDS_MIN = 10.0
 """The shortest keepalive ping interval that a gRPC client allows (spec/wire-api.md §3.3)."""
 SEND_BYTES_MAX = 2 * 1024 * 1024
@@ -141,10 +139,8 @@ class CtlCommand(Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         assert self.callback is not None
-        try:
+        with call_errors():
             return ctx.invoke(self.callback, ctx.obj, **ctx.params)
-        except CallFailed as failure:
-            raise command_failure(failure) from None
 
 
 ctl_command = partial(click.command, cls=CtlCommand)
@@ -156,10 +152,7 @@ class CtlGroup(Group):
 
 
 class Connection:
-    """A client for `endpoints`, by default those of the command line.
-
-    Failed calls raise CommandFailed with etcdctl's message.
-    """
+    """A client for `endpoints`, by default those of the command line, and the output format."""
 
     def __init__(
         self, settings: CtlSettings, endpoints: Sequence[str] = (), *, signs_in: bool = True
@@ -173,60 +166,8 @@ class Connection:
                 shown = "…" if option.name == "password" else getattr(settings, option.name or "")
                 print(f"{option.envvar}={shown}", file=sys.stderr)
         self.client = Client(client_config(settings, self.endpoints))
-        try:
-            self.client.metadata(signs_in=signs_in)
-        except CallFailed as failure:
-            raise command_failure(failure, EXIT_BAD_CONNECTION) from None
-
-    def read(
-        self,
-        select_method: MethodSelector,
-        request: Any,
-        seconds: float | None = None,
-        code: int = EXIT_FAILED,
-    ) -> Any:
-        """Send a read request to any member. While none is reachable, retry for up to `seconds`."""
-        return self._call(partial(self.client.read, select_method, request), seconds, code)
-
-    def write(
-        self,
-        select_method: MethodSelector,
-        request: Any,
-        seconds: float | None = None,
-        code: int = EXIT_FAILED,
-    ) -> Any:
-        """Send a write request at most once, as soon as a member is reachable."""
-        return self._call(partial(self.client.write, select_method, request), seconds, code)
-
-    def write_once(
-        self,
-        select_method: MethodSelector,
-        request: Any,
-        seconds: float | None = None,
-        code: int = EXIT_FAILED,
-    ) -> Any:
-        """Like `write`, for a streaming RPC: send one request and return its response."""
-        return self._call(partial(self.client.write_once, select_method, request), seconds, code)
-
-    def _call(self, call: Callable[[float], T], seconds: float | None, code: int) -> T:
-        deadline = monotonic() + (self.seconds if seconds is None else seconds)
-        while True:
-            try:
-                return call(max(deadline - monotonic(), 0.001))
-            except CallFailed as failure:
-                was_sent_write = failure.is_write and failure.was_sent
-                if was_sent_write or not _is_unreachable(failure) or monotonic() >= deadline:
-                    raise command_failure(failure, code) from None
-            threading.Event().wait(min(RETRY_SECONDS, max(deadline - monotonic(), 0.0)))
-
-    def txn(self, txn: Txn) -> Any:
-        return self.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
-
-    def revision(self, key: bytes, range_end: bytes = b"") -> int:
-        """Return the cluster's current revision. It is obtained by reading the given key range, so
-        the user needs read permission for that range."""
-        request = rpc_pb2.RangeRequest(key=key, range_end=range_end, count_only=True)
-        return int(self.read(lambda stubs: stubs.kv.Range, request).header.revision)
+        with call_errors(EXIT_BAD_CONNECTION):
+            self.client.transport.metadata(signs_in=signs_in)
 
     def fan_out(
         self, select_method: MethodSelector, request: Any, seconds: float | None = None
@@ -241,19 +182,24 @@ class Connection:
         )
 
 
-def _is_unreachable(failure: CallFailed) -> bool:
-    return failure.code is Code.UNAVAILABLE and not failure.message.startswith("etcdserver: ")
-
-
-def command_failure(failure: CallFailed, code: int = EXIT_FAILED) -> CommandFailed:
-    return CommandFailed(failure_text(failure), code)
+@contextmanager
+def call_errors(code: int = EXIT_FAILED, text: str = "{}") -> Iterator[None]:
+    """Convert a failed call to CommandFailed with the exit `code`. In `text`, `{}` stands for the
+    call's error."""
+    try:
+        yield
+    except CallFailed as failure:
+        raise CommandFailed(text.format(failure_text(failure)), code) from None
 
 
 def failure_text(failure: CallFailed) -> str:
-    """Return the error text that etcd's Go client would print for a failed call."""
+    """Return the error text that etcd's Go client would print for a failed call, except that the
+    cause of a TLS error is named."""
+    if isinstance(failure, TlsFailed):
+        return f"{failure.endpoint}: {failure.message}"
     if failure.message.startswith(("etcdserver: ", "auth: ")):
         return failure.message
-    if failure.code is Code.DEADLINE_EXCEEDED or _is_unreachable(failure):
+    if failure.code is Code.DEADLINE_EXCEEDED or is_unreachable(failure):
         return "context deadline exceeded"
     return f"rpc error: code = {failure.code.go_name} desc = {failure.message}"
 
@@ -294,7 +240,7 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
     if settings.insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in parsed):
         parsed, authority, server_name = _unverified(parsed, settings.dial_timeout)
     elif authority is None and any(endpoint.is_tls for endpoint in parsed):
-        authority = _system_certificates()
+        authority = system_certificates()
     user, password = credentials(settings.user, settings.password, "Password")
     return ClientConfig(
         parsed,
@@ -305,6 +251,8 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         user=user,
         password=password,
         token=settings.auth_jwt_token or None,
+        timeout_seconds=settings.command_timeout,
+        waits_for_ready=True,
         connect_seconds=settings.dial_timeout,
         receive_bytes_max=settings.max_recv_bytes or RECEIVE_BYTES_MAX,
         send_bytes_max=settings.max_request_bytes or SEND_BYTES_MAX,
@@ -332,12 +280,6 @@ def _read_file(path: str) -> bytes | None:
         bad_arguments(f"open {path}: {os_reason(error)}")
 
 
-def _system_certificates() -> bytes | None:
-    """Return the operating system's CA certificates. By default gRPC would use its bundled ones."""
-    path = ssl.get_default_verify_paths().cafile
-    return _read_file(path) if path else None
-
-
 def _unverified(
     endpoints: Sequence[Endpoint], seconds: float
 ) -> tuple[tuple[Endpoint, ...], bytes, str]:
@@ -360,14 +302,8 @@ def member_endpoints(settings: CtlSettings) -> list[str]:
     if not settings.cluster:
         return endpoint_texts(settings)
     connection = Connection(settings)
-    try:
-        response = connection.read(
-            lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest(linearizable=True)
-        )
-    except CommandFailed as failure:
-        raise CommandFailed(
-            f"failed to fetch endpoints from etcd cluster member list: {failure}", failure.code
-        ) from None
+    with call_errors(text="failed to fetch endpoints from etcd cluster member list: {}"):
+        response = connection.client.list_members()
     return [url for member in response.members for url in member.clientURLs]
 
 

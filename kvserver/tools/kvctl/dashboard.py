@@ -16,14 +16,14 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from kvserver.client import CallFailed, Endpoint, Events, ResumableWatch
-from kvserver.client.client import monotonic
+from kvserver.client import CallFailed, Endpoint
 from kvserver.client.clients_service import busy_keys, list_clients, traffic_bytes
 from kvserver.client.metrics import Metrics, read_metrics
 from kvserver.client.observation import Member
 from kvserver.client.observer import Observer
+from kvserver.client.resumable_watch import Events, ResumableWatch
+from kvserver.client.waiting import monotonic
 from kvserver.proto import clients_pb2, rpc_pb2
-from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.clients import client_cells, range_text
@@ -87,11 +87,11 @@ class WriteCounter:
     def run(self) -> None:
         try:
             everything = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0")
-            start = self._connection.revision(b"\0") + 1
-            for item in ResumableWatch(self._connection.client, everything, start=start):
+            start = self._connection.client.revision(b"\0") + 1
+            for item in ResumableWatch(self._connection.client.transport, everything, start=start):
                 if isinstance(item, Events):
                     self._count(item)
-        except (CommandFailed, CallFailed):
+        except CallFailed:
             return  # the user may not watch everything
 
     def _count(self, item: Events) -> None:

@@ -11,11 +11,10 @@ from dataclasses import replace
 
 import click
 
-from kvserver.client import Client, Endpoint
+from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.client.diagnosis import Finding, Health, Severity, diagnose
 from kvserver.platform.clock import SystemClock
-from kvserver.proto import rpc_pb2
-from kvserver.tools.cli.arguments import EXIT_FAILED, CommandFailed
+from kvserver.tools.cli.arguments import EXIT_FAILED
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys
 
@@ -88,9 +87,8 @@ def examine(client: Client, seconds: float) -> Health:
 
 def check_prefixes(connection: Connection) -> Iterator[Finding]:
     """Yield a warning if the cluster has very many keys and most of them share one prefix."""
-    request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
     try:
-        count = connection.read(lambda stubs: stubs.kv.Range, request).count
+        count = connection.client.range("", prefix=True, count_only=True).count
         if count <= MANY_KEYS:
             yield Finding("keys", Severity.OK, "Keys", f"Keys: {count}")
             return
@@ -99,7 +97,7 @@ def check_prefixes(connection: Connection) -> Iterator[Finding]:
             if number == KEYS_COUNTED_MAX:
                 break
             counts[b"/".join(kv.key.split(b"/")[:3])] += 1
-    except CommandFailed:
+    except CallFailed:
         return  # the user may not read everything
     [(prefix, largest)] = counts.most_common(1)
     shown = prefix.decode(errors="backslashreplace")

@@ -17,11 +17,10 @@ import click
 import yaml
 
 from kvserver.client.batches import Change, txn_of
-from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
-from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, call_errors, ctl_command
 
 KINDS = {".json": "json", ".yaml": "yaml", ".yml": "yaml"}
 
@@ -36,15 +35,16 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "edit needs one key")
     key = os.fsencode(arguments[0])
     connection = Connection(settings)
-    found = connection.read(lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=key)).kvs
-    before, revision = (found[0].value, found[0].mod_revision) if found else (b"", 0)
+    found = connection.client.get(key)
+    before, revision = (found.value, found.mod_revision) if found else (b"", 0)
     kind = kind_of(arguments[0], before)
-    with draft(before, kind) as path:
+    with draft(before, kind) as path, call_errors():
         after = edited(path, before, kind)
         if after == before and found:
             print("not changed")
             return
-        response = connection.txn(txn_of([Change(key, revision, after, keeps_lease=bool(found))]))
+        change = Change(key, revision, after, keeps_lease=bool(found))
+        response = connection.client.txn(*txn_of([change]))
         if not response.succeeded:
             raise CommandFailed(
                 f"{arguments[0]} was changed by somebody else meanwhile; compare your text with "

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from kvserver.client import EndpointResult
-from kvserver.client.client import MethodSelector
+from kvserver.client.fan_out import EndpointResult
+from kvserver.client.stubs import MethodSelector
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (

@@ -11,9 +11,10 @@ from typing import IO
 
 import click
 
+from kvserver.client import Get
 from kvserver.client.batches import Change
 from kvserver.client.key_files import FORMATS, Entry, KeyFileError, encode_entry, read_entries
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
     INTEGER,
@@ -176,10 +177,7 @@ def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[Chang
     """Yield a change for each entry of an imported file that differs from the cluster."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):
-        reads = [
-            rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=entry.key)) for entry in group
-        ]
-        response = connection.read(lambda s: s.kv.Txn, rpc_pb2.TxnRequest(success=reads))
+        response = connection.client.txn(then=[Get(entry.key) for entry in group])
         for entry, found in zip(group, response.responses, strict=True):
             kvs = found.response_range.kvs
             if not kvs or kvs[0].value != entry.value:

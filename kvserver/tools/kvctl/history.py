@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import click
 
-from kvserver.client import Replay
 from kvserver.client.batches import Change
 from kvserver.client.line_diff import hunks
+from kvserver.client.replay import Replay
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.output import write_lines
@@ -36,7 +36,7 @@ def read_changes(
         key,
         range_end,
         start=start,
-        until=connection.revision(key, range_end),
+        until=connection.client.revision(key, range_end),
         seconds=REPLAY_SECONDS,
         has_prev=True,
     )
@@ -114,7 +114,7 @@ def diff(
     if from_rev <= 0:
         bad_arguments("diff needs --from-rev or --at")
     connection = Connection(settings)
-    later = to_rev or connection.revision(*key_range(arguments, is_prefix=True))
+    later = to_rev or connection.client.revision(*key_range(arguments, is_prefix=True))
     old = all_keys(connection, prefix, from_rev)
     new = all_keys(connection, prefix, later)
     for before, after in changed_pairs(old, new):

@@ -11,7 +11,7 @@ from typing import IO, Any
 
 import click
 
-from kvserver.client import Download
+from kvserver.client.download import Download
 from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -85,7 +85,7 @@ def key_range(
 def put(settings: CtlSettings, /, **options: Any) -> None:
     request = put_request(**options)
     connection = Connection(settings)
-    response = connection.write(lambda stubs: stubs.kv.Put, request)
+    response = connection.client.write(lambda stubs: stubs.kv.Put, request)
     is_hex = settings.hex
     connection.output.show(
         put_lines(response, is_hex), response, fields=put_fields(response, is_hex)
@@ -161,7 +161,7 @@ def get(
     response = (
         streamed_range(connection, request)
         if stream
-        else connection.read(lambda stubs: stubs.kv.Range, request)
+        else connection.client.read(lambda stubs: stubs.kv.Range, request)
     )
     output.show(
         kv_lines(response.kvs, settings.hex, has_keys=not print_value_only),
@@ -239,14 +239,12 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
     """Call `RangeStream` and merge its parts into one response."""
     merged = rpc_pb2.RangeResponse()
     client = connection.client
-    for endpoint in client.reachable_endpoints():
-        parts = Download(
-            client, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
-        )
-        for part in parts:
-            merged.MergeFrom(part.range_response)
-        return merged
-    raise CommandFailed("context deadline exceeded")
+    endpoint = next(client.transport.reachable_endpoints())
+    for part in Download(
+        client.transport, endpoint, lambda s: s.kv.RangeStream, request, connection.seconds
+    ):
+        merged.MergeFrom(part.range_response)
+    return merged
 
 
 # -- del
@@ -264,7 +262,7 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
 def delete(settings: CtlSettings, /, **options: Any) -> None:
     request = delete_request(**options)
     connection = Connection(settings)
-    response = connection.write(lambda stubs: stubs.kv.DeleteRange, request)
+    response = connection.client.write(lambda stubs: stubs.kv.DeleteRange, request)
     is_hex = settings.hex
     connection.output.show(
         delete_lines(response, is_hex), response, fields=delete_fields(response, is_hex)
@@ -336,7 +334,7 @@ def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) ->
         success=[_operation(line) for line in part("success requests (get, put, del):")],
         failure=[_operation(line) for line in part("failure requests (get, put, del):")],
     )
-    response = connection.write(lambda stubs: stubs.kv.Txn, request)
+    response = connection.client.write(lambda stubs: stubs.kv.Txn, request)
     is_hex = settings.hex
     connection.output.show(
         txn_lines(response, is_hex),
@@ -463,7 +461,5 @@ def compaction(settings: CtlSettings, arguments: tuple[str, ...], physical: bool
     [text] = arguments
     if not re.fullmatch(r"[+-]?\d+", text):
         raise CommandFailed(f'strconv.ParseInt: parsing "{text}": invalid syntax')
-    connection = Connection(settings)
-    request = rpc_pb2.CompactionRequest(revision=int(text), physical=physical)
-    connection.write(lambda stubs: stubs.kv.Compact, request)
+    Connection(settings).client.compact(int(text), physical=physical)
     print(f"compacted revision {int(text)}")

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvserver.kubernetes.resources import ETCD_PREFIX
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import bad_arguments
 from kvserver.tools.cli.kubernetes import (
     decode_command,
@@ -33,10 +33,7 @@ def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) ->
     def read(key: bytes, *, is_prefix: bool) -> Iterable[kv_pb2.KeyValue]:
         if is_prefix:
             return all_keys(connection, key)
-        found: rpc_pb2.RangeResponse = connection.read(
-            lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=key)
-        )
-        return found.kvs
+        return connection.client.range(key).kvs
 
     get_objects(read, arguments, **options)
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
 
-from kvserver.client.client import monotonic
+from kvserver.client.waiting import monotonic
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_CONNECTION,
@@ -19,7 +18,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.fields import header_fields, lease_fields, lease_list_fields, lease_text
 from kvserver.tools.cli.output import json_fields
 from kvserver.tools.cli.printing import quoted
-from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, parse_id
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, call_errors, parse_id
 
 NOT_FOUND = "etcdserver: requested lease not found"
 ENDLESS_SECONDS = 86400.0
@@ -40,9 +39,8 @@ def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if not re.fullmatch(r"[+-]?\d+", text):
         bad_arguments(f'bad TTL (strconv.ParseInt: parsing "{text}": invalid syntax)')
     connection = Connection(settings)
-    request = rpc_pb2.LeaseGrantRequest(TTL=int(text))
-    with _error_context("failed to grant lease"):
-        response = connection.write(lambda stubs: stubs.lease.LeaseGrant, request)
+    with call_errors(text="failed to grant lease ({})"):
+        response = connection.client.grant_lease(int(text))
     connection.output.show(
         [f"lease {lease_text(response.ID)} granted with TTL({response.TTL}s)"],
         data=json_fields(response.header) | {"ID": response.ID, "TTL": response.TTL, "Error": ""},
@@ -51,22 +49,12 @@ def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     )
 
 
-@contextmanager
-def _error_context(context: str) -> Iterator[None]:
-    """Prefix the message of a failure with `context`."""
-    try:
-        yield
-    except CommandFailed as error:
-        raise CommandFailed(f"{context} ({error})", error.code) from None
-
-
 @lease.command("revoke", arguments="<leaseID>", help="End a lease and delete its keys.")
 def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     number = _lease_argument(arguments, "lease revoke command needs 1 argument")
     connection = Connection(settings)
-    request = rpc_pb2.LeaseRevokeRequest(ID=number)
-    with _error_context("failed to revoke lease"):
-        response = connection.write(lambda stubs: stubs.lease.LeaseRevoke, request)
+    with call_errors(text="failed to revoke lease ({})"):
+        response = connection.client.revoke_lease(number)
     connection.output.show(
         [f"lease {lease_text(number)} revoked"],
         response,
@@ -79,10 +67,8 @@ def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) -> None:
     number = _lease_argument(arguments, "lease timetolive command needs lease ID as argument")
     connection = Connection(settings)
-    request = rpc_pb2.LeaseTimeToLiveRequest(ID=number, keys=keys)
-    response = connection.read(
-        lambda stubs: stubs.lease.LeaseTimeToLive, request, code=EXIT_BAD_CONNECTION
-    )
+    with call_errors(EXIT_BAD_CONNECTION):
+        response = connection.client.get_lease(number, keys=keys)
 
     def fields() -> Iterator[str]:
         yield from lease_fields(response.header, response.ID, response.TTL, settings.hex)
@@ -111,11 +97,8 @@ def _remaining(response: rpc_pb2.LeaseTimeToLiveResponse, *, has_keys: bool) -> 
 @lease.command("list", arguments=" ", help="Print the IDs of all leases.")
 def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings)
-    response = connection.read(
-        lambda stubs: stubs.lease.LeaseLeases,
-        rpc_pb2.LeaseLeasesRequest(),
-        code=EXIT_BAD_CONNECTION,
-    )
+    with call_errors(EXIT_BAD_CONNECTION):
+        response = connection.client.list_leases()
     ids = [lease.ID for lease in response.leases]
     connection.output.show(
         [f"found {len(ids)} leases", *map(lease_text, ids)],
@@ -131,14 +114,12 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
     number = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
     connection = Connection(settings)
-    request = rpc_pb2.LeaseKeepAliveRequest(ID=number)
     deadline = monotonic() + ENDLESS_SECONDS
     while True:
         # Retry an unresponsive member for as long as the lease may still exist.
         seconds = None if once else deadline - monotonic()
-        response = connection.write_once(
-            lambda stubs: stubs.lease.LeaseKeepAlive, request, seconds, EXIT_BAD_CONNECTION
-        )
+        with call_errors(EXIT_BAD_CONNECTION):
+            response = connection.client.with_options(timeout_seconds=seconds).renew_lease(number)
         if response.TTL <= 0:
             break
         connection.output.show(

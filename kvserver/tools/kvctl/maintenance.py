@@ -8,7 +8,8 @@ from typing import Any
 
 import click
 
-from kvserver.client.client import monotonic
+from kvserver.client import Client
+from kvserver.client.waiting import monotonic
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -22,6 +23,7 @@ from kvserver.tools.kvctl.connection import (
     Connection,
     CtlGroup,
     CtlSettings,
+    call_errors,
     ctl_command,
     failure_text,
     member_endpoints,
@@ -45,9 +47,7 @@ def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     for result in results:
         found = result.response
         if found is not None and found.header.member_id == found.leader:
-            leader = Connection(settings, [str(result.endpoint)])
-            request = rpc_pb2.MoveLeaderRequest(targetID=target)
-            response = leader.write(lambda stubs: stubs.maintenance.MoveLeader, request)
+            response = connection.client.with_options(endpoint=result.endpoint).move_leader(target)
             connection.output.show(
                 [f"Leadership transferred from {found.leader:x} to {target:x}"], response
             )
@@ -65,11 +65,11 @@ alarm = CtlGroup("alarm", help="List and disarm alarms.")
 
 
 def _alarms(
-    settings: CtlSettings, arguments: Sequence[str], name: str, call: Callable[[Connection], Any]
+    settings: CtlSettings, arguments: Sequence[str], name: str, call: Callable[[Client], Any]
 ) -> None:
     expect_count(arguments, 0, f"alarm {name} command accepts no arguments")
     connection = Connection(settings)
-    response = call(connection)
+    response = call(connection.client)
     connection.output.show(
         (
             f"memberID:{active.memberID} alarm:{rpc_pb2.AlarmType.Name(active.alarm)}"
@@ -82,8 +82,7 @@ def _alarms(
 
 @alarm.command("list", arguments=" ", help="Print the active alarms.")
 def list_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
-    _alarms(settings, arguments, "list", lambda c: c.read(lambda s: s.maintenance.Alarm, request))
+    _alarms(settings, arguments, "list", Client.list_alarms)
 
 
 @alarm.command("disarm", arguments=" ", help="Disarm all alarms.")
@@ -91,17 +90,11 @@ def disarm_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _alarms(settings, arguments, "disarm", disarm_all)
 
 
-def disarm_all(connection: Connection) -> rpc_pb2.AlarmResponse:
+def disarm_all(client: Client) -> rpc_pb2.AlarmResponse:
     """Disarm all active alarms and return them in one response."""
-    request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
-    active = connection.read(lambda stubs: stubs.maintenance.Alarm, request)
     disarmed = rpc_pb2.AlarmResponse()
-    for alarm in active.alarms:
-        request = rpc_pb2.AlarmRequest(
-            action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
-        )
-        response = connection.write(lambda stubs: stubs.maintenance.Alarm, request)
-        disarmed.alarms.extend(response.alarms)
+    for alarm in client.list_alarms().alarms:
+        disarmed.alarms.extend(client.disarm_alarm(alarm.memberID, alarm.alarm).alarms)
     return disarmed
 
 
@@ -120,9 +113,8 @@ def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         connection = Connection(settings, [text])
         start = monotonic()
         try:
-            connection.write(
-                lambda stubs: stubs.maintenance.Defragment, rpc_pb2.DefragmentRequest()
-            )
+            with call_errors():
+                connection.client.defragment()
         except CommandFailed as failure:
             has_failed = True
             print(
@@ -147,8 +139,7 @@ downgrade = CtlGroup("downgrade", help="Prepare a cluster for the previous relea
 
 def _downgrade(settings: CtlSettings, action: str, version: str) -> None:
     connection = Connection(settings)
-    request = rpc_pb2.DowngradeRequest(action=action.upper(), version=version)
-    response = connection.write(lambda stubs: stubs.maintenance.Downgrade, request)
+    response = connection.client.downgrade(action, version)
     text = f"Downgrade {action} success, cluster version {response.version}"
     connection.output.show([text], response)
 

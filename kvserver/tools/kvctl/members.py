@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import click
 
-from kvserver.client.client import MethodSelector
+from kvserver.client import Client
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     CommandFailed,
@@ -37,10 +37,7 @@ member = CtlGroup("member", help="List, add, change and remove members.")
 def list_members(settings: CtlSettings, arguments: tuple[str, ...], consistency: str) -> None:
     is_serializable = parse_consistency(consistency)
     connection = Connection(settings)
-    response = connection.read(
-        lambda stubs: stubs.cluster.MemberList,
-        rpc_pb2.MemberListRequest(linearizable=not is_serializable),
-    )
+    response = connection.client.list_members(serializable=is_serializable)
     table = member_table(response.members)
     connection.output.show(
         map(", ".join, table[1:]),
@@ -86,8 +83,7 @@ def add_member(
         bad_arguments("member peer urls not provided")
     [name] = arguments
     connection = Connection(settings)
-    request = rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
-    response = connection.write(lambda stubs: stubs.cluster.MemberAdd, request)
+    response = connection.client.add_member(_urls(peer_urls), is_learner=learner)
     connection.output.show(
         _member_added_lines(response, name, peer_urls),
         response,
@@ -125,11 +121,11 @@ def _member_added_lines(
 
 
 def _change_member(
-    settings: CtlSettings, select_method: MethodSelector, request: Any, done: str
+    settings: CtlSettings, member_id: int, change: Callable[[Client, int], Any], done: str
 ) -> None:
     connection = Connection(settings)
-    response = connection.write(select_method, request)
-    line = f"Member {request.ID:16x} {done} cluster {response.header.cluster_id:16x}"
+    response = change(connection.client, member_id)
+    line = f"Member {member_id:16x} {done} cluster {response.header.cluster_id:16x}"
     connection.output.show([line], response, data=hex_members(response) if settings.hex else None)
 
 
@@ -140,8 +136,7 @@ def _member_argument(arguments: Sequence[str]) -> int:
 
 @member.command("remove", arguments="<memberID>", help="Remove a member from the cluster.")
 def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    request = rpc_pb2.MemberRemoveRequest(ID=_member_argument(arguments))
-    _change_member(settings, lambda s: s.cluster.MemberRemove, request, "removed from")
+    _change_member(settings, _member_argument(arguments), Client.remove_member, "removed from")
 
 
 @member.command("update", arguments="<memberID>", help="Change the peer URLs of a member.")
@@ -150,11 +145,11 @@ def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: 
     number = _member_argument(arguments)
     if not peer_urls:
         bad_arguments("member peer urls not provided")
-    request = rpc_pb2.MemberUpdateRequest(ID=number, peerURLs=_urls(peer_urls))
-    _change_member(settings, lambda s: s.cluster.MemberUpdate, request, "updated in")
+    _change_member(
+        settings, number, lambda c, n: c.update_member(n, _urls(peer_urls)), "updated in"
+    )
 
 
 @member.command("promote", arguments="<memberID>", help="Let a learner vote.")
 def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    request = rpc_pb2.MemberPromoteRequest(ID=_member_argument(arguments))
-    _change_member(settings, lambda s: s.cluster.MemberPromote, request, "promoted in")
+    _change_member(settings, _member_argument(arguments), Client.promote_member, "promoted in")

@@ -11,10 +11,9 @@ from typing import Any
 
 import click
 
-from kvserver.client import Events, Gap, ResumableWatch
 from kvserver.client.batches import Change, batched
 from kvserver.client.key_ranges import prefix_range
-from kvserver.client.txn import Txn
+from kvserver.client.resumable_watch import Events, Gap, ResumableWatch
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
@@ -111,7 +110,7 @@ class Mirror:
 
     def copy_keys(self) -> int:
         """Copy all keys as of one revision, and return that revision."""
-        revision = self._source.revision(self._keys.start, self._keys.end)
+        revision = self._source.client.revision(self._keys.start, self._keys.end)
         kvs = all_keys(self._source, self._prefix, revision)
         self._write((kv.key, kv.value) for kv in kvs)
         return revision
@@ -120,7 +119,7 @@ class Mirror:
         """Copy every change from `revision` on to the destination cluster. Raises CallFailed if a
         call fails, and CommandFailed if uncopied changes were compacted."""
         request = rpc_pb2.WatchCreateRequest(key=self._keys.start, range_end=self._keys.end)
-        for item in ResumableWatch(self._source.client, request, start=revision):
+        for item in ResumableWatch(self._source.client.transport, request, start=revision):
             if isinstance(item, Gap):
                 raise CommandFailed(f"etcdserver: mvcc: {COMPACTED}")
             if isinstance(item, Events):
@@ -142,5 +141,5 @@ class Mirror:
             for key, value in values
         )
         for batch in batched(changes, self._changes_max):
-            self._target.txn(Txn(then=tuple(change.operation for change in batch)))
+            self._target.client.txn(then=[change.operation for change in batch])
             self._count += len(batch)

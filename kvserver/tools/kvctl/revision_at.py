@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from kvserver.proto import changes_pb2, rpc_pb2
+from kvserver.proto import changes_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, endpoint_texts
 
@@ -14,8 +14,7 @@ NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: o
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
     """Connect to all members, because each keeps its own record of when revisions were written."""
-    request = rpc_pb2.MemberListRequest()
-    listed = Connection(settings).read(lambda stubs: stubs.cluster.MemberList, request)
+    listed = Connection(settings).client.list_members(serializable=True)
     urls = [url for member in listed.members for url in member.clientURLs]
     return Connection(settings, list(dict.fromkeys([*endpoint_texts(settings), *urls])))
 
@@ -26,7 +25,7 @@ def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
     now = datetime.now(UTC)
     moment = parse_time(text)
     # Read first: a later write then can't look like a gap at the end of the records.
-    current = Connection(settings).revision(key or b"\0")
+    current = Connection(settings).client.revision(key or b"\0")
     if moment >= now:
         return current
     lowest, highest = revision_bounds(settings, moment)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from kvserver.client import CallFailed
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.tools.cli.arguments import EXIT_INTERRUPTED, CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.progress import progress_bar
-from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, call_errors
 
 ENDLESS_SECONDS = 86400.0
 
@@ -28,15 +27,17 @@ def save(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         )
     seconds = settings.command_timeout if "command_timeout" in settings.given else ENDLESS_SECONDS
     try:
-        with atomic_write(path) as file, progress_bar(counts_bytes=True) as update:
+        with (
+            call_errors(EXIT_INTERRUPTED),
+            atomic_write(path) as file,
+            progress_bar(counts_bytes=True) as update,
+        ):
             download = SnapshotDownload(
-                connection.client, connection.client.config.endpoints[0], seconds
+                connection.client.transport, connection.client.config.endpoints[0], seconds
             )
             for chunk in download:
                 file.write(chunk)
                 update(download.sent_bytes, download.total_bytes)
-    except CallFailed as failure:
-        raise CommandFailed(failure_text(failure), EXIT_INTERRUPTED) from None
     except OSError as error:
         raise CommandFailed(
             f"could not write {path} ({os_reason(error)})", EXIT_INTERRUPTED

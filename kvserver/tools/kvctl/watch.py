@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from kvserver.client import CallFailed, Events, Gap, Progress, ResumableWatch
+from kvserver.client import CallFailed
+from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -148,8 +149,10 @@ class EventPrinter:
     def print_events(self, request: rpc_pb2.WatchCreateRequest, revision: int) -> None:
         """Print events until the server cancels the watch, then print the reason."""
         output = self._connection.output
-        start = revision or self._connection.revision(request.key, request.range_end) + 1
-        resumable = self._watch = ResumableWatch(self._connection.client, request, start=start)
+        start = revision or self._connection.client.revision(request.key, request.range_end) + 1
+        resumable = self._watch = ResumableWatch(
+            self._connection.client.transport, request, start=start
+        )
         try:
             for item in resumable:
                 if isinstance(item, Events):

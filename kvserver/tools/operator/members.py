@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any
 
-from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
+from kvserver.client import CallFailed, Client, ClientConfig, Compacted, Endpoint
 from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.errors import FAILOVER_CODES
 from kvserver.client.observation import Cause, Member, MemberStatus, Observation
 from kvserver.client.observer import Observer
-from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.tools.operator.spec import ClusterSpec
 
@@ -81,11 +79,10 @@ class Members:
                 tls_server_name=spec.client_host if spec.has_tls else None,
                 user="root" if root_password else None,
                 password=root_password or None,
+                timeout_seconds=CALL_SECONDS,
             )
         )
         self._observer = Observer(self._client, known, self._locate)
-        self._voters: list[Endpoint] = []
-        """The voting members that responded when the operator last queried the cluster."""
 
     def close(self) -> None:
         self._client.close()
@@ -99,11 +96,6 @@ class Members:
 
     def report(self, observation: Observation, health: Health) -> Report | None:
         """Summarize the cluster's state; None if the current member list couldn't be read."""
-        self._voters = [
-            Endpoint.parse(member.reached_at)
-            for member in observation.members
-            if member.status and not member.is_learner
-        ]
         if not (health.has_quorum and health.leader) or observation.list_failure:
             return None
         try:
@@ -115,99 +107,65 @@ class Members:
             return None
 
     def _has_history(self) -> bool:
-        latest = self._read(lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"\0"))
-        before = latest.header.revision - 1
-        request = rpc_pb2.RangeRequest(key=b"\0", revision=before)
-        has_history = False
-        with _ignoring("has been compacted"):
-            self._read(lambda stubs: stubs.kv.Range, request)
-            has_history = True
-        return has_history
+        try:
+            self._client.get(b"\0", revision=self._client.revision() - 1)
+        except Compacted:
+            return False
+        return True
 
     def _has_auth(self) -> bool:
-        status = rpc_pb2.AuthStatusResponse()
+        is_enabled = False
         with _ignoring("not enabled"):
-            status = self._read(lambda stubs: stubs.auth.AuthStatus, rpc_pb2.AuthStatusRequest())
-        return bool(status.enabled)
+            is_enabled = self._client.auth_status().enabled
+        return is_enabled
 
     # Changes
 
     def add_learner(self, peer_url: str) -> None:
-        request = rpc_pb2.MemberAddRequest(peerURLs=[peer_url], isLearner=True)
-        self._write(lambda stubs: stubs.cluster.MemberAdd, request)
+        self._client.add_member([peer_url], is_learner=True)
 
     def promote(self, member_id: int) -> None:
-        request = rpc_pb2.MemberPromoteRequest(ID=member_id)
-        self._write(lambda stubs: stubs.cluster.MemberPromote, request)
+        self._client.promote_member(member_id)
 
     def remove(self, member_id: int) -> None:
-        request = rpc_pb2.MemberRemoveRequest(ID=member_id)
-        self._write(lambda stubs: stubs.cluster.MemberRemove, request)
+        self._client.remove_member(member_id)
 
     def move_leader(self, leader: str, target: int) -> None:
         """Transfer the leadership to `target`. `leader` is the name of the current leader."""
-        request = rpc_pb2.MoveLeaderRequest(targetID=target)
-        self._client.write_to(
-            self._endpoints[leader],
-            lambda stubs: stubs.maintenance.MoveLeader,
-            request,
-            CALL_SECONDS,
-        )
+        self._client.with_options(endpoint=self._endpoints[leader]).move_leader(target)
 
     def announce_downgrade(self, version: str) -> None:
-        action = rpc_pb2.DowngradeRequest.ENABLE
-        request = rpc_pb2.DowngradeRequest(action=action, version=version)
         with _ignoring("has a downgrade job in progress"):
-            self._write(lambda stubs: stubs.maintenance.Downgrade, request)
+            self._client.downgrade("enable", version)
 
     def change_password(self, password: str) -> None:
-        request = rpc_pb2.AuthUserChangePasswordRequest(name="root", password=password)
-        self._write(lambda stubs: stubs.auth.UserChangePassword, request)
+        self._client.change_password("root", password)
 
     def enable_auth(self, password: str) -> None:
         """Create the user root with the root role, and enable authentication."""
-        user = rpc_pb2.AuthUserAddRequest(name="root", password=password)
         try:
-            self._write(lambda stubs: stubs.auth.UserAdd, user)
+            self._client.add_user("root", password)
         except CallFailed as error:
             if "already exists" not in error.message:
                 raise
             self.change_password(password)
-        grant = rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root")
-        calls: list[tuple[Any, Any]] = [
-            (lambda stubs: stubs.auth.RoleAdd, rpc_pb2.AuthRoleAddRequest(name="root")),
-            (lambda stubs: stubs.auth.UserGrantRole, grant),
-            (lambda stubs: stubs.auth.AuthEnable, rpc_pb2.AuthEnableRequest()),
-        ]
-        for select_method, request in calls:
-            with _ignoring("already exists"):
-                self._write(select_method, request)
+        with _ignoring("already exists"):
+            self._client.add_role("root")
+        self._client.grant_role("root", "root")
+        self._client.enable_auth()
 
     def free_space(self, leader: str, quota_bytes: int) -> None:
         """Resolve a NOSPACE alarm: compact the history, defragment each member, and disarm the
         alarm. The leader is defragmented last."""
-        request = rpc_pb2.RangeRequest(key=b"\0", limit=1, count_only=True)
-        latest = self._read(lambda stubs: stubs.kv.Range, request)
-        compact = rpc_pb2.CompactionRequest(revision=latest.header.revision, physical=True)
-        with _ignoring("has been compacted"):
-            self._write(lambda stubs: stubs.kv.Compact, compact, LONG_CALL_SECONDS)
+        patient = self._client.with_options(timeout_seconds=LONG_CALL_SECONDS)
+        with suppress(Compacted):
+            patient.compact(self._client.revision(), physical=True)
         self._wait_until_freed(quota_bytes)
         for name in sorted(self._endpoints, key=lambda name: name == leader):
-            self._client.write_to(
-                self._endpoints[name],
-                lambda stubs: stubs.maintenance.Defragment,
-                rpc_pb2.DefragmentRequest(),
-                LONG_CALL_SECONDS,
-            )
-        get_alarms = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
-        for alarm in self._read(lambda stubs: stubs.maintenance.Alarm, get_alarms).alarms:
+            patient.with_options(endpoint=self._endpoints[name]).defragment()
+        for alarm in self._client.list_alarms().alarms:
             if alarm.alarm == rpc_pb2.NOSPACE:
-                disarm = rpc_pb2.AlarmRequest(
-                    action=rpc_pb2.AlarmRequest.DEACTIVATE,
-                    memberID=alarm.memberID,
-                    alarm=alarm.alarm,
-                )
-                self._write(lambda stubs: stubs.maintenance.Alarm, disarm)
+                self._client.disarm_alarm(alarm.memberID, alarm.alarm)
 
     def _wait_until_freed(self, quota_bytes: int) -> None:
         """Wait briefly for a compaction to free enough pages, which can happen after its
@@ -219,19 +177,6 @@ class Members:
             if used and max(used) < FREEABLE_SHARE * quota_bytes:
                 return
             threading.Event().wait(FREED_POLL_SECONDS)
-
-    def _read(self, select_method: Any, request: Any) -> Any:
-        """Send a read request to a voting member; learners reject most requests."""
-        failure = CallFailed(Code.UNAVAILABLE, "no voting member answers", "", was_sent=False)
-        for endpoint in self._voters:
-            (result,) = self._client.fan_out([endpoint], select_method, request, CALL_SECONDS)
-            if result.failure is None:
-                return result.response
-            failure = result.failure
-        raise failure
-
-    def _write(self, select_method: Any, request: Any, seconds: float = CALL_SECONDS) -> None:
-        self._client.write_to(self._voters[0], select_method, request, seconds)
 
 
 @contextmanager

@@ -375,7 +375,7 @@ def test_uploaded_backup_is_opened_and_deleted_by_keyboard(
     store.put(b"/keyboard/key", b"v")
     wait_until_in_sync(three)
     backup = tmp_path / "mine.db"
-    parts = store.client.stream(
+    parts = store.client.transport.stream(
         store.client.config.endpoints[0],
         lambda s: s.maintenance.Snapshot,
         rpc_pb2.SnapshotRequest(),

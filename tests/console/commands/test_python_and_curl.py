@@ -15,7 +15,7 @@ from console.commands.users import add_user, grant_permission, revoke_permission
 from console.domain.keys.txn import danger, none_newer
 from console.domain.users.directory import Permission
 from kvserver.client.key_ranges import prefix_range
-from kvserver.client.txn import Delete, Get, Guard, Put, Txn, unchanged
+from kvserver.client.txn import Compare, Delete, Get, Put, Txn, unchanged
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 from tests.support.tools import system_program
@@ -82,10 +82,10 @@ def test_every_txn_operation_and_compare_translates_to_a_gateway_call(
         (
             unchanged(prefix + b"a", store.revision()),
             none_newer(keys, store.revision()),
-            Guard(prefix + b"a", "lease", "=", lease),
-            Guard(prefix + b"a", "value", "=", b"v"),
-            Guard(prefix + b"a", "version", ">", 0),
-            Guard(prefix + b"a", "create", "!=", 0),
+            Compare(prefix + b"a", "lease", "=", lease),
+            Compare(prefix + b"a", "value", "=", b"v"),
+            Compare(prefix + b"a", "version", ">", 0),
+            Compare(prefix + b"a", "create", "!=", 0),
         ),
         (
             Get(keys.start, keys.end, limit=1, keys_only=True),

@@ -21,10 +21,11 @@ from console.jobs.transfer import import_file, write_job
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
 from console.pages.transfer import views_import, views_rewind
 from console.pages.transfer.job_context import DONE_SHOWN
-from kvserver.client import Client, batches
+from kvserver.client import batches
 from kvserver.client.batches import Change
 from kvserver.client.key_files import encode_entry
 from kvserver.client.key_ranges import prefix_range
+from kvserver.client.transport import Transport
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import (
@@ -312,7 +313,7 @@ def test_confirming_an_older_preview_does_not_import_a_newer_upload(
 def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
     as_editor, cluster: Cluster, prefix, monkeypatch
 ) -> None:
-    real = Client.stubs
+    real = Transport.stubs
 
     def change_connection(client, endpoint):
         stubs = real(client, endpoint)
@@ -321,7 +322,7 @@ def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
         return stubs
 
     plan = upload(as_editor, lines(prefix, 4))
-    monkeypatch.setattr(Client, "stubs", change_connection)
+    monkeypatch.setattr(Transport, "stubs", change_connection)
     assert is_complete(apply(as_editor, plan))
 
 

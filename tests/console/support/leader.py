@@ -88,7 +88,7 @@ class LeaderProbe:
         request = rpc_pb2.MoveLeaderRequest(targetID=self._ids[wanted.name])
         # After an election, the next attempt succeeds.
         with suppress(CallFailed):
-            self._client.write_to(
-                leader.client_endpoint, lambda s: s.maintenance.MoveLeader, request, CALL_SECONDS
+            self._client.with_options(endpoint=leader.client_endpoint).write(
+                lambda s: s.maintenance.MoveLeader, request, CALL_SECONDS
             )
         return False

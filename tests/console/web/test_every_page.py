@@ -12,8 +12,8 @@ from console.cluster_api.client_pool import clients
 from console.cluster_api.directory_cache import CALLS_MAX as DIRECTORY_CALLS
 from console.models import Cluster
 from console.pages.leases.views import PAGE_LEASES
-from kvserver.client import Client
 from kvserver.client.locks import LEASES_MAX
+from kvserver.client.transport import Transport
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
@@ -109,11 +109,11 @@ def objects(store: Store) -> dict[str, str]:
 @pytest.fixture
 def calls(monkeypatch) -> Iterator[list[str]]:
     recorded: list[str] = []
-    real_write, real_begin, real_stream = Client.write_to, Client._start_call, Client.stream
+    real_write, real_begin, real_stream = Transport.send_to, Transport.start_call, Transport.stream
 
-    def write_to(self, endpoint, pick, request, *rest):
+    def send_to(self, endpoint, pick, request, *rest, **named):
         recorded.append(type(request).__name__)
-        return real_write(self, endpoint, pick, request, *rest)
+        return real_write(self, endpoint, pick, request, *rest, **named)
 
     def begin(self, endpoint, pick, request, *rest):
         recorded.append(type(request).__name__)
@@ -123,9 +123,9 @@ def calls(monkeypatch) -> Iterator[list[str]]:
         recorded.append("stream")
         return real_stream(self, *rest, **named)
 
-    monkeypatch.setattr(Client, "write_to", write_to)
-    monkeypatch.setattr(Client, "_start_call", begin)
-    monkeypatch.setattr(Client, "stream", stream)
+    monkeypatch.setattr(Transport, "send_to", send_to)
+    monkeypatch.setattr(Transport, "start_call", begin)
+    monkeypatch.setattr(Transport, "stream", stream)
     yield recorded
 
 

@@ -8,7 +8,8 @@ from console.audit_log import recorded
 from console.cluster_api import Reader, Unreachable, Writer
 from console.jobs.worker import Actor
 from console.models import Account, AuditRow
-from kvserver.client import CallFailed, Client
+from kvserver.client import CallFailed
+from kvserver.client.transport import Transport
 from kvserver.errors import Code
 from tests.console.support.pages import select
 
@@ -32,7 +33,7 @@ def test_failed_write_is_unknown_unless_it_was_refused(
     def fail(*_: object) -> None:
         raise CallFailed(code, message, "", was_sent=was_sent, is_write=True)
 
-    monkeypatch.setattr(Client, "write", fail)
+    monkeypatch.setattr(Transport, "write", fail)
     response = as_editor.post("/c/one/keys/new", {"key": prefix.decode(), "value": "v"})
     assert outcome(response) == shown
     assert AuditRow.objects.latest("id").outcome == audited

@@ -6,15 +6,13 @@ import json
 import os
 import time
 from collections.abc import Callable
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from threading import Thread
 from typing import Any
 
 import pytest
 
-from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.client.concurrency import Claim, Session
+from kvserver.client import Client
 from kvserver.storage.author_log import ENTRY_BYTES
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
@@ -147,26 +145,21 @@ def test_member_does_not_record_times_for_writes_received_while_catching_up(tmp_
 
 
 def test_locks_command_shows_holder_and_waiters(server: ServerProcess, done: Done) -> None:
-    with closing(Client(ClientConfig((Endpoint.parse(server.client_url),)))) as client:
-        sessions = [Session(client, 60) for _ in range(2)]
-        claims = [Claim(session, b"locks/a", b"") for session in sessions]
-        claims[0].wait()
-        waiting = Thread(target=claims[1].wait)
-        waiting.start()
-        try:
+    def wait_for_lock() -> None:
+        with client.lock("locks/a", ttl_seconds=60):
+            pass
+
+    with Client(server.client_url) as client, ThreadPoolExecutor() as pool:
+        with client.lock("locks/a", ttl_seconds=60) as held:
+            waiting = pool.submit(wait_for_lock)
 
             def found() -> list[dict[str, Any]]:
                 return json.loads(done("locks", "-w", "json"))
 
             wait_until(lambda: len(found()[0]["waiting"]) == 1, 60, "the second one waits")
             [lock] = found()
-            assert lock["holder"]["lease"] == f"{sessions[0].lease:x}"
+            assert lock["holder"]["lease"] == f"{held.id:x}"
             assert 0 < lock["holder"]["remaining_seconds"] <= 60
             assert "held by lease" in done("locks", "locks/")
             assert done("locks", "other/") == ""
-        finally:
-            claims[0].withdraw()
-            waiting.join()
-            claims[1].withdraw()
-            for session in sessions:
-                session.close()
+        waiting.result()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.client import Client
+from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
 from tests.support.etcd_binaries import etcd_release
 from tests.tools.cli.calling import Result
@@ -244,7 +244,7 @@ def test_snapshot_with_a_wrong_digest_is_not_saved(
     kvctl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     messages = [rpc_pb2.SnapshotResponse(blob=bytes(size)) for size in (512, 32)]
-    monkeypatch.setattr(Client, "stream", lambda *_: messages)
+    monkeypatch.setattr(Transport, "stream", lambda *_: messages)
     result = kvctl("snapshot", "save", str(tmp_path / "backup.db"))
     assert (result.code, list(tmp_path.iterdir())) == (5, [])
     assert "digest" in result.err

@@ -14,7 +14,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvserver.client import Client, ClientConfig, Endpoint, Events, Progress, ResumableWatch
+from kvserver.client import Client, ClientConfig, Endpoint
+from kvserver.client.resumable_watch import Events, Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
 from kvserver.proto.rpc_pb2_grpc import KVStub
 from tests.compat.etcdctl import Ctl, Twins
@@ -176,7 +177,7 @@ def test_grpc_proxy_combines_identical_watches_into_one(member: ServerProcess) -
         def follow(number: int) -> None:
             request = rpc_pb2.WatchCreateRequest(key=b"shared/", range_end=b"shared0")
             start = first if number % 2 else put(writer, b"unrelated") + 1
-            for item in ResumableWatch(client_at(port), request, start=start):
+            for item in ResumableWatch(client_at(port).transport, request, start=start):
                 if isinstance(item, Progress):
                     ready.release()
                 elif isinstance(item, Events):

@@ -151,7 +151,7 @@ def watch(client: Client, key: bytes, end: bytes) -> bool:
     endpoint = client.config.endpoints[0]
     create = rpc_pb2.WatchCreateRequest(key=key, range_end=end)
     requests = iter([rpc_pb2.WatchRequest(create_request=create)])
-    stream = client.stream(endpoint, lambda s: s.watch.Watch, requests, 10)
+    stream = client.transport.stream(endpoint, lambda s: s.watch.Watch, requests, 10)
     first = next(stream)
     stream.cancel()
     assert first.created

@@ -13,7 +13,8 @@ from console.cluster_api import Reader, Writer
 from console.domain.byte_text import show
 from console.domain.paging import PAGE_KEYS
 from console.models import AuditRow
-from kvserver.client import CallFailed, Client
+from kvserver.client import CallFailed
+from kvserver.client.transport import Transport
 from kvserver.errors import Code
 from tests.console.support.hostile import HOSTILE
 from tests.console.support.keys import page_of, page_url, post_to
@@ -259,7 +260,7 @@ def test_put_without_a_response_has_an_unknown_outcome(as_editor, prefix, monkey
             Code.DEADLINE_EXCEEDED, "Deadline Exceeded", "h", was_sent=True, is_write=True
         )
 
-    monkeypatch.setattr(Client, "write", fail_write)
+    monkeypatch.setattr(Transport, "write", fail_write)
     fields = {"key": show(prefix), "value": "typed"}
     response = as_editor.post(reverse("new_key", args=["one"]), fields)
     assert response.status_code == 504
@@ -291,7 +292,7 @@ def test_form_keeps_its_input_when_the_cluster_is_unavailable(
     def fail_write(self, pick, request, seconds):
         raise CallFailed(Code.UNAVAILABLE, "no leader", "e", was_sent=was_sent, is_write=True)
 
-    monkeypatch.setattr(Client, "write", fail_write)
+    monkeypatch.setattr(Transport, "write", fail_write)
     response = as_admin.post(address, {**FORMS[view], "base": base})
     assert response.status_code == status
     for name, text in FORMS[view].items():

@@ -23,7 +23,7 @@ from console.domain.maintenance.preflight import data_checks, space_checks
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.models import Cluster
-from kvserver.client import EndpointResult
+from kvserver.client.fan_out import EndpointResult
 from kvserver.client.observation import Member, MemberStatus
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account

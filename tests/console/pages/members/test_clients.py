@@ -10,7 +10,7 @@ import pytest
 from django.urls import reverse
 
 from console.models import AuditRow
-from kvserver.client import Progress, ResumableWatch
+from kvserver.client.resumable_watch import Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
 from tests.console.support.pages import states
 from tests.console.support.store import Store
@@ -29,7 +29,7 @@ def test_clients_and_watches_are_listed_and_a_watch_can_be_cancelled(
         assert "unsupported" in states(page)
         return
     create = rpc_pb2.WatchCreateRequest(key=prefix, range_end=prefix[:-1] + b"0")
-    follow = iter(ResumableWatch(store.client, create, start=store.revision() + 1))
+    follow = iter(ResumableWatch(store.client.transport, create, start=store.revision() + 1))
     assert isinstance(next(follow), Progress)
     pages = {
         address: as_admin.get(PAGE, {"address": unquote(address)}).text

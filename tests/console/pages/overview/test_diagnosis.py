@@ -283,4 +283,6 @@ def enable_auth(server: ServerProcess, password: str) -> None:
     }
     with closing(server.client()) as client:
         for method, request in requests.items():
-            getattr(client.stubs(server.client_endpoint).auth, method)(request, SECONDS_MAX)
+            getattr(client.transport.stubs(server.client_endpoint).auth, method)(
+                request, SECONDS_MAX
+            )

@@ -24,8 +24,8 @@ from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
-from kvserver.client import Client
 from kvserver.client.observer import Observer
+from kvserver.client.transport import Transport
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
@@ -184,14 +184,14 @@ def test_stopped_member_does_not_delay_pages(
     leader."""
     monkeypatch.setattr("console.cluster_api.reader.READ_SECONDS", 60.0)
     ends: list[grpc.StatusCode] = []
-    begin = Client._start_call
+    begin = Transport.start_call
 
     def record(*args):
         call = begin(*args)
         call.add_done_callback(lambda ended: ends.append(ended.code()))
         return call
 
-    monkeypatch.setattr(Client, "_start_call", record)
+    monkeypatch.setattr(Transport, "start_call", record)
     wait_until_in_sync(three)  # the member stopped by the previous case is back
     endpoints = "\n".join(server.client_url for server in (*three[number:], *three[:number]))
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)

@@ -24,8 +24,8 @@ from console.pages.watch import consumer, views, views_export
 from console.pages.watch.context import url
 from console.web import live
 from console.web.key_urls import query_url
-from kvserver.client import Events
 from kvserver.client.key_ranges import KeyRange, prefix_range
+from kvserver.client.resumable_watch import Events
 from kvserver.proto import kv_pb2
 from tests.console.support.accounts import make_account
 from tests.console.support.hostile import HOSTILE

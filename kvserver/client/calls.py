@@ -1,0 +1,56 @@
+"""The base class of `AsyncClient`: its options, and the two ways to send a request."""
+
+from __future__ import annotations
+
+from copy import copy
+from typing import Any, Self
+
+from kvserver.client.config import Endpoint
+from kvserver.client.stubs import MethodSelector
+from kvserver.client.transport import Transport
+
+
+class Calls:
+    """A transport, and the options for the calls that are sent through it."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport
+        self._seconds = transport.config.timeout_seconds
+        self._endpoint: Endpoint | None = None
+        self._is_series = False
+
+    def with_options(
+        self,
+        *,
+        timeout_seconds: float | None = None,
+        endpoint: str | Endpoint | None = None,
+        is_series: bool = False,
+    ) -> Self:
+        """Return a client that shares this one's connections and has other options.
+
+        With `endpoint`, requests go to that member only; watches still use any. With `is_series`,
+        reads cost less processor time, but leave a member that hangs two seconds later."""
+        changed = copy(self)
+        changed._seconds = self._seconds if timeout_seconds is None else timeout_seconds
+        if isinstance(endpoint, str):
+            endpoint = self.transport.config.endpoint(endpoint)
+        changed._endpoint = endpoint or self._endpoint
+        changed._is_series = is_series or self._is_series
+        return changed
+
+    async def read(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
+        """Send any request of etcd's API that is safe to repeat, and return the response:
+        `read(lambda stubs: stubs.kv.Range, request)`. `seconds` replaces the client's timeout."""
+        seconds = seconds or self._seconds
+        if self._endpoint:
+            return await self.transport.send_to(self._endpoint, method, request, seconds)
+        read = self.transport.read_again if self._is_series else self.transport.read
+        return await read(method, request, seconds)
+
+    async def write(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
+        """Like `read`, for a request that is sent at most once. Raises `OutcomeUnknown` if its
+        response is lost."""
+        seconds = seconds or self._seconds
+        if endpoint := self._endpoint:
+            return await self.transport.send_to(endpoint, method, request, seconds, is_write=True)
+        return await self.transport.write(method, request, seconds)

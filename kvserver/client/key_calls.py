@@ -1,0 +1,149 @@
+"""The client's methods for keys, transactions and leases (spec/kv.md, spec/lease.md)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable
+from typing import Literal
+
+from kvserver.client.calls import Calls
+from kvserver.client.key_ranges import FROM_NUL, Text, after, bounds, to_bytes
+from kvserver.client.txn import Compare, Get, Operation, Txn, txn_request
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto.kv_pb2 import KeyValue
+
+SortField = Literal["key", "version", "create", "mod", "value"]
+
+
+class KeyCalls(Calls):
+    async def get(
+        self, key: Text, *, revision: int = 0, serializable: bool = False
+    ) -> KeyValue | None:
+        """Return a key with its value and revisions, or None if it doesn't exist.
+
+        `revision` reads the past, and raises `Compacted` if that is gone. A `serializable` read
+        needs no quorum, but may be out of date."""
+        found = await self.range(key, revision=revision, serializable=serializable)
+        return found.kvs[0] if found.kvs else None
+
+    async def range(
+        self,
+        key: Text,
+        end: Text = b"",
+        *,
+        prefix: bool = False,
+        limit: int = 0,
+        revision: int = 0,
+        sort_by: SortField = "key",
+        descending: bool = False,
+        keys_only: bool = False,
+        count_only: bool = False,
+        serializable: bool = False,
+    ) -> rpc.RangeResponse:
+        """Read a key, the keys in `[key, end)` or those with the `prefix` `key` in one request.
+
+        The response has `kvs`, `count`, `more` (there are more than `limit`) and
+        `header.revision`. Use `iterate` for ranges that may exceed 32 MiB."""
+        start, range_end = bounds(key, end, prefix)
+        order = "DESCEND" if descending else "NONE" if sort_by == "key" else "ASCEND"
+        request = rpc.RangeRequest(
+            key=start,
+            range_end=range_end,
+            limit=limit,
+            revision=revision,
+            sort_order=order,
+            sort_target=sort_by.upper(),
+            keys_only=keys_only,
+            count_only=count_only,
+            serializable=serializable,
+        )
+        return await self.read(lambda s: s.kv.Range, request)
+
+    async def iterate(
+        self,
+        prefix: Text = b"",
+        *,
+        end: Text = b"",
+        revision: int = 0,
+        page_keys: int = 500,
+        keys_only: bool = False,
+    ) -> AsyncGenerator[KeyValue, None]:
+        """Yield the keys with `prefix` in order; with `end`, the keys in `[prefix, end)`.
+
+        All pages are read at one revision, by default that of the first. Raises `Compacted` if it
+        is compacted meanwhile."""
+        start, end = bounds(prefix or FROM_NUL, end, False) if end else bounds(prefix, b"", True)
+        while True:
+            page = await self.range(
+                start, end, limit=page_keys, revision=revision, keys_only=keys_only
+            )
+            for kv in page.kvs:
+                yield kv
+            if not page.more:
+                return
+            start, revision = after(page.kvs[-1].key), revision or page.header.revision
+
+    async def revision(self, key: Text = b"\0", end: Text = b"") -> int:
+        """Return the cluster's current revision. The user must be allowed to read the keys."""
+        return (await self.range(key, end, count_only=True)).header.revision
+
+    async def put(
+        self, key: Text, value: Text, *, lease: int = 0, prev_kv: bool = False
+    ) -> rpc.PutResponse:
+        """Store a value. The key is deleted when the lease with the ID `lease` ends. The response
+        has `header.revision` and, if requested, the replaced `prev_kv`."""
+        request = rpc.PutRequest(
+            key=to_bytes(key), value=to_bytes(value), lease=lease, prev_kv=prev_kv
+        )
+        return await self.write(lambda s: s.kv.Put, request)
+
+    async def delete(
+        self, key: Text, end: Text = b"", *, prefix: bool = False, prev_kv: bool = False
+    ) -> rpc.DeleteRangeResponse:
+        """Delete a key, the keys in `[key, end)` or those with the `prefix` `key`. The response has
+        the number `deleted` and, if requested, `prev_kvs`."""
+        start, range_end = bounds(key, end, prefix)
+        request = rpc.DeleteRangeRequest(key=start, range_end=range_end, prev_kv=prev_kv)
+        return await self.write(lambda s: s.kv.DeleteRange, request)
+
+    async def txn(
+        self,
+        when: Iterable[Compare] = (),
+        then: Iterable[Operation] = (),
+        otherwise: Iterable[Operation] = (),
+    ) -> rpc.TxnResponse:
+        """Atomically run `then` if all comparisons in `when` hold, and else `otherwise`. The
+        response has `succeeded`, and one of `responses` for each operation that ran. As in etcd,
+        a transaction without any operation may compare data that is out of date."""
+        txn = Txn(tuple(when), tuple(then), tuple(otherwise))
+        only_reads = all(isinstance(operation, Get) for operation in txn.operations)
+        send = self.read if only_reads else self.write
+        return await send(lambda s: s.kv.Txn, txn_request(txn))
+
+    async def compact(self, revision: int, *, physical: bool = False) -> rpc.CompactionResponse:
+        """Discard the history before `revision`. With `physical`, wait until it is deleted."""
+        request = rpc.CompactionRequest(revision=revision, physical=physical)
+        return await self.write(lambda s: s.kv.Compact, request)
+
+    async def grant_lease(self, ttl_seconds: int, lease: int = 0) -> rpc.LeaseGrantResponse:
+        """Create a lease that isn't kept alive. The response has its `ID`, which the cluster
+        chooses if `lease` is 0, and its `TTL` in seconds, which may be longer than requested."""
+        request = rpc.LeaseGrantRequest(TTL=ttl_seconds, ID=lease)
+        return await self.write(lambda s: s.lease.LeaseGrant, request)
+
+    async def renew_lease(self, lease: int) -> rpc.LeaseKeepAliveResponse:
+        """Renew a lease once. The response's `TTL` is 0 if the lease has ended."""
+        return await self.read(lambda s: s.keep_alive_once, rpc.LeaseKeepAliveRequest(ID=lease))
+
+    async def revoke_lease(self, lease: int) -> rpc.LeaseRevokeResponse:
+        """End a lease and delete its keys."""
+        return await self.write(lambda s: s.lease.LeaseRevoke, rpc.LeaseRevokeRequest(ID=lease))
+
+    async def get_lease(self, lease: int, *, keys: bool = False) -> rpc.LeaseTimeToLiveResponse:
+        """Read a lease's remaining `TTL` in seconds (-1 if it has ended), its `grantedTTL` and, if
+        requested, its `keys`."""
+        request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=keys)
+        return await self.read(lambda s: s.lease.LeaseTimeToLive, request)
+
+    async def list_leases(self) -> rpc.LeaseLeasesResponse:
+        """List the `leases`, each with its `ID`."""
+        return await self.read(lambda s: s.lease.LeaseLeases, rpc.LeaseLeasesRequest())

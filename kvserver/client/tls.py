@@ -1,0 +1,86 @@
+"""Finds out why a TLS connection fails. gRPC often reports only "Socket closed", so the handshake
+is repeated with Python's `ssl` module."""
+
+from __future__ import annotations
+
+import re
+import socket
+import ssl
+import tempfile
+from contextlib import suppress
+
+from kvserver.client.config import ClientConfig, Endpoint
+
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
+SETTINGS_FRAME = b"\4"
+CLIENT_REJECTED = "the client certificate is missing or was rejected"
+MAYBE_TLS = re.compile(
+    "^failed to connect.*(Socket closed|reset|Broken pipe|TSI_|SSL|Verification|handshake|http/2)",
+    re.IGNORECASE,
+)
+"""gRPC's errors for a connection that was accepted and then failed."""
+
+
+def tls_context(config: ClientConfig) -> ssl.SSLContext:
+    """A context that verifies servers and presents a certificate as the gRPC channels do."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # gRPC accepts any certificate as a root
+    if config.tls_ca:
+        context.load_verify_locations(cadata=config.tls_ca.decode("ascii", "ignore"))
+    else:
+        context.load_default_certs()
+    if config.tls_certificate and config.tls_key:
+        with tempfile.NamedTemporaryFile() as file:  # readable only by this user
+            file.write(config.tls_certificate + b"\n" + config.tls_key)
+            file.flush()
+            context.load_cert_chain(file.name, password=b"")
+    return context
+
+
+def tls_problem(config: ClientConfig, endpoint: Endpoint) -> str | None:
+    """Connect to the endpoint and return what is wrong with TLS; None if nothing is known to be."""
+    try:
+        with _connect(config, endpoint) as connection:
+            if not endpoint.is_tls:
+                return _offer_tls(connection)
+            return _handshake(config, endpoint, connection)
+    except ssl.SSLCertVerificationError as error:
+        return f"the server's certificate is not trusted: {error.verify_message}"
+    except OSError as error:
+        alert = (getattr(error, "reason", None) or "").partition("ALERT_")[2]
+    if endpoint.is_tls and alert:
+        return f"{CLIENT_REJECTED} (TLS alert: {alert.replace('_', ' ').lower()})"
+    if endpoint.is_tls and _answers_without_tls(config, endpoint):
+        return "the endpoint doesn't use TLS; try http://"
+    return None
+
+
+def _connect(config: ClientConfig, endpoint: Endpoint) -> socket.socket:
+    return socket.create_connection((endpoint.host, endpoint.port), config.connect_seconds)
+
+
+def _answers_without_tls(config: ClientConfig, endpoint: Endpoint) -> bool:
+    with suppress(OSError), _connect(config, endpoint) as connection:
+        connection.sendall(HTTP2_PREFACE)
+        return connection.recv(4)[3:] == SETTINGS_FRAME
+    return False
+
+
+def _handshake(config: ClientConfig, endpoint: Endpoint, connection: socket.socket) -> str | None:
+    context = tls_context(config)
+    context.set_alpn_protocols(["h2"])
+    name = config.tls_server_name or endpoint.host
+    with context.wrap_socket(connection, server_hostname=name) as tls:
+        # In TLS 1.3 the server checks the client's certificate after the client's handshake.
+        try:
+            tls.sendall(HTTP2_PREFACE)
+            return None if tls.recv(1) else CLIENT_REJECTED
+        except (ConnectionError, ssl.SSLEOFError):
+            return CLIENT_REJECTED
+
+
+def _offer_tls(connection: socket.socket) -> str:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.wrap_socket(connection).close()
+    return "the endpoint requires TLS; use https://"

@@ -1,0 +1,86 @@
+"""Runs a test with both forms of the client. Tests are written for the blocking one."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager
+from typing import Any
+
+import pytest
+
+from kvserver.client import AsyncClient, Client, Watch
+
+Connect = Callable[..., Client]
+
+
+class OnLoop:
+    """Presents an `AsyncClient` or a `Watch` as blocking, by awaiting its results on a real event
+    loop in another thread."""
+
+    def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._target, self._loop = target, loop
+
+    def __getattr__(self, name: str) -> Any:
+        is_watch = isinstance(self._target, Watch)
+        found = getattr(self._target, "aget" if is_watch and name == "get" else name)
+        return (lambda *a, **k: self._adapt(found(*a, **k))) if callable(found) else found
+
+    def __enter__(self) -> OnLoop:
+        self._await(self._target.__aenter__())
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        self._await(self._target.__aexit__(*error))
+
+    def __iter__(self) -> OnLoop:
+        return self
+
+    def __next__(self) -> Any:
+        try:
+            return self._await(anext(self._target))
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def _adapt(self, result: Any) -> Any:
+        if isinstance(result, AsyncClient | Watch) or inspect.isasyncgen(result):
+            return OnLoop(result, self._loop)
+        if isinstance(result, AbstractAsyncContextManager):
+            return self._entered(result)
+        if inspect.isawaitable(result):
+            return self._await(result)
+        return result
+
+    @contextmanager
+    def _entered(self, manager: AbstractAsyncContextManager[Any]) -> Iterator[Any]:
+        with ExitStack() as stack:
+            value = self._await(manager.__aenter__())
+            stack.push(lambda *error: self._await(manager.__aexit__(*error)))
+            yield value
+
+    def _await(self, awaitable: Any) -> Any:
+        async def wait() -> Any:
+            return await awaitable
+
+        return asyncio.run_coroutine_threadsafe(wait(), self._loop).result()
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
+    """A function with the arguments of `Client`. Its clients are closed after the test."""
+    with closing(asyncio.new_event_loop()) as loop, ExitStack() as stack:
+        thread = threading.Thread(target=loop.run_forever)
+        thread.start()
+        stack.callback(lambda: loop.run_until_complete(loop.shutdown_asyncgens()))
+        stack.callback(thread.join)
+        stack.callback(loop.call_soon_threadsafe, loop.stop)
+
+        def create(*arguments: Any, **options: Any) -> Any:
+            options = {"timeout_seconds": 60.0} | options
+            if request.param == "blocking":
+                return stack.enter_context(Client(*arguments, **options))
+            return stack.enter_context(OnLoop(AsyncClient(*arguments, **options), loop))
+
+        yield create

@@ -1,0 +1,321 @@
+"""The public methods of both clients, against Keydeck and etcd."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import pickle
+import threading
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvserver.client import (
+    AsyncClient,
+    CallFailed,
+    Client,
+    Code,
+    Compacted,
+    Compare,
+    Delete,
+    Denied,
+    Event,
+    Get,
+    LockLost,
+    Put,
+)
+from kvserver.client.backup import backup_status
+from kvserver.testing.ports import free_port
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds, wait_until
+
+pytestmark = pytest.mark.processes
+
+SECONDS_MAX = 60.0
+"""A timeout that only a hanging test reaches."""
+
+
+@pytest.fixture(scope="module", params=kinds("3.4"))
+def server(request, tmp_path_factory) -> Iterator[ServerProcess]:
+    directory = tmp_path_factory.mktemp("interface")
+    with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [member]:
+        yield member
+
+
+@pytest.fixture
+def etcd(server: ServerProcess, connect) -> Client:
+    return connect(server.client_url)
+
+
+@pytest.fixture
+def key() -> str:
+    return f"ключ-{uuid.uuid4()}"
+
+
+def test_both_clients_have_the_same_methods_and_parameters() -> None:
+    def methods(kind: type) -> dict[str, list[inspect.Parameter]]:
+        found = inspect.getmembers(kind, inspect.isfunction)
+        return {n: [*inspect.signature(f).parameters.values()] for n, f in found if n[0] != "_"}
+
+    blocking = methods(Client)
+    del blocking["fan_out"]
+    assert blocking == methods(AsyncClient)
+
+
+def test_value_is_stored_read_and_deleted(etcd: Client, key: str) -> None:
+    assert etcd.get(key) is None
+    first = etcd.put(key, "é").header.revision
+    assert etcd.put(key, b"\xff", prev_kv=True).prev_kv.value == "é".encode()
+    assert (etcd.get(key).value, etcd.get(key).version) == (b"\xff", 2)
+    assert etcd.get(key, revision=first).value == "é".encode()
+    assert etcd.delete(key).deleted == 1
+    assert etcd.get(key, serializable=True) is None
+
+
+def test_range_sorts_limits_and_counts(etcd: Client, key: str) -> None:
+    for name in "bca":
+        etcd.put(f"{key}/{name}", name)
+    newest = etcd.range(key, prefix=True, sort_by="mod", descending=True, limit=2)
+    assert ([kv.value for kv in newest.kvs], newest.count, newest.more) == ([b"a", b"c"], 3, True)
+    assert [kv.value for kv in etcd.range(f"{key}/a", f"{key}/c").kvs] == [b"a", b"b"]
+    assert etcd.delete(key, prefix=True).deleted == 3
+
+
+def test_invalid_arguments_delete_nothing(etcd: Client, key: str) -> None:
+    etcd.put(key, "v")
+    with pytest.raises(TypeError, match="str or bytes, not NoneType"):
+        etcd.delete(None, prefix=True)
+    with pytest.raises(ValueError, match="either a prefix or an end"):
+        etcd.delete(key, "z", prefix=True)
+    with pytest.raises(CallFailed, match="key is not provided"):
+        etcd.delete("", b"\0")
+    with pytest.raises(ValueError, match="a comparison needs"):
+        etcd.txn([Compare(key, "value", "==", "v")], [Delete(key)])
+    assert etcd.get(key).value == b"v"
+
+
+def test_iteration_reads_all_pages_at_one_revision(etcd: Client, key: str) -> None:
+    for number in range(5):
+        etcd.put(f"{key}/{number}", "old")
+    keys = etcd.iterate(key, page_keys=2)
+    first = next(keys)
+    etcd.put(f"{key}/4", "new")
+    etcd.put(f"{key}/5", "new")
+    etcd.delete(f"{key}/3")
+    assert [kv.value for kv in (first, *keys)] == [b"old"] * 5
+
+
+def test_iteration_that_is_compacted_raises(etcd: Client, key: str) -> None:
+    etcd.txn(then=[Put(f"{key}/1", ""), Put(f"{key}/2", "")])
+    keys = etcd.iterate(key, page_keys=1)
+    next(keys)
+    etcd.compact(etcd.put(key, "").header.revision)
+    with pytest.raises(Compacted) as caught:
+        next(keys)
+    copy = pickle.loads(pickle.dumps(caught.value))
+    assert (type(copy), str(copy)) == (Compacted, str(caught.value))
+
+
+def test_transaction_runs_one_branch(etcd: Client, key: str) -> None:
+    def create(value: str):
+        return etcd.txn([Compare(key, "version", "=", 0)], [Put(key, value)], [Get(key)])
+
+    assert create("first").succeeded
+    second = create("second")
+    assert not second.succeeded
+    assert second.responses[0].response_range.kvs[0].value == b"first"
+    assert etcd.txn([Compare(key, "value", "=", "first")], [Delete(key, prefix=True)]).succeeded
+    assert etcd.get(key) is None
+
+
+def test_lease_outlives_its_ttl_and_ends_with_its_block(etcd: Client, key: str) -> None:
+    with etcd.lease(4) as lease:
+        etcd.put(key, "v", lease=lease.id)
+        assert not lease.wait_lost(lease.ttl_seconds + 1)
+        assert etcd.get_lease(lease.id, keys=True).keys == [key.encode()]
+        assert lease.id in [listed.ID for listed in etcd.list_leases().leases]
+    assert etcd.get(key) is None
+    assert etcd.renew_lease(lease.id).TTL == 0
+
+
+def test_revoked_lease_is_lost(etcd: Client) -> None:
+    with etcd.lease(2) as lease:
+        etcd.revoke_lease(lease.id)
+        assert lease.wait_lost(SECONDS_MAX)
+
+
+def test_watch_yields_the_changes_after_it_began(etcd: Client, key: str) -> None:
+    etcd.put(key, "before")
+    with etcd.watch(key, prefix=True, prev_kv=True) as events:
+        etcd.put(key, "after")
+        etcd.delete(key)
+        put, delete = next(events), next(events)
+        assert events.get(0.05) is None
+        etcd.put(f"{key}/late", "")
+        assert next(events).kv.key.endswith(b"/late")
+    assert (put.type, put.kv.value, put.prev_kv.value) == (Event.PUT, b"after", b"before")
+    assert delete.type == Event.DELETE
+    assert list(events) == []
+
+
+def test_watch_of_compacted_revisions_raises(etcd: Client, key: str) -> None:
+    first = etcd.put(key, "1").header.revision
+    etcd.compact(etcd.put(key, "2").header.revision)
+    with etcd.watch(key, start_revision=first) as events, pytest.raises(Compacted):
+        next(events)
+
+
+def test_closing_the_client_ends_watches_and_calls(etcd: Client, key: str) -> None:
+    with etcd.watch(key) as events, ThreadPoolExecutor() as pool:
+        etcd.put(key, "")
+        next(events)
+        rest = pool.submit(list, events)
+        etcd.close()
+        assert rest.result(SECONDS_MAX) == []
+    with pytest.raises(CallFailed, match="the client is closed"):
+        etcd.get(key)
+
+
+def test_lock_excludes_others(etcd: Client, key: str) -> None:
+    def increment() -> int:
+        with etcd.lock(key, ttl_seconds=60) as lock:
+            etcd.put(f"{key}-count", str(int(etcd.get(f"{key}-count").value) + 1))
+            return lock.revision
+
+    etcd.put(f"{key}-count", "0")
+    with ThreadPoolExecutor(4) as pool:
+        tokens = [call.result() for call in [pool.submit(increment) for _ in range(12)]]
+    assert (etcd.get(f"{key}-count").value, len(set(tokens))) == (b"12", 12)
+
+
+def test_lock_that_times_out_leaves_the_queue(etcd: Client, key: str) -> None:
+    with etcd.lock(key, ttl_seconds=60):
+        with pytest.raises(TimeoutError), etcd.lock(key, timeout_seconds=0):
+            pytest.fail("the lock is held twice")
+        assert etcd.range(key, prefix=True).count == 1
+
+
+def test_lock_whose_key_is_deleted_is_lost(etcd: Client, key: str) -> None:
+    with pytest.raises(LockLost), etcd.lock(key, ttl_seconds=600) as lock:
+        assert etcd.txn([lock.is_held]).succeeded
+        etcd.delete(lock.key)
+        noticed = lock.wait_lost(SECONDS_MAX), etcd.txn([lock.is_held]).succeeded
+    assert noticed == (True, False)
+
+
+def test_waiter_whose_key_is_deleted_does_not_get_the_lock(etcd: Client, key: str) -> None:
+    def wait() -> None:
+        with etcd.lock(key, ttl_seconds=600):
+            pytest.fail("the lock is held without a key")
+
+    with ThreadPoolExecutor() as pool:
+        with etcd.lock(key, ttl_seconds=600):
+            waiter = pool.submit(wait)
+            wait_until(lambda: etcd.range(key, prefix=True).count == 2, SECONDS_MAX, "it waits")
+            etcd.delete(etcd.range(key, prefix=True, sort_by="create").kvs[1].key)
+        assert isinstance(waiter.exception(SECONDS_MAX), LockLost)
+
+
+def test_election_passes_to_the_next_candidate(etcd: Client, key: str) -> None:
+    observed = threading.Event()
+
+    def campaign() -> None:
+        with etcd.election(key, "second", ttl_seconds=60):
+            observed.wait(SECONDS_MAX)
+
+    assert etcd.leader(key) is None
+    with ThreadPoolExecutor() as pool:
+        with etcd.election(key, "first", ttl_seconds=60) as leadership:
+            leaders = etcd.observe(key)
+            assert next(leaders).value == etcd.leader(key).value == b"first"
+            pool.submit(campaign)
+            etcd.proclaim(leadership, "changed")
+            assert next(leaders).value == b"changed"
+        assert next(leaders).value == b"second"
+        observed.set()
+    with pytest.raises(LockLost):
+        etcd.proclaim(leadership, "too late")
+
+
+def test_members_are_added_changed_and_removed(etcd: Client) -> None:
+    first, second = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+    [voter] = etcd.list_members().members
+    assert etcd.update_member(voter.ID, [first]).members[0].peerURLs == [first]
+    learner = etcd.add_member([second], is_learner=True).member.ID
+    try:
+        with pytest.raises(CallFailed, match="in sync with leader"):
+            etcd.promote_member(learner)
+    finally:
+        assert len(etcd.remove_member(learner).members) == 1
+
+
+def test_maintenance_of_one_member(etcd: Client, server: ServerProcess, key: str, tmp_path) -> None:
+    member = etcd.with_options(endpoint=server.client_url)
+    revision = etcd.put(key, "").header.revision
+    before = member.hash_kv(revision).hash
+    member.defragment()
+    assert member.hash_kv(revision).hash == before
+    assert member.status().leader == member.status().header.member_id
+    assert not etcd.list_alarms().alarms
+    assert not etcd.disarm_alarm(member.status().leader, "NOSPACE").alarms
+    with (tmp_path / "backup.db").open("wb") as file:
+        member.snapshot(file)
+    assert backup_status(str(tmp_path / "backup.db")).revision == revision
+
+
+def test_users_get_what_their_roles_permit(etcd: Client, server: ServerProcess, connect) -> None:
+    for name in ("root", "ada"):
+        etcd.add_user(name, "old")
+        etcd.change_password(name, "pw")
+        etcd.add_role(name)
+        etcd.grant_role(name, name)
+    etcd.grant_permission("ada", "readwrite", "ada/", prefix=True)
+    assert (etcd.get_user("ada").roles, len(etcd.get_role("ada").perm)) == (["ada"], 1)
+    assert etcd.list_users().users == etcd.list_roles().roles == ["ada", "root"]
+    root, ada = (connect(server.client_url, user=name, password="pw") for name in ("root", "ada"))
+    etcd.enable_auth()
+    try:
+        with ada.lock("ada/lock", ttl_seconds=60), ada.watch("ada/", prefix=True) as events:
+            ada.put("ada/key", "v")
+            assert next(events).kv.value == b"v"
+        root.revoke_permission("ada", "ada/", prefix=True)
+        for denied in (ada, etcd, connect(server.client_url, user="ada", password="old")):
+            with pytest.raises(Denied):
+                denied.get("ada/key")
+        root.revoke_role("ada", "ada")
+    finally:
+        root.disable_auth()
+        for name in ("root", "ada"):
+            etcd.delete_user(name)
+            etcd.delete_role(name)
+
+
+async def test_cancelled_tasks_lose_no_event_and_leave_no_lock(server, key: str) -> None:
+    async def hold() -> None:
+        async with etcd.lock(key, ttl_seconds=600):
+            await asyncio.Event().wait()
+
+    async with AsyncClient(server.client_url) as etcd, etcd.watch(key, prefix=True) as events:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(events), 0.05)
+        tasks = [asyncio.create_task(hold()) for _ in range(2)]
+        assert [(await anext(events)).type for _ in tasks] == [Event.PUT] * 2
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        assert (await etcd.range(key, prefix=True)).count == 0
+
+
+async def test_blocking_client_works_while_an_event_loop_runs(server, key: str) -> None:
+    with Client(server.client_url) as etcd:
+        etcd.put(key, "v")
+        assert [kv.value for kv in etcd.iterate(key)] == [b"v"]
+
+
+def test_error_has_the_servers_code_and_text(etcd: Client, key: str) -> None:
+    with pytest.raises(CallFailed) as caught:
+        etcd.put(key, "v", lease=77)
+    assert (type(caught.value), caught.value.code) == (CallFailed, Code.NOT_FOUND)
+    assert caught.value.message == "etcdserver: requested lease not found"

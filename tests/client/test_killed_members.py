@@ -1,0 +1,94 @@
+"""Both clients while the members of a cluster are killed."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count, takewhile
+
+import pytest
+
+from kvserver.client import LockLost, OutcomeUnknown, Unavailable
+from tests.support.clusters import Cluster, cluster_of
+from tests.support.servers import kinds, program, wait_until
+
+pytestmark = pytest.mark.processes
+
+SECONDS_MAX = 120.0
+"""A timeout that only a hanging test reaches."""
+
+
+@pytest.fixture(scope="module", params=kinds())
+def three(request, tmp_path_factory) -> Iterator[Cluster]:
+    with cluster_of(tmp_path_factory.mktemp("killed"), *[program(request.param)] * 3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def urls(three: Cluster) -> list[str]:
+    three.start()
+    return [member.process.client_url for member in three.members]
+
+
+def test_no_write_is_repeated_and_no_event_or_lock_is_lost(three: Cluster, urls, connect) -> None:
+    etcd = connect(urls, timeout_seconds=3)
+    outcomes: list[tuple[bytes, str]] = []
+    stops = threading.Event()
+
+    def write(writer: int) -> None:
+        for number in takewhile(lambda _: not stops.is_set(), count()):
+            value, outcome = b"%d-%d" % (writer, number), "applied"
+            try:
+                etcd.put("killed/key", value)
+            except OutcomeUnknown:
+                outcome = "unknown"
+            except Unavailable:
+                outcome = "not applied"
+            outcomes.append((value, outcome))
+
+    def wait_for_writes() -> None:
+        start = len(outcomes)
+        wait_until(
+            lambda: [o for _, o in outcomes[start:]].count("applied") >= 20, SECONDS_MAX, "writes"
+        )
+
+    patient = etcd.with_options(timeout_seconds=SECONDS_MAX)
+    with patient.lock("killed-lock", ttl_seconds=30), patient.watch("killed/key") as events:
+        with ThreadPoolExecutor() as pool:
+            writers = [pool.submit(write, number) for number in range(4)]
+            try:
+                for member in three.members:
+                    wait_for_writes()
+                    member.process.kill()
+                    wait_for_writes()
+                    three.start()
+            finally:
+                stops.set()
+        assert [writer.result() for writer in writers] == [None] * 4
+        three.leader().put(b"killed/key", b"end")
+        seen = list(takewhile(lambda event: event.kv.value != b"end", events))
+    versions = [event.kv.version for event in seen]
+    assert versions == list(range(versions[0], versions[0] + len(seen)))
+    times = Counter(event.kv.value for event in seen)
+    allowed = {"applied": (1,), "unknown": (0, 1), "not applied": (0,)}
+    assert [(v, o, times[v]) for v, o in outcomes if times[v] not in allowed[o]] == []
+
+
+def test_without_members_the_lock_is_lost_and_calls_wait(three: Cluster, urls, connect) -> None:
+    etcd = connect(urls)
+    with (
+        pytest.raises(LockLost),
+        etcd.with_options(timeout_seconds=3).lock("a", ttl_seconds=4) as a,
+    ):
+        for member in three.members:
+            member.process.kill()
+        is_noticed = a.wait_lost(SECONDS_MAX)
+    assert is_noticed
+    with pytest.raises(Unavailable):
+        etcd.with_options(timeout_seconds=0.1).put("killed/unsent", "")
+    with ThreadPoolExecutor() as pool:
+        read = pool.submit(etcd.get, "killed/unsent")
+        three.start()
+        assert read.result() is None
