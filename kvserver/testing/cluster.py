@@ -1,5 +1,4 @@
-"""Temporary Keydeck members and clusters. Their state is read over plain HTTP from a separate
-metrics port, which works with any TLS and authentication settings."""
+"""Temporary Keydeck members and clusters: the public interface of this package."""
 
 from __future__ import annotations
 
@@ -34,55 +33,18 @@ RESERVED_FLAGS = {
 }
 
 
-@dataclass(eq=False, repr=False)
-class Member(MemberProcess):
-    """A Keydeck member. It keeps its data and ports when it is stopped or killed."""
+@dataclass(eq=False)
+class _KeydeckProcess(MemberProcess):
+    """A member whose state is read over plain HTTP from a separate metrics port, which works with
+    any TLS and authentication settings."""
 
-    cluster: Cluster = field(kw_only=True)
     metrics_port: int = field(default_factory=free_port)
     is_paused: bool = False
-
-    def __repr__(self) -> str:
-        return f"<Member {self.name} at {self.endpoint}>"
-
-    @property
-    def endpoint(self) -> str:
-        """The URL for clients, such as `http://127.0.0.1:12379`."""
-        return self.client_url
-
-    @property
-    def port(self) -> int:
-        """The port for clients, on `host`."""
-        return self.client_port
 
     @property
     def client_url(self) -> str:
         scheme = "https" if TLS_FLAGS & _names(self.flags) else "http"
         return f"{scheme}://{self.host}:{self.client_port}"
-
-    def start(self) -> None:
-        """Start the member again, and wait until all running members answer linearizable reads.
-        Returns at once if they are still too few for that. Raises ServerFailed."""
-        self.spawn()
-        self.is_paused = False
-        self._wait_for_cluster()
-
-    def stop(self) -> None:
-        """Shut the member down with SIGTERM, and wait until it has exited."""
-        self.terminate()
-
-    def pause(self) -> None:
-        """Freeze the member with SIGSTOP. Its connections stay open, but it doesn't respond."""
-        assert self.running(), f"member {self.name} is not running"
-        self._send(signal.SIGSTOP)
-        os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        self.is_paused = True
-
-    def resume(self) -> None:
-        """Continue after `pause`, and wait as `start` does. Raises ServerFailed."""
-        self._send(signal.SIGCONT)
-        self.is_paused = False
-        self._wait_for_cluster()
 
     def arguments(self) -> list[str]:
         metrics = f"--listen-metrics-urls=http://{self.host}:{self.metrics_port}"
@@ -92,7 +54,6 @@ class Member(MemberProcess):
         return bool(self._get("/readyz/linearizable_read"))
 
     def is_active(self) -> bool:
-        """Whether the member is running and not paused."""
         return self.running() and not self.is_paused
 
     def is_leader(self) -> bool:
@@ -100,12 +61,6 @@ class Member(MemberProcess):
         if not (self.is_active() and self.answers()):
             return False
         return "etcd_server_is_leader 1" in self._get("/metrics").splitlines()
-
-    def _wait_for_cluster(self) -> None:
-        if self.cluster.has_majority():
-            for member in self.cluster.members:
-                if member is self or member.is_active():
-                    member.wait_ready()
 
     def _get(self, path: str) -> str:
         """The body of a successful response from the metrics port, or an empty string."""
@@ -120,29 +75,87 @@ class Member(MemberProcess):
             connection.close()
 
 
-@dataclass
-class Cluster:
-    """The members that `running_cluster` has started."""
+class Member:
+    """A test server, as `running_member` and `running_cluster` provide it. It keeps its data and
+    its ports when it is stopped or killed."""
 
-    members: list[Member] = field(default_factory=list)
+    def __init__(self, process: _KeydeckProcess, cluster: Sequence[_KeydeckProcess]) -> None:
+        self._process = process
+        self._cluster = cluster
+
+    def __repr__(self) -> str:
+        return f"<Member {self._process.name} at {self.endpoint}>"
+
+    @property
+    def endpoint(self) -> str:
+        """The URL for clients, such as `http://127.0.0.1:12379`."""
+        return self._process.client_url
+
+    @property
+    def host(self) -> str:
+        """The IP address for clients."""
+        return self._process.host
+
+    @property
+    def port(self) -> int:
+        """The port for clients."""
+        return self._process.client_port
+
+    def stop(self) -> None:
+        """Shut the member down with SIGTERM, and wait until it has exited."""
+        self._process.terminate()
+
+    def kill(self) -> None:
+        """End the member at once with SIGKILL, like a crash."""
+        self._process.kill()
+
+    def start(self) -> None:
+        """Start the member again, and wait until all running members answer linearizable reads.
+        Returns at once if they are still too few for that. Raises ServerFailed."""
+        self._process.spawn()
+        self.resume()
+
+    def pause(self) -> None:
+        """Freeze the member with SIGSTOP. Its connections stay open, but it doesn't respond."""
+        assert self._process.running(), f"member {self._process.name} is not running"
+        self._process.send(signal.SIGSTOP)
+        os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        self._process.is_paused = True
+
+    def resume(self) -> None:
+        """Continue after `pause`, and wait as `start` does. Raises ServerFailed."""
+        self._process.send(signal.SIGCONT)
+        self._process.is_paused = False
+        if _has_majority(self._cluster):
+            for process in (self._process, *filter(_KeydeckProcess.is_active, self._cluster)):
+                process.wait_ready()
+
+    def log(self, bytes_max: int = 100_000) -> str:
+        """The end of the member's log, over all its starts."""
+        return self._process.log(bytes_max)
+
+
+class Cluster:
+    """A test cluster, as `running_cluster` provides it."""
+
+    def __init__(self, processes: Sequence[_KeydeckProcess]) -> None:
+        self._processes = processes
+        self.members = [Member(process, processes) for process in processes]
+        """All members, running or not."""
 
     @property
     def endpoints(self) -> list[str]:
         """The client URLs of all members, running or not."""
         return [member.endpoint for member in self.members]
 
-    def has_majority(self) -> bool:
-        """Whether more than half of the members are running and not paused."""
-        return 2 * sum(member.is_active() for member in self.members) > len(self.members)
-
     def leader(self) -> Member:
         """Return the leader, waiting for an election if necessary. Raises ServerFailed if there is
         no majority, or no leader within two minutes."""
         for _ in polls(READY_SECONDS_MAX):
-            if not self.has_majority():
+            if not _has_majority(self._processes):
                 raise ServerFailed("There is no leader: too many members are stopped or paused.")
             for member in self.members:
-                if member.is_leader():
+                if member._process.is_leader():
                     return member
         raise ServerFailed(f"No leader was elected within {READY_SECONDS_MAX:g} s.")
 
@@ -157,18 +170,17 @@ def running_cluster(size: int = 3, *, flags: Sequence[str] = ()) -> Iterator[Clu
     member doesn't start.
     """
     _check(size, flags)
-    cluster = Cluster()
     with ExitStack() as stack:
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=watchdog().directory)))
-        for name in (f"m{index}" for index in range(size)):
-            member = Member(
-                COMMAND, data / name, name, flags, working_directory=Path.cwd(), cluster=cluster
-            )
-            stack.callback(member.kill)
-            cluster.members.append(member)
-        form_cluster(cluster.members)
-        start_together(cluster.members)
-        yield cluster
+        processes = [
+            _KeydeckProcess(COMMAND, data / name, name, flags, working_directory=Path.cwd())
+            for name in (f"m{index}" for index in range(size))
+        ]
+        for process in processes:
+            stack.callback(process.kill)
+        form_cluster(processes)
+        start_together(processes)
+        yield Cluster(processes)
 
 
 @contextmanager
@@ -176,6 +188,10 @@ def running_member(*, flags: Sequence[str] = ()) -> Iterator[Member]:
     """Run a cluster of one member; see `running_cluster`."""
     with running_cluster(1, flags=flags) as cluster:
         yield cluster.members[0]
+
+
+def _has_majority(processes: Sequence[_KeydeckProcess]) -> bool:
+    return 2 * sum(process.is_active() for process in processes) > len(processes)
 
 
 def _check(size: int, flags: Sequence[str]) -> None:

@@ -149,13 +149,13 @@ class MemberProcess(ABC):
 
     def terminate(self, seconds_max: float = STOP_SECONDS_MAX) -> int:
         """Send SIGTERM and wait. Returns the exit status, -9 if the process had to be killed."""
-        self._send(signal.SIGTERM)
-        self._send(signal.SIGCONT)  # a paused process doesn't handle signals
+        self.send(signal.SIGTERM)
+        self.send(signal.SIGCONT)  # a paused process doesn't handle signals
         return self.wait_exit(seconds_max)
 
     def kill(self) -> int:
         """End the process at once with SIGKILL, like a crash. Returns the exit status."""
-        self._send(signal.SIGKILL)
+        self.send(signal.SIGKILL)
         return self.process.wait(STOP_SECONDS_MAX) if self.process else 0
 
     def wait_exit(self, seconds_max: float) -> int:
@@ -173,7 +173,7 @@ class MemberProcess(ABC):
             return ""
         return data[-bytes_max:].decode(errors="replace")
 
-    def _send(self, number: signal.Signals) -> None:
+    def send(self, number: signal.Signals) -> None:
         if self.process is not None:
             self.process.send_signal(number)  # does nothing after the exit
 

@@ -34,7 +34,8 @@ with running_cluster(2) as cluster:
         sys.stdin.read()
         os._exit(0)
     os.setpgid(child, child)
-    print(*(member.pid for member in cluster.members), cluster.members[0].data_dir, flush=True)
+    first, second = (member._process for member in cluster.members)
+    print(first.pid, second.pid, first.data_dir, flush=True)
     sys.stdin.read()
 """
 
@@ -75,7 +76,7 @@ def test_members_start_one_by_one_after_all_have_ended(keydeck_cluster: Cluster)
         keydeck_cluster.leader()
     third.pause()
     third.stop()
-    assert third.wait_exit(0) == STOPPED
+    assert third._process.wait_exit(0) == STOPPED
     first.start()
     third.start()
     assert local_keys(first) == local_keys(third) == [b"kept"]
@@ -85,10 +86,10 @@ def test_members_start_one_by_one_after_all_have_ended(keydeck_cluster: Cluster)
 def test_end_of_the_block_kills_a_paused_member_and_removes_its_data() -> None:
     with pytest.raises(KeyError), running_member() as member:
         member.pause()
-        assert member.data_dir.is_dir()
+        assert member._process.data_dir.is_dir()
         raise KeyError
-    assert not member.running()
-    assert not member.data_dir.parent.exists()
+    assert not member._process.running()
+    assert not member._process.data_dir.parent.exists()
 
 
 def test_member_outlives_the_thread_that_started_it() -> None:
@@ -124,6 +125,7 @@ def test_environment_and_modules_of_the_caller_do_not_affect_the_member(
     monkeypatch.setenv("PYTHONOPTIMIZE", "1")
     with running_member() as member:
         assert local_keys(member) == []
+        assert "ready to serve client requests" in member.log()
 
 
 def test_relative_paths_of_certificates_work_also_after_a_change_of_directory(
