@@ -18,7 +18,7 @@ BIOME := $(PY) -m tests.support.biome
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run cluster tools test quick processes alone node check docs format lock compile bench \
-  bench-console bench-kubernetes chaos differential takeover sim fuzz proto image dist manifests clean
+  bench-console bench-kubernetes chaos differential takeover sim fuzz proto image dist manifests screenshots clean
 
 help: ## List the targets; their options are described in the Makefile
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "make %-17s %s\n", $$1, $$2 }' Makefile
@@ -90,6 +90,10 @@ check: $(STAMP) ## Check formatting, lint, types, imports and the documentation
 docs: $(STAMP) ## Build the documentation site
 	$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs . build/site
 	@echo "Open $(CURDIR)/build/site/docs/index.html"
+
+# Needs root.
+screenshots: tools ## Take the tutorial's screenshots
+	KEYDECK_COMPILED=0 $(PY) -m tests.docs.screenshots
 
 format: $(STAMP) ## Format Python, CSS and JavaScript
 	$(VENV)/bin/ruff format .

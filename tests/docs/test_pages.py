@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from tests.docs.examples import read_examples
 from tests.docs.runner import run_page
+from tests.docs.screenshots import take_screenshots
 from tests.support.etcd_binaries import REPOSITORY, etcd_release
 from tests.support.restricted import check_requirements
 from tests.support.tools import system_program
@@ -16,7 +18,8 @@ from tests.support.tools import system_program
 ON_A_NODE = "kubernetes.md"
 """`tests/kubernetes_node/test_guide.py` runs this guide."""
 GUIDES = sorted(path for path in REPOSITORY.glob("docs/guides/*.md") if path.name != ON_A_NODE)
-PAGES = [REPOSITORY / "docs/tutorial.md", *GUIDES]
+TUTORIAL = REPOSITORY / "docs/tutorial.md"
+PAGES = [TUTORIAL, *GUIDES]
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 
 
@@ -37,3 +40,12 @@ def test_example_that_is_not_run_names_an_existing_test(page: Path) -> None:
     for example in read_examples(page.read_text()):
         if name := example.options.get("covered by"):
             assert "def test_" in (REPOSITORY / name).read_text(), name
+
+
+@pytest.mark.processes
+def test_steps_in_the_console_lead_to_the_tutorials_screenshots(tmp_path: Path) -> None:
+    check_requirements()
+    system_program("chromium-headless-shell")
+    take_screenshots(tmp_path)
+    shown = re.findall(r"\(img/(.+?)\)", TUTORIAL.read_text())
+    assert {path.name for path in tmp_path.iterdir()} == set(shown)
