@@ -56,6 +56,7 @@ ALONE_DIRECTORIES = ("tests/bench/", "tests/e2e/chaos/")
 LONGEST_FIRST = (
     "tests/compat/test_takeover.py",
     "tests/e2e/test_image.py",
+    "tests/docs/test_pages.py",
     "tests/console/browser/test_accessibility.py",
     "tests/compat/test_etcdctl.py",
     "tests/console/browser/test_keyboard_data.py",
