@@ -20,6 +20,7 @@ from console.config import (
     text,
 )
 from console.domain.accounts.group_roles import parse_roles
+from kvserver import guides
 
 PACKAGE = Path(__file__).resolve().parent
 CHECKOUT = PACKAGE.parent
@@ -160,7 +161,7 @@ DATA_UPLOAD_MAX_MEMORY_SIZE = 16 * 1024 * 1024
 UPLOAD_BYTES_MAX = int(positive_number("KEYDECK_UPLOAD_MIB") * 1024 * 1024)
 
 STATIC_URL = f"{BASE_PATH}/static/"
-STATICFILES_DIRS = [FILES_DIR / "static"]
+STATICFILES_DIRS = [FILES_DIR / "static", ("guides", guides.DIRECTORY / "img")]
 STORAGES = {
     "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
     "staticfiles": {"BACKEND": "console.web.static_storage.FingerprintedStorage"},

@@ -13,6 +13,7 @@ from console.pages.backups.urls import pages as backup_pages
 from console.pages.charts.urls import pages as chart_pages
 from console.pages.clusters import views as clusters
 from console.pages.clusters import views_sign_in
+from console.pages.guides import views as guides
 from console.pages.history.urls import pages as history_pages
 from console.pages.keys.urls import pages as key_pages
 from console.pages.leases.urls import pages as lease_pages
@@ -53,6 +54,8 @@ urlpatterns: list[URLPattern | URLResolver] = [
     path("theme", accounts.theme, name="theme"),
     path("c/<slug:cluster>", include(cluster_pages)),
     *palette,
+    path("guides", guides.index, name="guides"),
+    path("guides/<slug:topic>", guides.guide, name="guide"),
     path("audit", audit.audit, name="audit"),
     path("audit/export", audit.export, name="audit_export"),
     path("clusters", clusters.clusters, name="clusters"),

@@ -1,8 +1,10 @@
-"""Holds the short help text of each console page.
+"""Holds the short help text of each console page, and the guide that says more.
 
 A page without its own text uses the text of its views' package."""
 
 from __future__ import annotations
+
+from django.urls import reverse
 
 AREAS: dict[str, tuple[str, ...]] = {
     "keys": (
@@ -76,6 +78,7 @@ AREAS: dict[str, tuple[str, ...]] = {
         "operators can also manage the cluster, "
         "and admins can also manage its users.",
     ),
+    "guides": ("The guides of this version of Keydeck. The command kvctl guide prints them too.",),
     "palette": (
         "Enter a page, a key or prefix, a revision, a lease ID or a "
         "cluster name. Ctrl K opens this search on every page.",
@@ -268,8 +271,49 @@ PAGES: dict[str, tuple[str, ...]] = {
     "login": ("Sign in with your console account.",),
 }
 
+GUIDES = {
+    "history": "recovery#keys-were-deleted-or-overwritten",
+    "leases": "guarantees#leases-and-locks",
+    "watch": "guarantees#watches",
+    "users": "users",
+    "enable_auth": "users#enable-authentication",
+    "team_access": "users#give-a-team-a-prefix",
+    "overview": "monitoring#what-to-do-for-each-alert",
+    "charts": "monitoring",
+    "members": "clusters",
+    "add_member": "clusters#add-a-member",
+    "remove_member": "clusters#remove-a-member",
+    "replace_member": "clusters#replace-a-member",
+    "recovery": "recovery#the-quorum-is-lost",
+    "maintenance": "maintenance",
+    "compact": "maintenance#compact-the-history",
+    "free_space": "recovery#the-database-is-full",
+    "hashes": "recovery#the-members-have-different-data",
+    "backups": "backup",
+    "clusters": "console#connect-to-clusters",
+    "alerts": "monitoring#send-alerts",
+    "accounts": "console#accounts-and-roles",
+    **dict.fromkeys(("rules", "edit_rule"), "tools#rules-for-a-prefix"),
+    **dict.fromkeys(("clients", "busiest_keys"), "tools#find-the-cause-of-load"),
+}
+"""The link (`kvserver/guides.py`) for a route or an area."""
+
 
 def help_of(route: str, module: str) -> tuple[str, ...]:
     """The paragraphs for a page, by the name of its route and the module of its view."""
-    area = module.removeprefix("console.pages.").split(".")[0]
-    return PAGES.get(route) or AREAS.get(area, ())
+    return PAGES.get(route) or AREAS.get(_area(module), ())
+
+
+def guide_of(route: str, module: str) -> str:
+    """The address of the guide for a page, or "" if it has none."""
+    link = GUIDES.get(route) or GUIDES.get(_area(module))
+    return guide_url(link) if link else ""
+
+
+def guide_url(link: str) -> str:
+    topic, _, anchor = link.partition("#")
+    return f"{reverse('guide', args=[topic])}#{anchor}".removesuffix("#")
+
+
+def _area(module: str) -> str:
+    return module.removeprefix("console.pages.").split(".")[0]

@@ -11,7 +11,7 @@ from django.urls import reverse
 
 from console.domain.roles import Role
 from console.models import Account, Cluster
-from console.web.help import help_of
+from console.web.help import guide_of, help_of
 from console.web.key_urls import query_url
 
 THEMES = ("system", "light", "dark")
@@ -94,6 +94,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
     page: dict[str, Any] = {
         "theme": theme if theme in THEMES else "system",
         "help": help_of(match.url_name or "", match.func.__module__) if match else (),
+        "guide_url": guide_of(match.url_name or "", match.func.__module__) if match else "",
         "sso_name": settings.OIDC_NAME if settings.OIDC_ISSUER else "",
     }
     account = getattr(request, "user", None)

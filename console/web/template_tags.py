@@ -33,7 +33,9 @@ from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
 from console.web import key_urls
+from console.web.help import guide_url
 from console.web.icons import PATHS
+from kvserver import guides
 from kvserver.client.diagnosis import Health
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.client.txn import Compare, Operation, Put
@@ -322,3 +324,9 @@ def words(text: str) -> list[str]:
 def undo_url(tags: str) -> str:
     """Extract the URL of the Undo button from the tags of a Django message."""
     return next((t.removeprefix("undo:") for t in tags.split(" ") if t.startswith("undo:")), "")
+
+
+@register.filter
+def finding_guide(finding_id: str) -> str:
+    """The address of the guide's section about a finding or a kind of alert."""
+    return guide_url(guides.for_finding(finding_id))

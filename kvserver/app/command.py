@@ -11,15 +11,18 @@ from typing import NoReturn
 
 import uvloop
 
+from kvserver import guides
+from kvserver.app.convert import NotConverted
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
-from kvserver.errors import KeydeckError
+from kvserver.errors import FatalError, KeydeckError
 from kvserver.limits import GIL_SWITCH_SECONDS
 from kvserver.observability.logs import Logger
 from kvserver.platform.memory import keep_freed_memory
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.wal.segment import has_segments
+from kvserver.tls.settings import TlsError
 
 EXIT_FAILED = 1
 IGNORED_SIGNALS = (
@@ -33,6 +36,12 @@ IGNORED_SIGNALS = (
     signal.SIGXCPU,
 )
 """Signals that are ignored as in etcd, because scripts such as log rotation may send them."""
+GUIDES = {
+    TlsError: "tls#start-the-members",
+    NotConverted: "migration#if-the-conversion-is-refused",
+    FatalError: "recovery#a-member-doesnt-start",
+}
+"""The guide for each kind of fatal error. The first match counts."""
 
 
 def main() -> None:
@@ -98,11 +107,17 @@ async def serve(config: Config, log: Logger) -> int:
         await _until_stopped(server, stopping)
         log.info("received signal; shutting down")
     except (KeydeckError, OSError) as error:
-        log.fatal(f"the member stops: {error}", error=type(error).__name__)
+        log.fatal(f"the member stops: {error}", error=type(error).__name__, **_guide(error))
         code = EXIT_FAILED
     if server is not None:
         await server.stop()
     return code or -next(iter(received), 0)
+
+
+def _guide(error: Exception) -> dict[str, str]:
+    """Return the log field that names the guide for `error`, if there is one."""
+    links = [link for kind, link in GUIDES.items() if isinstance(error, kind)]
+    return {"guide": guides.command(links[0])} if links else {}
 
 
 async def _until_stopped(server: MemberServer, stopping: asyncio.Event) -> None:

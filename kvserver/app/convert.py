@@ -65,6 +65,10 @@ fit."""
 INDEX_MAX = 2**64
 
 
+class NotConverted(FatalError):
+    """The conversion was refused or has failed, and the data directory is unchanged."""
+
+
 class Limits(NamedTuple):
     """The configured limits of the member that will run on the converted data directory."""
 
@@ -141,7 +145,7 @@ def _conversion(
         try:
             yield point, new
         except (FatalError, OSError) as error:
-            raise FatalError(
+            raise NotConverted(
                 f"the data directory {layout.root!r} was not converted and works as before: {error}"
                 f"{_space_advice(fs, layout, error)}"
             ) from error

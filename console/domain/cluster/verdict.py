@@ -37,6 +37,7 @@ class Verdict:
     member: str = ""
     is_known: bool = True
     """False until the members have been polled once."""
+    finding_id: str = ""
 
     @property
     def dot(self) -> str:
@@ -60,6 +61,6 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
     if finding.id == "member-down" and health.has_quorum:
         member = next(row.member for row in health.rows if row.member.id == finding.member_id)
         link = (f"Replace {member.label}…", "replace_member", member.hex_id)
-        return Verdict(finding.severity, finding.title, text, *link)
+        return Verdict(finding.severity, finding.title, text, *link, finding_id=finding.id)
     repair, page = LINKS.get(finding.id, MEMBERS)
-    return Verdict(finding.severity, finding.title, text, repair, page)
+    return Verdict(finding.severity, finding.title, text, repair, page, finding_id=finding.id)

@@ -99,6 +99,7 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
         targets.append(
             Target(page.label, url + page.suffix, page.section, note, keywords=page.keywords)
         )
+    targets.append(Target("Guides", reverse("guides"), "help", keywords="help documentation"))
     targets.append(Target("Change password", reverse("password"), "lock", "Account"))
     return targets
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -11,6 +12,7 @@ from dataclasses import replace
 
 import click
 
+from kvserver import guides
 from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.client.diagnosis import Finding, Health, Severity, diagnose
 from kvserver.platform.clock import SystemClock
@@ -46,6 +48,8 @@ def _lines(findings: Sequence[Finding]) -> Iterator[str]:
     for finding in findings:
         yield f"{'✓' if finding.severity is Severity.OK else '✗'} {finding.summary}"
         yield from (f"  → {text}" for text in (finding.advice, finding.command) if text)
+        if finding.severity is not Severity.OK and sys.stdout.isatty():
+            yield f"  → Guide: {guides.command(guides.for_finding(finding.id))}"
 
 
 def _fields(finding: Finding) -> dict[str, object]:

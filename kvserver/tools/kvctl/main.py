@@ -9,6 +9,7 @@ from typing import NoReturn
 
 import click
 
+from kvserver import guides
 from kvserver.tools.cli.arguments import (
     Command,
     completion_command,
@@ -27,6 +28,7 @@ from kvserver.tools.kvctl import (
     edit,
     endpoints,
     files,
+    guide,
     history,
     keys,
     kubernetes,
@@ -70,7 +72,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
         maintenance.downgrade,
         snapshot.snapshot,
     ),
-    "Find problems": (doctor.doctor, top.top, clients.clients, check.check),
+    "Find problems": (doctor.doctor, top.top, clients.clients, check.check, guide.guide),
     "Locks and elections": (concurrency.lock, concurrency.elect, concurrency.locks),
     "Users and roles": (auth.auth, auth.user, auth.role),
     "Kubernetes": (kubernetes.kubernetes,),
@@ -85,6 +87,15 @@ HINTS = {
     "etcdserver: no leader": "Most members must run for this: kvctl endpoint status --cluster",
     "unhealthy cluster": "More about the members: kvctl endpoint status --cluster -w table",
 }
+GUIDES = {
+    "context deadline exceeded": "recovery#find-out-what-is-wrong",
+    "etcdserver: user name is empty": "users#enable-authentication",
+    "etcdserver: permission denied": "users#give-a-team-a-prefix",
+    "etcdserver: mvcc: database space exceeded": "recovery#the-database-is-full",
+    "etcdserver: corrupt cluster": "recovery#the-members-have-different-data",
+    "etcdserver: no leader": "recovery#the-quorum-is-lost",
+    "unhealthy cluster": "recovery#find-out-what-is-wrong",
+}
 
 
 class RootGroup(CtlGroup):
@@ -92,7 +103,7 @@ class RootGroup(CtlGroup):
 
     additions = frozenset(
         {command.name or "" for command in SECTIONS["More for keys"]}
-        | {"doctor", "top", "clients", "locks", "kubernetes"}
+        | {"doctor", "top", "clients", "locks", "kubernetes", "guide"}
     )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -142,7 +153,8 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 
     def hint(message: str) -> str:
         endpoints = ",".join(getattr(settings, "endpoints", ()))
-        return HINTS.get(message, "").format(endpoints=endpoints)
+        more = f"\nGuide: {guides.command(GUIDES[message])}" if message in GUIDES else ""
+        return (HINTS.get(message, "").format(endpoints=endpoints) + more).strip()
 
     return run(kvctl, "kvctl", arguments, settings, hint)
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 
 import click
 from google.protobuf.message import DecodeError
 
+from kvserver import guides
 from kvserver.errors import KeydeckError
 from kvserver.proto import kv_pb2, lease_pb2
 from kvserver.storage.backend.tables import (
@@ -29,6 +31,7 @@ from kvserver.tools.kvutl.options import one_file, utl_command
 from kvserver.tools.kvutl.read_log import LogFiles, read_log
 
 PROBLEMS_MAX = 20
+GUIDE = "recovery#a-member-doesnt-start"
 REPLACE = (
     "Replace the member: kvctl member remove ID, then add it again with an empty data directory. A "
     "cluster of one member is restored from a backup: kvutl snapshot restore"
@@ -53,6 +56,8 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
             break
     if problems:
         print(f"→ {REPLACE}")
+        if sys.stdout.isatty():
+            print(f"→ Guide: {guides.command(GUIDE)}")
         click.get_current_context().exit(EXIT_FAILED)
     print("OK")
 

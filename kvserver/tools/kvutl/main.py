@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
+from kvserver import guides
 from kvserver.tools.cli.arguments import (
     Group,
     completion_command,
@@ -16,6 +17,9 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.arguments import run as run_command
 from kvserver.tools.kvutl import buckets, check, dump, kubernetes, maintenance, snapshot
 from kvserver.tools.kvutl.options import OPTIONS, UtlSettings
+
+GUIDES = {"snapshot": "backup", "migrate": "migration#move-back-to-etcd"}
+"""The guide that helps if a command fails."""
 
 
 class RootGroup(Group):
@@ -49,7 +53,9 @@ for _command in (
 
 
 def run(arguments: Sequence[str]) -> int:
-    return run_command(kvutl, "kvutl", arguments, UtlSettings())
+    link = next((GUIDES[word] for word in arguments if word in GUIDES), "")
+    hint = link and f"Guide: {guides.command(link)}"
+    return run_command(kvutl, "kvutl", arguments, UtlSettings(), lambda message: hint)
 
 
 def main() -> NoReturn:

@@ -107,6 +107,7 @@ OBJECTS: dict[str, list[str]] = {
     "remove_cluster": ["/clusters/local/remove"],
     "account": ["/accounts/1"],
     "reset_password": ["/accounts/1/password"],
+    "guide": ["/guides/tutorial", "/guides/differences"],
     "palette": ["/go", "/go?q=/hostile/"],
 }
 REFUSED = {

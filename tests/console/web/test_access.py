@@ -70,6 +70,8 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "restore_key": (Role.EDITOR, True),
     "history": (Role.VIEWER, False),
     "revision": (Role.VIEWER, False),
+    "guides": (Who.SIGNED_IN, False),
+    "guide": (Who.SIGNED_IN, False),
     "palette": (Who.SIGNED_IN, False),
     "palette_keys": (Role.VIEWER, False),
     "watch": (Role.VIEWER, False),
@@ -218,6 +220,8 @@ def address(name: str, cluster: Cluster, account: Account) -> str:
         return reverse(name, args=[cluster.slug])
     if name in {"account", "reset_password"}:
         return reverse(name, args=[account.pk])
+    if name == "guide":
+        return reverse(name, args=["recovery"])
     if name == "revision":
         return reverse(name, args=[cluster.slug, 2])
     if name in {"lease", "keep_alive", "revoke_lease"}:

@@ -88,3 +88,23 @@ def test_kvutl_escapes_bucket_names_only_on_a_terminal(tmp_path: Path) -> None:
     assert ESCAPED in on_terminal("kvutl", "stats", str(path))
     command = [sys.executable, "-m", "kvserver.tools.kvutl", "buckets", str(path)]
     assert subprocess.check_output(command) == f"{HOSTILE}\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("program", "arguments", "guide"),
+    [
+        ("kvctl", "get a", b"recovery find-out-what-is-wrong"),
+        ("kvctl", "doctor", b"monitoring no-response"),
+        ("kvutl", "snapshot status missing.db", b"backup"),
+    ],
+)
+def test_failure_names_a_guide_only_on_a_terminal(
+    program: str, arguments: str, guide: bytes
+) -> None:
+    words = arguments.split()
+    if program == "kvctl":
+        words += ["--endpoints=127.0.0.1:1", "--command-timeout=100ms"]
+    assert b"Guide: kvctl guide " + guide in on_terminal(program, *words)
+    command = [sys.executable, "-m", f"kvserver.tools.{program}", *words]
+    piped = subprocess.run(command, capture_output=True)
+    assert b"guide" not in piped.stdout + piped.stderr

@@ -180,10 +180,10 @@ def test_palette_is_a_full_page_without_scripts(as_viewer, store: Store, prefix:
     assert "No matches" in as_viewer.get(reverse("palette"), {"q": prefix.decode() + "zz"}).text
 
 
-def test_palette_without_a_cluster_offers_only_the_cluster_list_and_password_change(db) -> None:
+def test_palette_without_a_cluster_offers_only_the_pages_that_need_none(db) -> None:
     account = make_account("nobody")
     assert [group.label for group in groups(account, [], None, "")] == ["Pages"]
-    assert list(options(browser_of(account))) == ["Clusters", "Alerts", "Change password"]
+    assert list(options(browser_of(account))) == ["Clusters", "Alerts", "Guides", "Change password"]
 
 
 def test_palette_does_not_query_a_cluster_that_the_account_has_no_role_on(

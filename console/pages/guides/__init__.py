@@ -1,0 +1,1 @@
+"""The guides that are installed with Keydeck, as pages of the console."""

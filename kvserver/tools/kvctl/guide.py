@@ -1,0 +1,37 @@
+"""`kvctl guide`, which prints the installed guides."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+import click
+
+from kvserver import guides
+from kvserver.tools.cli.arguments import Command, bad_arguments
+
+T = TypeVar("T")
+
+
+@click.command(
+    "guide",
+    cls=Command,
+    arguments="[<topic> [<section>]]",
+    help="Print a guide, or list the topics. A section is named like its heading, with hyphens.",
+)
+def guide(arguments: tuple[str, ...]) -> None:
+    topics = guides.topics()
+    if not arguments:
+        width = max(map(len, topics), default=0)
+        for topic, path in topics.items():
+            print(f"{topic:{width}}  {guides.sections(path)[0].title}")
+        return
+    sections = guides.sections(_chosen("topic", arguments[0], topics))
+    anchor = guides.anchor_of(" ".join(arguments[1:])) or sections[0].anchor
+    print(_chosen("section", anchor, {part.anchor: part for part in sections}).text.rstrip())
+
+
+def _chosen(kind: str, name: str, choices: Mapping[str, T]) -> T:
+    if name not in choices:
+        bad_arguments(f'unknown {kind} "{name}"; choose one of: {", ".join(choices)}')
+    return choices[name]

@@ -1,0 +1,42 @@
+"""The guides as pages of the console."""
+
+from __future__ import annotations
+
+from urllib.parse import urljoin, urlsplit
+
+import pytest
+from bs4 import BeautifulSoup
+
+from console.pages.guides.rendering import to_html
+from console.web.help import AREAS, GUIDES
+from kvserver import guides
+from tests.console.support.routes import ROUTES
+
+pytestmark = pytest.mark.django_db
+
+
+def test_every_link_and_image_of_the_guides_leads_somewhere(as_viewer) -> None:
+    paths = ["/guides", *(f"/guides/{topic}" for topic in guides.topics())]
+    pages = {path: BeautifulSoup(as_viewer.get(path).text, "html.parser") for path in paths}
+    for path, page in pages.items():
+        assert not page.select("main [style]"), "the content security policy forbids it"
+        assert "<!--" not in page.main.text
+        for link in page.select("main a:not([href^=http])"):
+            target = urlsplit(urljoin(path, link["href"]))
+            assert not target.fragment or pages[target.path].find(id=target.fragment), link
+        for image in page.select("main img"):
+            assert as_viewer.get(image["src"]).status_code == 200, image
+
+
+def test_link_to_a_page_that_is_not_installed_becomes_text() -> None:
+    html = to_html("[a](../spec/maintenance.md) [b](maintenance.md#defragment) <b>")
+    assert html == '<p>a <a href="/guides/maintenance#defragment">b</a> &lt;b&gt;</p>\n'
+
+
+def test_unknown_guide_is_not_found(as_viewer) -> None:
+    assert as_viewer.get("/guides/index").status_code == 404
+
+
+def test_help_of_a_page_links_to_its_guide(as_viewer) -> None:
+    assert GUIDES.keys() <= ROUTES.keys() | AREAS.keys()
+    assert 'href="/guides/guarantees#leases-and-locks"' in as_viewer.get("/c/one/leases").text

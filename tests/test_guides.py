@@ -1,0 +1,68 @@
+"""The installed guides: `kvctl guide`, and the links to them in messages and pages."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from console.web import help as console_help
+from kvserver import guides
+from kvserver.app import command as server
+from kvserver.tools.kvctl import main as kvctl
+from kvserver.tools.kvutl import check
+from kvserver.tools.kvutl import main as kvutl
+from tests.tools.cli.calling import call
+
+TABLES = (server.GUIDES, kvctl.GUIDES, kvutl.GUIDES, console_help.GUIDES)
+LINKS = {link for table in TABLES for link in table.values()}
+LINKS |= {check.GUIDE, guides.for_finding("quorum-lost")}
+
+
+@pytest.mark.parametrize("link", sorted(LINKS))
+def test_command_for_a_link_prints_its_section(link: str) -> None:
+    result = call(*guides.command(link).split()[1:])
+    assert (result.code, result.err) == (0, "")
+    if anchor := link.partition("#")[2]:
+        assert guides.anchor_of(result.out.partition("\n")[0].lstrip("# ")) == anchor
+
+
+def test_section_has_its_subsections_and_examples_but_no_comments(tmp_path: Path) -> None:
+    first = "## It's `a`\n\n```sh\n# a remark\n```\n\n### Detail\n"
+    page = tmp_path / "page"
+    page.write_text(f"# Title\n\n<!-- test: two\nlines -->\n\n{first}## Second\n")
+    found = {section.anchor: section.text for section in guides.sections(page)}
+    assert list(found) == ["title", "its-a", "detail", "second"]
+    assert found["its-a"] == first
+    assert found["title"] == f"# Title\n\n{first}## Second\n"
+
+
+def test_guide_without_a_topic_lists_the_topics() -> None:
+    assert re.search(r"^differences +Differences from etcd$", call("guide").out, re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["../index"], 'unknown topic "../index"; choose one of: tutorial, '),
+        (["guarantees", "x"], 'unknown section "x"; choose one of: guarantees-and-their-limits, '),
+    ],
+)
+def test_unknown_guide_lists_the_choices(words: list[str], error: str) -> None:
+    result = call("guide", *words)
+    assert (result.code, result.out) == (128, "")
+    assert result.err.startswith(f"Error: {error}")
+
+
+@pytest.mark.processes
+def test_fatal_error_of_the_server_names_a_guide(tmp_path: Path) -> None:
+    (tmp_path / "member").mkdir()
+    (tmp_path / "member" / "keydeck.format").write_text("999")
+    command = [sys.executable, "-m", "kvserver", f"--data-dir={tmp_path}"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    last = json.loads(done.stderr.splitlines()[-1])
+    assert last["guide"] == "kvctl guide recovery a-member-doesnt-start"
