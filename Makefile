@@ -2,7 +2,7 @@
 # The first suitable Python, if possible one with the headers that compiling the server needs. The
 # distribution's comes first, because it is optimized: the server needs a fifth more processor time
 # with one that pyenv has compiled.
-PYTHONS := /usr/bin/python3 python3 python3.11 python3.12 python3.13 python3.14
+PYTHONS := /usr/bin/python3 python3 python3.11 python3.12 python3.13 python3.14 python3.15
 SUITABLE := import ensurepip, sys, sysconfig; assert sys.version_info >= (3, 11)
 HEADERS := open(sysconfig.get_path("include") + "/Python.h")
 PYTHON ?= $(shell for check in '$(SUITABLE); $(HEADERS)' '$(SUITABLE)'; do for python in $(PYTHONS); do \
@@ -172,6 +172,7 @@ image: ## Build the container image
 RELEASE := dist/keydeck-$(VERSION)
 BUILD := $(VENV)/bin/uv build --quiet --python $(PY) --build-constraints constraints.txt --no-create-gitignore
 dist: $(STAMP) ## Build a release in dist/: sdist, wheels, image, chart and checksums
+	@$(PY) -c 'import sys; sys.version_info[:2] == (3, 11) or sys.exit("The image needs a wheel for Python 3.11. Run: make clean dist PYTHON=python3.11")'
 	@tests/install-packages buildah gcc libc6-dev python3-dev
 	rm -rf dist build/wheel *.egg-info
 	$(BUILD) --sdist

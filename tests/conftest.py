@@ -54,9 +54,10 @@ tests that start a process must be marked explicitly."""
 ALONE_DIRECTORIES = ("tests/bench/", "tests/e2e/chaos/")
 """Directories whose tests get the marker `alone` if they start processes."""
 LONGEST_FIRST = (
+    "tests/e2e/test_release.py",
     "tests/compat/test_takeover.py",
-    "tests/e2e/test_image.py",
     "tests/docs/test_pages.py",
+    "tests/e2e/test_installation.py",
     "tests/console/browser/test_accessibility.py",
     "tests/compat/test_etcdctl.py",
     "tests/console/browser/test_keyboard_data.py",

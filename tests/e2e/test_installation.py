@@ -1,77 +1,82 @@
-"""The installed package works without the repository."""
+"""Installing from a checkout, with `make run` and with pip. `test_release.py` installs wheels."""
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
 import sys
-import urllib.request
+import zipfile
 from pathlib import Path
 
 import pytest
 
 from tests.console.support.serving import ServeProcess
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.checkout import copy_checkout, run
+from tests.support.tools import system_program
 
-pytestmark = pytest.mark.processes
-
-SECONDS_MAX = 300
-SOURCES = (
-    *("kvserver", "console", "templates", "static", "docs"),
-    *("pyproject.toml", "setup.py", "README.md", "LICENSE"),
-)
+FAULTS = ("no C compiler", "mypy rejects the sources")
 
 
-@pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the installed packages and `bin/`. Modules aren't compiled: that takes
-    minutes."""
-    sources = tmp_path_factory.mktemp("sources")
-    for name in SOURCES:
-        if (REPOSITORY / name).is_dir():
-            ignored = shutil.ignore_patterns("__pycache__", "*.so")
-            shutil.copytree(REPOSITORY / name, sources / name, ignore=ignored)
-        else:
-            shutil.copy(REPOSITORY / name, sources)
-    target = tmp_path_factory.mktemp("installed")
-    options = ["--quiet", "--no-deps", "--disable-pip-version-check", f"--target={target}"]
-    subprocess.run(
-        [sys.executable, "-m", "pip", "install", *options, str(sources)],
-        env=os.environ | {"KEYDECK_COMPILED": "0"},
-        check=True,
-        timeout=SECONDS_MAX,
-    )
-    return target
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A fresh checkout that compiles only one module, which takes seconds instead of minutes."""
+    checkout = copy_checkout(tmp_path / "checkout")
+    with open(checkout / "kvserver/platform/compiled.py", "a") as file:
+        file.write('MODULES = {"membership": "ids"}\n')
+    return checkout
 
 
-def test_installed_server_and_console_start(installed: Path, tmp_path: Path) -> None:
+def test_make_run_installs_what_serving_and_compiling_need_and_no_test_tools(
+    checkout: Path, tmp_path: Path
+) -> None:
+    system_program("gcc")
+    assert "about a minute" in run("make", ".venv/.installed-to-run", directory=checkout)
+    for target in ("run", "cluster"):
+        assert "install" not in run("make", "-s", "--dry-run", target, directory=checkout)
+    assert "[test," in run("make", "--dry-run", "check", directory=checkout)
+    assert not (checkout / ".venv/bin/pytest").exists()
+
     served = ServeProcess(
         tmp_path / "data",
-        environment={"PYTHONPATH": str(installed)},
-        command=[sys.executable, str(installed / "bin" / "keydeck")],
-        directory=tmp_path,
+        environment={"KEYDECK_COMPILED": "", "XDG_CACHE_HOME": str(tmp_path)},
+        command=[".venv/bin/python", "manage.py"],
+        directory=checkout,
     )
     served.start()
     try:
-        for path, text in (("/login", "Keydeck"), ("/static/console.css", "{")):
-            with urllib.request.urlopen(served.base + path) as response:
-                assert text in response.read().decode()
-        member = Path(f"/proc/{served.member_pid()}")
-        assert (member / "cwd").readlink() == tmp_path
+        served.wait_until(lambda: any(tmp_path.glob("keydeck/compiled/*/keydeck__mypyc*.so")))
     finally:
         assert served.stop() == 0
 
 
-@pytest.mark.parametrize("tool", ["kvctl", "kvutl"])
-def test_installed_command_line_tools_start(installed: Path, tmp_path: Path, tool: str) -> None:
-    done = subprocess.run(
-        [sys.executable, installed / "bin" / tool, "kubernetes", "decode", "--help"],
-        cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(installed)},
-        capture_output=True,
-        text=True,
-        timeout=SECONDS_MAX,
-    )
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "as YAML or JSON" in done.stdout
+def test_pip_installs_only_the_sources_if_compiling_is_disabled(
+    checkout: Path, tmp_path: Path
+) -> None:
+    target = tmp_path / "installed"
+    install = (sys.executable, "-m", "pip", "install", "--no-deps", f"--target={target}", ".")
+    run(*install, directory=checkout, KEYDECK_COMPILED="0")
+    assert not list(target.rglob("*.so"))
+    assert "Keydeck Version" in run(target / "bin/kvserver", "--version", PYTHONPATH=str(target))
+
+
+def build_wheel_despite(fault: str, checkout: Path, mode: str) -> Path:
+    variables = {"KEYDECK_COMPILED": mode}
+    if fault == "no C compiler":
+        variables["CC"] = "absent-compiler"
+    else:
+        (checkout / "kvserver/membership/ids.py").write_text('rejected: int = ""\n')
+    options = ("--no-deps", "--no-build-isolation", "--wheel-dir=dist")
+    run(sys.executable, "-m", "pip", "wheel", *options, ".", directory=checkout, **variables)
+    [wheel] = checkout.glob("dist/*.whl")
+    return wheel
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_pip_falls_back_to_the_sources_if_compiling_fails(checkout: Path, fault: str) -> None:
+    with zipfile.ZipFile(build_wheel_despite(fault, checkout, mode="")) as wheel:
+        assert "kvserver/membership/ids.py" in wheel.namelist()
+        assert not [name for name in wheel.namelist() if name.endswith(".so")]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_pip_fails_if_compiling_is_required_and_fails(checkout: Path, fault: str) -> None:
+    with pytest.raises(AssertionError, match=r"absent-compiler|Incompatible types"):
+        build_wheel_despite(fault, checkout, mode="1")

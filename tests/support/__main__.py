@@ -4,7 +4,12 @@ import sys
 from functools import partial
 
 from tests.support.etcd_binaries import DUMP_TOOLS, VERSIONS, dump_tool, etcd_release
-from tests.support.tools import coredns_programs, kubernetes_programs, seaweedfs_programs
+from tests.support.tools import (
+    coredns_programs,
+    kubernetes_programs,
+    newest_python,
+    seaweedfs_programs,
+)
 
 for install in (
     *(partial(etcd_release, name) for name in VERSIONS),
@@ -12,6 +17,7 @@ for install in (
     kubernetes_programs,
     coredns_programs,
     seaweedfs_programs,
+    newest_python,
 ):
     try:
         install()

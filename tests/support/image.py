@@ -60,14 +60,18 @@ class Builder:
     def build(self) -> str:
         """Run `make image` and return the image's name, which differs between checkouts."""
         name = f"localhost/keydeck:{hashlib.sha256(bytes(REPOSITORY)).hexdigest()[:12]}"
+        self.make("image", f"IMAGE={name}")
+        return name
+
+    def make(self, *arguments: str) -> None:
+        """Run a target of the Makefile that builds the image."""
         with open(self._directory / "lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # another test process may be building the same layers
             if len(self.run("buildah", "images", "--all", "--quiet").split()) > CACHED_LAYERS_MAX:
                 self.run("buildah", "rmi", "--all", "--force")
             if BASE not in self.run("buildah", "images", "--format={{.Name}}").split():
                 self._build_base()
-            self.run("make", "image", f"IMAGE={name}", f"ARGS={' '.join(BUILD_OPTIONS)}")
-        return name
+            self.run("make", *arguments, f"ARGS={' '.join(BUILD_OPTIONS)}")
 
     def run(self, *command: str) -> str:
         """Run a command that uses buildah, and return its output."""

@@ -24,6 +24,7 @@ SYSTEM_PACKAGES = Path(__file__).parents[1] / "system-packages.txt"
 BUILD_SECONDS_MAX = 1800
 GO_VERSION = "1.26"
 KUBERNETES_VERSION = "1.34"
+NEWEST_PYTHON = "3.15"
 GO_SETTINGS = {
     "CGO_ENABLED": "0",  # as etcd's own releases are built
     "GOTOOLCHAIN": "local",
@@ -61,6 +62,12 @@ def coredns_programs() -> Path:
 def seaweedfs_programs() -> Path:
     """The directory with `weed`, an S3 server."""
     return from_conda("seaweedfs", "seaweedfs")
+
+
+def newest_python() -> Path:
+    """The interpreter of the newest Python that Keydeck supports."""
+    build = f"*_cp{NEWEST_PYTHON.replace('.', '')}"  # not the free-threaded one
+    return from_conda(f"python-{NEWEST_PYTHON}", f"python {NEWEST_PYTHON}.* {build}") / "python"
 
 
 def run_go(*arguments: str, directory: Path) -> str:
