@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from console.web import help as console_help
+from console.web import setup_errors
 from kvserver import guides
 from kvserver.app import command as server
 from kvserver.tools.kvctl import main as kvctl
@@ -18,7 +19,7 @@ from kvserver.tools.kvutl import check
 from kvserver.tools.kvutl import main as kvutl
 from tests.tools.cli.calling import call
 
-TABLES = (server.GUIDES, kvctl.GUIDES, kvutl.GUIDES, console_help.GUIDES)
+TABLES = (server.GUIDES, kvctl.GUIDES, kvutl.GUIDES, console_help.GUIDES, setup_errors.GUIDES)
 LINKS = {link for table in TABLES for link in table.values()}
 LINKS |= {check.GUIDE, guides.for_finding("quorum-lost")}
 

@@ -14,7 +14,10 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import render
 
+from kvserver import guides
+
 log = logging.getLogger(__name__)
+GUIDES = {"proxy": "console#behind-a-proxy", "database": "console#postgresql"}
 
 
 class ProxyMiddleware:
@@ -88,4 +91,5 @@ def database_unavailable() -> HttpResponse:
 
 def _page(state: str, title: str, text: str, status: int) -> HttpResponse:
     context = {"state": state, "title": title, "text": text, "theme": "system"}
+    context["guide"] = guides.command(GUIDES.get(state, GUIDES["proxy"]))
     return render(None, "errors/setup.html", context, status=status)

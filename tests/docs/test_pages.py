@@ -19,7 +19,7 @@ ON_A_NODE = "kubernetes.md"
 """`tests/kubernetes_node/test_guide.py` runs this guide."""
 GUIDES = sorted(path for path in REPOSITORY.glob("docs/guides/*.md") if path.name != ON_A_NODE)
 TUTORIAL = REPOSITORY / "docs/tutorial.md"
-PAGES = [TUTORIAL, *GUIDES]
+PAGES = [REPOSITORY / "README.md", TUTORIAL, *GUIDES]
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from typing import NoReturn
@@ -93,9 +94,11 @@ GUIDES = {
     "etcdserver: permission denied": "users#give-a-team-a-prefix",
     "etcdserver: mvcc: database space exceeded": "recovery#the-database-is-full",
     "etcdserver: corrupt cluster": "recovery#the-members-have-different-data",
-    "etcdserver: no leader": "recovery#the-quorum-is-lost",
+    "etcdserver: no leader": "recovery#find-out-what-is-wrong",
     "unhealthy cluster": "recovery#find-out-what-is-wrong",
+    "certificate|TLS": "tls#when-a-connection-fails",
 }
+"""The guide for the errors that match a pattern."""
 
 
 class RootGroup(CtlGroup):
@@ -153,7 +156,8 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 
     def hint(message: str) -> str:
         endpoints = ",".join(getattr(settings, "endpoints", ()))
-        more = f"\nGuide: {guides.command(GUIDES[message])}" if message in GUIDES else ""
+        links = [link for pattern, link in GUIDES.items() if re.search(pattern, message)]
+        more = f"\nGuide: {guides.command(links[0])}" if links else ""
         return (HINTS.get(message, "").format(endpoints=endpoints) + more).strip()
 
     return run(kvctl, "kvctl", arguments, settings, hint)
