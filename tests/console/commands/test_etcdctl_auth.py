@@ -58,7 +58,7 @@ def test_permission_commands_grant_and_revoke_the_exact_range(
     tool, admin, permission: Permission
 ) -> None:
     name = "it's a $role -x"
-    admin("RoleAdd", name=name)
+    admin.role(name)
     run(commands.grant_permission(tool, name, permission))
     [found] = granted(admin, name)
     wire = (found.permType, found.key, found.range_end)

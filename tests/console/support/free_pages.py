@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvserver.client import Client
 from kvserver.proto import rpc_pb2
-from tests.console.support.store import CALL_SECONDS_MAX, Store
+from tests.console.support.store import Store
 from tests.support.servers import ServerProcess, wait_until
 
 
@@ -14,8 +14,7 @@ def fill_and_free(store: Store) -> None:
         store.put(b"/fill/%d" % i, bytes(16_000))
     for i in range(60):
         revision = store.delete(b"/fill/%d" % i)
-    request = rpc_pb2.CompactionRequest(revision=revision, physical=True)
-    store.client.write(lambda s: s.kv.Compact, request, CALL_SECONDS_MAX)
+    store.client.compact(revision, physical=True)
     for i in range(3):  # pages count as free only after later commits
         store.put(b"/fill/after", b"%d" % i)
 

@@ -35,7 +35,8 @@ class LeaderProbe:
 
     def __init__(self, servers: Sequence[ServerProcess]) -> None:
         self._servers = list(servers)
-        self._client = Client(ClientConfig(tuple(server.client_endpoint for server in servers)))
+        endpoints = tuple(server.client_endpoint for server in servers)
+        self._client = Client(ClientConfig(endpoints, timeout_seconds=CALL_SECONDS))
         self._ids: dict[str, int] = {}
         self.leader_before: ServerProcess | None = None
 
@@ -74,9 +75,7 @@ class LeaderProbe:
         """Whether all members have published their name and client URLs, which happens after their
         start."""
         try:
-            listed = self._client.read(
-                lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS
-            )
+            listed = self._client.list_members(serializable=True)
         except CallFailed:
             return False
         return all(member.name and member.clientURLs for member in listed.members)
@@ -85,10 +84,7 @@ class LeaderProbe:
         leader = self.leader()
         if leader is None or leader is wanted:
             return leader is wanted
-        request = rpc_pb2.MoveLeaderRequest(targetID=self._ids[wanted.name])
-        # After an election, the next attempt succeeds.
-        with suppress(CallFailed):
-            self._client.with_options(endpoint=leader.client_endpoint).write(
-                lambda s: s.maintenance.MoveLeader, request, CALL_SECONDS
-            )
+        with suppress(CallFailed):  # after an election, the next attempt succeeds
+            at_leader = self._client.with_options(endpoint=leader.client_endpoint)
+            at_leader.move_leader(self._ids[wanted.name])
         return False

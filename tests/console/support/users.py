@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from urllib.parse import urlencode
 
 from django.urls import reverse
@@ -9,29 +11,22 @@ from django.urls import reverse
 from console.models import AuditRow
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
-from kvserver.proto import rpc_pb2
 from tests.console.support.pages import Page, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.servers import ServerProcess
 
 
 def as_user(member: ServerProcess, name: str, password: str = "pw") -> Client:
-    return Client(ClientConfig((member.client_endpoint,), user=name, password=password))
+    config = ClientConfig((member.client_endpoint,), user=name, password=password)
+    return Client(config).with_options(timeout_seconds=CALL_SECONDS_MAX)
 
 
 def try_to_disable_auth(member: ServerProcess) -> bool:
     """Try every password that the tests give to root."""
     for password in ("root's", "pw", "new password"):
-        client = as_user(member, "root", password)
-        try:
-            client.write(
-                lambda s: s.auth.AuthDisable, rpc_pb2.AuthDisableRequest(), CALL_SECONDS_MAX
-            )
+        with as_user(member, "root", password) as client, suppress(CallFailed):
+            client.disable_auth()
             return True
-        except CallFailed:
-            continue
-        finally:
-            client.close()
     return False
 
 
@@ -45,25 +40,23 @@ def last_row() -> AuditRow:
     return row
 
 
-def may(member: ServerProcess, name: str, password: str, pick, request) -> bool:
+def may(member: ServerProcess, name: str, password: str, call: Callable[[Client], object]) -> bool:
     """Whether the server allows this user's request after a real login."""
-    client = as_user(member, name, password)
     try:
-        client.write(pick, request, CALL_SECONDS_MAX)
+        with as_user(member, name, password) as client:
+            call(client)
     except CallFailed as error:
         assert error.code is Code.PERMISSION_DENIED
         return False
-    finally:
-        client.close()
     return True
 
 
 def put(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> bool:
-    return may(member, name, password, lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key))
+    return may(member, name, password, lambda client: client.put(key, b""))
 
 
 def get(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> bool:
-    return may(member, name, password, lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=key))
+    return may(member, name, password, lambda client: client.get(key))
 
 
 def access_of(page: Page, kind: str) -> dict[str, list[str]]:

@@ -136,7 +136,7 @@ def test_lockout_after_enabling_authentication_explains_how_to_recover(
     enable = auth.enable
 
     def interfere(writer) -> None:
-        auth_admin("UserChangePassword", name="keydeck-console", password="another")
+        auth_admin.client.change_password("keydeck-console", "another")
         enable(writer)
 
     monkeypatch.setattr(auth, "enable", interfere)
@@ -202,7 +202,7 @@ def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
     root_admin.role(
         "wide", (0, b"/deep/er/", b"/deep/er0"), (0, b"/q/a", b"/q/c"), (0, b"/r", b"/r/z")
     )
-    root_admin("UserGrantRole", user="rita", role="wide")
+    root_admin.client.grant_role("rita", "wide")
     for key in (b"/pub/a", b"/pub/b", b"/mine", b"/deep/er/x/1"):
         root.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
     root.close()
@@ -438,7 +438,7 @@ def test_password_changed_elsewhere_requires_a_new_login(
     sign_in(vera, "rita", "rita's own")
     assert vera.get(url("keys", prefix="/pub/")).status_code == 200
     root = as_user(member, "root", "root's")
-    AuthAdmin(root)("UserChangePassword", name="rita", password="another")
+    root.change_password("rita", "another")
     root.close()
     response = vera.get(url("key", key="/pub/a"))
     assert response.status_code == 403

@@ -16,7 +16,7 @@ from console.domain.byte_text import range_words
 from console.domain.users.directory import Permission
 from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
-from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.proto import rpc_pb2
 from tests.console.support.pages import (
     Page,
     counts,
@@ -111,7 +111,7 @@ def test_user_role_matrix_shows_roles_of_users_with_links(admin: Browser, auth_a
 
 def test_many_users_are_paginated(admin: Browser, auth_admin) -> None:
     for number in range(52):
-        auth_admin("UserAdd", name=f"u{number:02}", password="pw")
+        auth_admin.user(f"u{number:02}")
     first = admin.get(url("users"))
     assert numbers(text_of(first, ".pager")) == [1, 50, 52]
     second = admin.get(url("users", skip="50"))
@@ -366,7 +366,7 @@ def test_permission_tester_shows_which_permissions_allow_a_request_and_which_are
     ]
     assert texts(result, "[data-state=sufficient-roles] a") == ["gap"]
     assert "auth-off" in states(result)
-    auth_admin("UserGrantRole", user="amy", role="gap")
+    auth_admin.client.grant_role("amy", "gap")
     result = admin.get(url("permissions", **query))
     assert is_allowed(result)
     assert texts(result, "[data-fact=role]") == ["one", "gap", "two"]
@@ -455,8 +455,7 @@ def test_findings_page_lists_problems_of_users_and_roles(admin, auth_admin) -> N
 def test_users_with_empty_passwords_are_found(admin, auth_admin) -> None:
     auth_admin.user("wide", password="")
     auth_admin.user("closed", password="pw")
-    no_password = auth_pb2.UserAddOptions(no_password=True)
-    auth_admin("UserAdd", name="certified", options=no_password)
+    auth_admin.client.add_user("certified", None)
     auth_admin.enable()
     response = admin.post(url("try_passwords"))
     assert texts(response, "[data-state=empty-password] .mono") == ["wide"]
