@@ -24,6 +24,7 @@ from kvserver.client.errors import (
     FAILOVER_CODES,
     LEADER_CHANGED,
     CallFailed,
+    TlsFailed,
     code_of,
     is_token_expired,
 )
@@ -31,7 +32,7 @@ from kvserver.client.fan_out import EndpointResult, Timer
 from kvserver.client.hedged_read import HedgedRead
 from kvserver.client.metrics import read_metrics
 from kvserver.client.observation import Cause, Member, MemberStatus, Observation
-from kvserver.client.tls import CLIENT_REJECTED
+from kvserver.client.tls import CLIENT_REJECTED, explained
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code, NoLeader, UserEmpty
 from kvserver.platform.clock import SystemClock
@@ -45,7 +46,8 @@ REQUIRE_LEADER = (("hasleader", "true"),)
 """Metadata that makes a member without a leader fail the call at once."""
 NO_TOKEN = UserEmpty.message
 TLS_REJECTION = re.compile(
-    "CERTIFICATE_VERIFY_FAILED|Hostname Verification|TSI_DATA_CORRUPTED|_ALERT_|client certificate"
+    "CERTIFICATE_VERIFY_FAILED|Hostname Verification|TSI_DATA_CORRUPTED|_ALERT_"
+    "|(client|server's) certificate"
 )
 ACTIVE_PEERS, SERVER_ID = "etcd_network_active_peers", "etcd_server_id"
 
@@ -156,8 +158,7 @@ class Observer:
             except grpc.RpcError as error:
                 self._record_outcome(endpoint, call)  # the callback may run only later
                 failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
-                if _closes_after_handshake(endpoint, failure, seconds):
-                    failure.message = CLIENT_REJECTED
+                failure = explained(self._transport.config, endpoint, failure)
             results.append(EndpointResult(endpoint, response, failure, timer.seconds()))
         return results
 
@@ -293,6 +294,8 @@ def cause_of(failure: CallFailed) -> Cause:
 
 def failure_reason(failure: CallFailed) -> str:
     """A short reason for a failed call, without the text that gRPC puts around it."""
+    if isinstance(failure, TlsFailed):
+        return failure.message
     if failure.code is Code.DEADLINE_EXCEEDED:
         return "timed out"
     if failure.code is Code.UNIMPLEMENTED or "failed parsing http/2" in failure.message.lower():
@@ -318,13 +321,6 @@ def certificate_end(endpoint: Endpoint, seconds: float) -> float | None:
     except (OSError, ValueError):
         return None
     return certificate.not_valid_after_utc.timestamp()
-
-
-def _closes_after_handshake(endpoint: Endpoint, failure: CallFailed, seconds: float) -> bool:
-    """Whether the server completes the TLS handshake and then closes the connection. That is how
-    Keydeck rejects a client certificate."""
-    is_closed = re.search("^failed to connect.*(Socket closed|reset|Broken pipe)", failure.message)
-    return endpoint.is_tls and bool(is_closed) and certificate_end(endpoint, seconds) is not None
 
 
 def _is_from_server(result: EndpointResult) -> bool:

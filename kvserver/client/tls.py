@@ -10,6 +10,8 @@ import tempfile
 from contextlib import suppress
 
 from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.errors import CallFailed, TlsFailed
+from kvserver.errors import Code
 
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 SETTINGS_FRAME = b"\4"
@@ -35,6 +37,17 @@ def tls_context(config: ClientConfig) -> ssl.SSLContext:
             file.flush()
             context.load_cert_chain(file.name, password=b"")
     return context
+
+
+def may_be_tls(endpoint: Endpoint, failure: CallFailed) -> bool:
+    return not endpoint.is_socket and MAYBE_TLS.search(failure.message) is not None
+
+
+def explained(config: ClientConfig, endpoint: Endpoint, failure: CallFailed) -> CallFailed:
+    """Return a `TlsFailed` if TLS has caused the failure, and else the failure. May block."""
+    if may_be_tls(endpoint, failure) and (problem := tls_problem(config, endpoint)):
+        return TlsFailed(Code.UNAVAILABLE, problem, str(endpoint), was_sent=False)
+    return failure
 
 
 def tls_problem(config: ClientConfig, endpoint: Endpoint) -> str | None:

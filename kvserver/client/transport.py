@@ -27,7 +27,7 @@ from kvserver.client.errors import (
 )
 from kvserver.client.hedged_read import HedgedRead, StartCall, probe_succeeded
 from kvserver.client.stubs import MethodSelector, Stubs
-from kvserver.client.tls import MAYBE_TLS, tls_problem
+from kvserver.client.tls import explained, may_be_tls
 from kvserver.client.waiting import in_thread, is_blocking, monotonic, result_of, run, sleep
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -200,10 +200,12 @@ class Transport:
 
     async def _tls_failure(self, failures: Mapping[Endpoint, CallFailed]) -> TlsFailed | None:
         for endpoint, failure in failures.items():
-            if MAYBE_TLS.search(failure.message) and not endpoint.is_socket:
-                problem = await result_of(in_thread(partial(tls_problem, self.config, endpoint)))
-                if problem:
-                    return TlsFailed(Code.UNAVAILABLE, problem, str(endpoint), was_sent=False)
+            if may_be_tls(endpoint, failure):
+                found = await result_of(
+                    in_thread(partial(explained, self.config, endpoint, failure))
+                )
+                if isinstance(found, TlsFailed):
+                    return found
         return None
 
     # Endpoints
