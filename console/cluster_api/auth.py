@@ -5,28 +5,22 @@ The returned records never contain a password or a password hash."""
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 from console.cluster_api.client_pool import client_config
-from console.cluster_api.errors import ClusterError, Denied, Unreachable, domain_error
+from console.cluster_api.errors import ClusterError, Denied, Unreachable, cluster_errors
 from console.cluster_api.reader import READ_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, Permission
 from console.models import Cluster
-from kvserver.client import CallFailed, Client
+from kvserver.client import Client
 from kvserver.proto import auth_pb2, rpc_pb2
-
-KIND_OF = {
-    auth_pb2.Permission.READ: "read",
-    auth_pb2.Permission.WRITE: "write",
-    auth_pb2.Permission.READWRITE: "readwrite",
-}
-TYPE_OF = {kind: number for number, kind in KIND_OF.items()}
 
 
 def is_enabled(reader: Reader) -> bool:
     try:
-        return bool(reader._read(lambda s: s.auth.AuthStatus, rpc_pb2.AuthStatusRequest()).enabled)
+        return reader._read(Client.auth_status).enabled
     except Denied:
         return True  # only a cluster with authentication denies access
     except ClusterError as error:
@@ -35,7 +29,7 @@ def is_enabled(reader: Reader) -> bool:
     # Before 3.5 there is no such call (spec/auth.md §3). A login with an empty name fails in both
     # cases, but with different errors, and has no effect.
     try:
-        reader._read(lambda s: s.auth.Authenticate, rpc_pb2.AuthenticateRequest())
+        _sign_in_without_password(reader, "")
     except ClusterError as error:
         return not error.message.endswith("authentication is not enabled")
     return True
@@ -45,7 +39,7 @@ def revision(reader: Reader) -> tuple[int | None, int]:
     """Return a value that changes whenever users or roles change: the cluster's auth revision (None
     before 3.5), and the number of changes made through this console."""
     try:
-        answer = reader._read(lambda s: s.auth.AuthStatus, rpc_pb2.AuthStatusRequest())
+        answer = reader._read(Client.auth_status)
     except ClusterError as error:
         if isinstance(error, Unreachable):
             raise
@@ -63,26 +57,23 @@ def is_absent(error: ClusterError) -> bool:
 
 
 def user_names(reader: Reader) -> list[str]:
-    request = rpc_pb2.AuthUserListRequest()
-    return list(reader._read(lambda s: s.auth.UserList, request).users)
+    return list(reader._read(Client.list_users).users)
 
 
 def role_names(reader: Reader) -> list[str]:
-    request = rpc_pb2.AuthRoleListRequest()
-    return list(reader._read(lambda s: s.auth.RoleList, request).roles)
+    return list(reader._read(Client.list_roles).roles)
 
 
 def user(reader: Reader, name: str) -> EtcdUser:
-    answer = reader._read(lambda s: s.auth.UserGet, rpc_pb2.AuthUserGetRequest(name=name))
-    return EtcdUser(name, tuple(answer.roles))
+    return EtcdUser(name, tuple(reader._read(lambda client: client.get_user(name)).roles))
 
 
 def role(reader: Reader, name: str) -> EtcdRole:
-    answer = reader._read(lambda s: s.auth.RoleGet, rpc_pb2.AuthRoleGetRequest(role=name))
-    return EtcdRole(
-        name,
-        tuple(Permission(KIND_OF[perm.permType], perm.key, perm.range_end) for perm in answer.perm),
+    permissions = (
+        Permission(auth_pb2.Permission.Type.Name(perm.permType).lower(), perm.key, perm.range_end)
+        for perm in reader._read(lambda client: client.get_role(name)).perm
     )
+    return EtcdRole(name, tuple(permissions))
 
 
 def users(reader: Reader, names: list[str]) -> list[EtcdUser]:
@@ -108,12 +99,17 @@ def try_empty_password(writer: Writer, name: str) -> str:
     certificate (spec/auth.md §1), and "closed" otherwise.
     """
     try:
-        writer._read(lambda s: s.auth.Authenticate, rpc_pb2.AuthenticateRequest(name=name))
+        _sign_in_without_password(writer, name)
     except Unreachable:
         raise
     except ClusterError as error:
         return "none" if error.message.endswith("given for no password user") else "closed"
     return "open"
+
+
+def _sign_in_without_password(reader: Reader, name: str) -> None:
+    request = rpc_pb2.AuthenticateRequest(name=name)
+    reader._read(lambda client: client.read(lambda stubs: stubs.auth.Authenticate, request))
 
 
 def get_or_none(get: Any, reader: Reader, name: str) -> Any:
@@ -128,78 +124,61 @@ def get_or_none(get: Any, reader: Reader, name: str) -> Any:
 
 def add_user(writer: Writer, name: str, password: str | None) -> None:
     """Add a user. Without a password, the user can only log in with a certificate."""
-    options = auth_pb2.UserAddOptions(no_password=password is None)
-    request = rpc_pb2.AuthUserAddRequest(name=name, password=password or "", options=options)
-    _change(writer, lambda s: s.auth.UserAdd, request)
+    _change(writer, lambda client: client.add_user(name, password))
 
 
 def delete_user(writer: Writer, name: str) -> None:
-    _change(writer, lambda s: s.auth.UserDelete, rpc_pb2.AuthUserDeleteRequest(name=name))
+    _change(writer, lambda client: client.delete_user(name))
 
 
 def change_password(writer: Writer, name: str, password: str) -> None:
-    request = rpc_pb2.AuthUserChangePasswordRequest(name=name, password=password)
-    _change(writer, lambda s: s.auth.UserChangePassword, request)
+    _change(writer, lambda client: client.change_password(name, password))
 
 
 def grant_role(writer: Writer, user: str, role: str) -> None:
-    request = rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role)
-    _change(writer, lambda s: s.auth.UserGrantRole, request)
+    _change(writer, lambda client: client.grant_role(user, role))
 
 
 def revoke_role(writer: Writer, user: str, role: str) -> None:
-    request = rpc_pb2.AuthUserRevokeRoleRequest(name=user, role=role)
-    _change(writer, lambda s: s.auth.UserRevokeRole, request)
+    _change(writer, lambda client: client.revoke_role(user, role))
 
 
 def add_role(writer: Writer, name: str) -> None:
-    _change(writer, lambda s: s.auth.RoleAdd, rpc_pb2.AuthRoleAddRequest(name=name))
+    _change(writer, lambda client: client.add_role(name))
 
 
 def delete_role(writer: Writer, name: str) -> None:
-    _change(writer, lambda s: s.auth.RoleDelete, rpc_pb2.AuthRoleDeleteRequest(role=name))
+    _change(writer, lambda client: client.delete_role(name))
 
 
 def grant_permission(writer: Writer, role: str, permission: Permission) -> None:
-    perm = auth_pb2.Permission(
-        permType=TYPE_OF[permission.kind], key=permission.key, range_end=permission.range_end
-    )
-    request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=perm)
-    _change(writer, lambda s: s.auth.RoleGrantPermission, request)
+    keys = permission.key, permission.range_end
+    _change(writer, lambda client: client.grant_permission(role, permission.kind, *keys))
 
 
 def revoke_permission(writer: Writer, role: str, permission: Permission) -> None:
-    request = rpc_pb2.AuthRoleRevokePermissionRequest(
-        role=role, key=permission.key, range_end=permission.range_end
-    )
-    _change(writer, lambda s: s.auth.RoleRevokePermission, request)
+    keys = permission.key, permission.range_end
+    _change(writer, lambda client: client.revoke_permission(role, *keys))
 
 
 def enable(writer: Writer) -> None:
-    _change(writer, lambda s: s.auth.AuthEnable, rpc_pb2.AuthEnableRequest())
+    _change(writer, Client.enable_auth)
 
 
 def disable(writer: Writer) -> None:
-    _change(writer, lambda s: s.auth.AuthDisable, rpc_pb2.AuthDisableRequest())
+    _change(writer, Client.disable_auth)
 
 
-def _change(writer: Writer, method: Any, request: Any) -> None:
+def _change(writer: Writer, call: Callable[[Client], object]) -> None:
     try:
-        writer._write(method, request)
+        with writer.sending() as client:
+            call(client)
     finally:
         _changes[writer.cluster.pk] += 1
-        # Every change invalidates older signed tokens (spec/auth.md §2). Changing a password or
-        # disabling authentication also invalidates simple tokens.
-        writer._client.transport.forget_token()
 
 
 def try_sign_in(cluster: Cluster) -> None:
     """Test the connection's etcd credentials by logging in and reading a member's status. Raises
     `ClusterError` on failure. Any credentials pass while authentication is off."""
-    client = Client(client_config(cluster))
-    try:
-        client.read(lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), READ_SECONDS)
-    except CallFailed as error:
-        raise domain_error(error) from None
-    finally:
-        client.close()
+    with Client(client_config(cluster)) as client, cluster_errors():
+        client.with_options(timeout_seconds=READ_SECONDS).status()

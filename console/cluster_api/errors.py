@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from console.domain.values.masking import has_secrets, labelled
-from kvserver.client import CallFailed
-from kvserver.client.errors import DEFINITE_FAILURES
+from kvserver.client import CallFailed, errors
 from kvserver.client.txn import Put
 from kvserver.errors import Code
 
@@ -63,6 +62,15 @@ class OutcomeUnknown(ClusterError):
     """A write was sent and no response came, so it may or may not have been executed."""
 
 
+KINDS: dict[type[CallFailed], type[ClusterError]] = {
+    errors.OutcomeUnknown: OutcomeUnknown,
+    errors.Unavailable: Unreachable,
+    errors.TlsFailed: Unreachable,
+    errors.Compacted: Compacted,
+    errors.Denied: Denied,
+}
+
+
 @contextmanager
 def cluster_errors() -> Iterator[None]:
     """Convert `CallFailed` to `ClusterError`."""
@@ -73,27 +81,13 @@ def cluster_errors() -> Iterator[None]:
 
 
 def domain_error(error: CallFailed) -> ClusterError:
-    kind: type[ClusterError] = ClusterError
-    # gRPC's client has this text for a response that it drops; servers write it in lower case.
-    is_response_dropped = error.is_write and "Received message larger" in error.message
-    if error.is_outcome_unknown or is_response_dropped:
-        kind = OutcomeUnknown
-    elif RULE_MESSAGE.match(error.message):
+    kind = KINDS.get(type(error), ClusterError)
+    if kind is not OutcomeUnknown and RULE_MESSAGE.match(error.message):
         kind = RuleViolation
-    elif error.message in DEFINITE_FAILURES:
-        kind = ClusterError
-    elif error.code in {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED}:
-        kind = Unreachable
-    elif "revision has been compacted" in error.message:
-        kind = Compacted
-    elif error.code in {Code.PERMISSION_DENIED, Code.UNAUTHENTICATED} or _is_sign_in(error):
-        kind = Denied
-    elif error.code is Code.RESOURCE_EXHAUSTED and "larger than max" in error.message:
+    elif kind is ClusterError and _is_too_large(error):
         kind = TooLarge
     return kind(error.code.name, error.message, error.endpoint)
 
 
-def _is_sign_in(error: CallFailed) -> bool:
-    """Whether the error is a failed login. etcd reports a missing or wrong user as
-    INVALID_ARGUMENT."""
-    return error.message.endswith(("user name is empty", "invalid user ID or password"))
+def _is_too_large(error: CallFailed) -> bool:
+    return error.code is Code.RESOURCE_EXHAUSTED and "larger than max" in error.message

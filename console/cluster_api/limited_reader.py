@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, islice
+from typing import Any
 
 from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.events import Scan
@@ -72,19 +73,18 @@ class LimitedReader(Reader):
         roots = roots_of(self.spans, span_of(keys.start, keys.end))
         return [root.prefix for root in roots if root.prefix]
 
-    def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        if not request.range_end:
-            return super()._range(request)
-        merged, limit = rpc_pb2.RangeResponse(), request.limit
-        is_by_change = request.sort_target == rpc_pb2.RangeRequest.MOD
-        for keys in self.parts(KeyRange(request.key, request.range_end)):
-            request.key, request.range_end = keys.start, keys.end
+    def _range(self, key: bytes, end: bytes = b"", **options: Any) -> rpc_pb2.RangeResponse:
+        if not end:
+            return super()._range(key, **options)
+        merged, limit = rpc_pb2.RangeResponse(), options.get("limit", 0)
+        is_by_change = options.get("sort_by") == "mod"
+        for keys in self.parts(KeyRange(key, end)):
             if limit and not is_by_change:
-                request.limit = limit - len(merged.kvs)
-                request.count_only = request.count_only or not request.limit
-            answer = super()._range(request)
-            if not request.revision:  # read all parts at the same revision
-                request.revision = answer.header.revision
+                options["limit"] = limit - len(merged.kvs)
+                options["count_only"] = options.get("count_only") or not options["limit"]
+            answer = super()._range(keys.start, keys.end, **options)
+            if not options.get("revision"):  # read all parts at the same revision
+                options["revision"] = answer.header.revision
             if not merged.HasField("header"):
                 merged.header.CopyFrom(answer.header)
             merged.kvs.extend(answer.kvs)

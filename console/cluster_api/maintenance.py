@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from console.cluster_api.errors import ClusterError, domain_error
 from console.cluster_api.reader import STATUS_SECONDS, Reader
-from console.cluster_api.writer import WRITE_SECONDS, Writer
+from console.cluster_api.writer import Writer
 from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.client import Endpoint
 from kvserver.client.diagnosis import Health
@@ -29,11 +29,8 @@ def defragment(writer: Writer, member: Member) -> Sizes | None:
     """Defragment one member's database and return its new sizes; None if they can't be read."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
-    request, seconds = rpc_pb2.DefragmentRequest(), DEFRAGMENT_SECONDS_MAX
-    with writer.sending():
-        writer._client.with_options(endpoint=endpoint).write(
-            lambda s: s.maintenance.Defragment, request, seconds
-        )
+    with writer.sending(DEFRAGMENT_SECONDS_MAX, endpoint) as client:
+        client.defragment()
     try:
         return Sizes.of(verify_member(writer, endpoint, member))
     except ClusterError:
@@ -59,19 +56,14 @@ def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberS
 
 
 def compact(writer: Writer, revision: int, *, is_physical: bool) -> None:
-    request = rpc_pb2.CompactionRequest(revision=revision, physical=is_physical)
-    seconds = COMPACT_SECONDS_MAX if is_physical else WRITE_SECONDS
-    writer._write(lambda stubs: stubs.kv.Compact, request, seconds)
+    with writer.sending(COMPACT_SECONDS_MAX if is_physical else None) as client:
+        client.compact(revision, physical=is_physical)
 
 
 def disarm(writer: Writer, kind: str, member_id: int) -> bool:
     """Disarm one alarm. Returns False if it was not active (spec/maintenance.md A4)."""
-    request = rpc_pb2.AlarmRequest(
-        action=rpc_pb2.AlarmRequest.DEACTIVATE,
-        memberID=member_id,
-        alarm=kind,
-    )
-    return bool(writer._write(lambda stubs: stubs.maintenance.Alarm, request).alarms)
+    with writer.sending() as client:
+        return bool(client.disarm_alarm(member_id, kind).alarms)
 
 
 def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[MemberHash]:

@@ -4,6 +4,7 @@ The test requests the Status of every endpoint, then reads a key as the connecti
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -13,34 +14,21 @@ from kvserver.client import CallFailed, Client
 from kvserver.client.fan_out import EndpointResult
 from kvserver.client.observation import Cause
 from kvserver.client.observer import cause_of, failure_reason
+from kvserver.client.tls import explained
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
 PROBE_SECONDS = 4.0
 
 HINTS = (
-    (
-        "CERTIFICATE_VERIFY_FAILED",
-        "Its certificate was signed by an unknown CA. Paste the CA certificate under TLS.",
-    ),
-    ("certificate verify failed", "Paste the certificate of its CA under TLS."),
-    ("TSI_DATA_CORRUPTED", "The endpoint requires a client certificate. Paste one under TLS."),
-    (
-        "Hostname",
-        "The certificate is for a different host name. Use that name, or set Server name.",
-    ),
-    ("WRONG_VERSION_NUMBER", "This endpoint doesn't use TLS. Try http://."),
-    ("tlsv1 alert", "The TLS handshake failed. The endpoint may require a client certificate."),
-    ("certificate required", "The endpoint requires a client certificate."),
+    ("mismatch", "The certificate is for a different name. Use that name, or set Server name."),
+    ("issuer|self.signed|VERIFY_FAILED", "Paste the certificate of its CA under TLS."),
+    ("client certificate", "Paste a client certificate that the endpoint trusts under TLS."),
     ("Connection refused", "Nothing is listening at this address."),
     ("timed out", "No response. Check the firewall, and whether the endpoint requires https://."),
-    (
-        "Socket closed",
-        "The connection was closed. Check whether the endpoint uses http:// or https://.",
-    ),
     ("DNS", "The host name can't be resolved."),
 )
-"""Probable causes of connection errors, looked up by a substring of the error message."""
+"""What to do about connection errors, by a pattern in the error message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,22 +70,19 @@ class Probe:
 def probe(cluster: Cluster) -> Probe:
     """Test a cluster connection, which may still be unsaved. Raises `ValueError` if its TLS
     certificates or private key are invalid."""
-    client = Client(client_config(cluster))
-    try:
+    with Client(client_config(cluster)).with_options(timeout_seconds=PROBE_SECONDS) as client:
         answers = client.fan_out(
             client.config.endpoints,
             lambda stubs: stubs.maintenance.Status,
             rpc_pb2.StatusRequest(),
             PROBE_SECONDS,
         )
-        results = tuple(_result(answer) for answer in answers)
+        results = tuple(_result(client, answer) for answer in answers)
         reading, members = _read(client, answers)
         return Probe(results, reading, cluster.user_name, members)
-    finally:
-        client.close()
 
 
-def _result(answer: EndpointResult) -> ProbeResult:
+def _result(client: Client, answer: EndpointResult) -> ProbeResult:
     endpoint = str(answer.endpoint)
     if answer.response is not None:
         header = answer.response.header
@@ -114,9 +99,10 @@ def _result(answer: EndpointResult) -> ProbeResult:
     if cause_of(answer.failure) is Cause.CREDENTIALS:
         # The endpoint works; only the credentials were rejected.
         return ProbeResult(endpoint, True, f"rejected the request: {answer.failure.message}")
-    description = failure_reason(answer.failure)
-    full_text = f"{answer.failure.message} {description}"
-    hint = next((text for part, text in HINTS if part in full_text), "")
+    failure = explained(client.config, answer.endpoint, answer.failure)
+    description = failure_reason(failure)
+    full_text = f"{failure.message} {description}"
+    hint = next((text for pattern, text in HINTS if re.search(pattern, full_text)), "")
     return ProbeResult(endpoint, False, description, hint)
 
 
@@ -126,13 +112,11 @@ def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
     if not any(a.failure is None or cause_of(a.failure) is Cause.CREDENTIALS for a in answers):
         return "No endpoint responds.", 0
     try:
-        client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"\0"), PROBE_SECONDS)
+        client.get(b"\0")
     except CallFailed as error:
         if error.code is not Code.PERMISSION_DENIED:  # otherwise the login itself has worked
             return f"{error.code.name}: {error.message}", 0
     try:
-        request = rpc_pb2.MemberListRequest(linearizable=False)
-        listed = client.read(lambda s: s.cluster.MemberList, request, PROBE_SECONDS)
+        return "", len(client.list_members(serializable=True).members)
     except CallFailed:
         return "", 0
-    return "", len(listed.members)

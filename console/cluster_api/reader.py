@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from console.cluster_api import conversion
 from console.cluster_api.certificates import certificates
@@ -21,11 +21,12 @@ from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.key_ranges import KeyRange
 from kvserver.client.metrics import LATENCIES, Metrics, read_metrics
 from kvserver.client.observation import Member
-from kvserver.client.stubs import MethodSelector
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
 STATUS_SECONDS = 2.0
+
+T = TypeVar("T")
 
 
 class Reader:
@@ -87,13 +88,7 @@ class Reader:
 
     def _part(self, keys: KeyRange, limit: int, revision: int, *, has_values: bool) -> Part:
         answer = self._range(
-            rpc_pb2.RangeRequest(
-                key=keys.start,
-                range_end=keys.end,
-                limit=limit,
-                revision=revision,
-                keys_only=not has_values,
-            )
+            keys.start, keys.end, limit=limit, revision=revision, keys_only=not has_values
         )
         return Part(
             keys=tuple(conversion.key(kv, has_value=has_values) for kv in answer.kvs),
@@ -105,43 +100,31 @@ class Reader:
     def changed_last(self, keys: KeyRange, limit: int) -> list[Key]:
         """The keys of a range that were changed last, newest first, without their values."""
         answer = self._range(
-            rpc_pb2.RangeRequest(
-                key=keys.start,
-                range_end=keys.end,
-                limit=limit,
-                keys_only=True,
-                sort_target=rpc_pb2.RangeRequest.MOD,
-                sort_order=rpc_pb2.RangeRequest.DESCEND,
-            )
+            keys.start, keys.end, limit=limit, keys_only=True, sort_by="mod", descending=True
         )
         return [conversion.key(kv, has_value=False) for kv in answer.kvs]
 
     def count(self, keys: KeyRange, revision: int = 0) -> int:
-        request = rpc_pb2.RangeRequest(
-            key=keys.start, range_end=keys.end, count_only=True, revision=revision
-        )
-        return int(self._range(request).count)
+        return self._range(keys.start, keys.end, count_only=True, revision=revision).count
 
     def key(self, key: bytes, revision: int = 0) -> tuple[Key | None, int]:
         """Read one key at `revision` (0: newest). Return the key, or None if it doesn't exist,
         together with the cluster's newest revision."""
-        answer = self._range(rpc_pb2.RangeRequest(key=key, revision=revision))
+        answer = self._range(key, revision=revision)
         found = conversion.key(answer.kvs[0], has_value=True) if answer.kvs else None
         return found, answer.header.revision
 
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]:
         """Read several keys at one revision in a read-only transaction (spec/kv.md T6). If the
         response is too large, several smaller transactions are used."""
-        reads = [
-            rpc_pb2.RequestOp(
-                request_range=rpc_pb2.RangeRequest(
-                    key=key, revision=revision, serializable=self.is_serializable
-                )
+        request = rpc_pb2.TxnRequest()  # the client's `Get` has no revision
+        for key in keys:
+            get = rpc_pb2.RangeRequest(
+                key=key, revision=revision, serializable=self.is_serializable
             )
-            for key in keys
-        ]
+            request.success.add(request_range=get)
         try:
-            answer = self._read(lambda stubs: stubs.kv.Txn, rpc_pb2.TxnRequest(success=reads))
+            answer = self._read(lambda client: client.read(lambda stubs: stubs.kv.Txn, request))
         except TooLarge:
             if len(keys) == 1:
                 raise
@@ -153,13 +136,12 @@ class Reader:
     def newest_revision(self, keys: KeyRange) -> int:
         """Return the cluster's newest revision. The user needs read permission on the range
         `keys`."""
-        request = rpc_pb2.RangeRequest(key=keys.start, count_only=True)
-        return int(self._range(request).header.revision)
+        return self._range(keys.start, count_only=True).header.revision
 
     def cluster_id(self, key: bytes) -> int:
         """Return the cluster's ID. The connection must be allowed to read `key`."""
-        request = rpc_pb2.RangeRequest(key=key, count_only=True, serializable=True)
-        return int(self._read(lambda stubs: stubs.kv.Range, request).header.cluster_id)
+        answer = self._read(lambda client: client.range(key, count_only=True, serializable=True))
+        return answer.header.cluster_id
 
     def history(self, keys: KeyRange, *, start: int, until: int, known_last: int = 0) -> History:
         """Return the past events of the range `keys` from revision `start` to `until`. If there are
@@ -200,17 +182,13 @@ class Reader:
         return feed_of(self._client, starts, puts=puts, deletes=deletes, **wanted)
 
     def lease_time(self, lease: int, *, has_keys: bool = False) -> LeaseTime:
-        answer = self._read(
-            lambda stubs: stubs.lease.LeaseTimeToLive,
-            rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=has_keys),
-        )
+        answer = self._read(lambda client: client.get_lease(lease, keys=has_keys))
         return LeaseTime(lease, answer.TTL, answer.grantedTTL, tuple(sorted(answer.keys)))
 
     def leases(self, skip: int, limit: int) -> LeaseList:
         """Read a page of leases with their attached keys, sorted by lease ID. A lease is left out
         if it has just expired or if the user lacks permission to read its keys."""
-        answer = self._read(lambda stubs: stubs.lease.LeaseLeases, rpc_pb2.LeaseLeasesRequest())
-        ids = sorted(lease.ID for lease in answer.leases)
+        ids = sorted(lease.ID for lease in self._read(Client.list_leases).leases)
         found: list[LeaseTime] = []
         unseen, why = 0, ""
         for lease in ids[skip : skip + limit]:
@@ -234,12 +212,15 @@ class Reader:
         endpoint = Endpoint.parse(member.reached_at)
         return read_metrics(self._client.config, endpoint, STATUS_SECONDS, *LATENCIES.values())
 
-    def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        request.serializable = self.is_serializable
-        return self._read(lambda stubs: stubs.kv.Range, request)
+    def _range(self, key: bytes, end: bytes = b"", **options: Any) -> rpc_pb2.RangeResponse:
+        """Read keys, with the `options` of `Client.range`."""
+        options["serializable"] = self.is_serializable
+        return self._read(lambda client: client.range(key, end, **options))
 
-    def _read(self, method: MethodSelector, request: Any) -> Any:
+    def _read(self, call: Callable[[Client], T]) -> T:
+        """Make a call that changes nothing. It may be repeated, and raises `ClusterError`."""
+        client = self._client.with_options(
+            timeout_seconds=READ_SECONDS, is_series=self._is_in_series
+        )
         with cluster_errors():
-            return self._client.with_options(is_series=self._is_in_series).read(
-                method, request, READ_SECONDS
-            )
+            return call(client)

@@ -62,11 +62,5 @@ class Walk:
 
     def _page(self, start: bytes, *, keys_only: bool) -> rpc_pb2.RangeResponse:
         return self._reader._range(
-            rpc_pb2.RangeRequest(
-                key=start,
-                range_end=FROM_NUL,
-                limit=self._limit,
-                revision=self.revision,
-                keys_only=keys_only,
-            )
+            start, FROM_NUL, limit=self._limit, revision=self.revision, keys_only=keys_only
         )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from console.cluster_api.errors import ClusterError, OutcomeUnknown, RuleViolation, cluster_errors
 from console.cluster_api.reader import Reader
@@ -13,9 +12,8 @@ from console.cluster_api.txns import txn_result
 from console.domain.keys.txn import TxnResult
 from console.domain.records import LeaseTime, Written
 from console.models import Cluster
-from kvserver.client.stubs import MethodSelector
+from kvserver.client import Client, Endpoint
 from kvserver.client.txn import Delete, Get, Put, Txn, txn_request, unchanged
-from kvserver.proto import rpc_pb2
 
 WRITE_SECONDS = 8.0
 
@@ -48,11 +46,15 @@ class Writer(Reader):
         self.sent: list[Sent] = []
 
     @contextmanager
-    def sending(self) -> Iterator[None]:
-        """Add the outcome of the write in the body to `sent`."""
+    def sending(
+        self, seconds: float | None = None, endpoint: Endpoint | None = None
+    ) -> Iterator[Client]:
+        """Yield a client for one write, and add the outcome of the body to `sent`. `seconds`
+        replaces the timeout. With `endpoint`, the write goes to that member only."""
+        timeout = seconds or WRITE_SECONDS
         try:
             with cluster_errors():
-                yield
+                yield self._client.with_options(timeout_seconds=timeout, endpoint=endpoint)
         except ClusterError as error:
             self.sent.append(Sent(error))
             raise
@@ -76,7 +78,8 @@ class Writer(Reader):
 
     def txn(self, txn: Txn) -> TxnResult:
         try:
-            answer = self._write(lambda stubs: stubs.kv.Txn, txn_request(txn))
+            with self.sending() as client:
+                answer = client.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
         except RuleViolation as violation:
             for operation in txn.operations:
                 if isinstance(operation, Put):
@@ -88,25 +91,21 @@ class Writer(Reader):
 
     def grant_lease(self, seconds: int, lease: int = 0) -> LeaseTime:
         """Grant a lease. Its TTL may be longer than requested (spec/lease.md G4)."""
-        request = rpc_pb2.LeaseGrantRequest(TTL=seconds, ID=lease)
-        answer = self._write(lambda stubs: stubs.lease.LeaseGrant, request)
+        with self.sending() as client:
+            answer = client.grant_lease(seconds, lease)
         return LeaseTime(answer.ID, answer.TTL, answer.TTL)
 
-    def keep_lease_alive(self, lease: int) -> LeaseTime:
+    def renew_lease(self, lease: int) -> LeaseTime:
         """Renew a lease once and return its TTL, or -1 seconds if it has expired (spec/lease.md
         K3)."""
-        with self.sending():
-            answer = self._client.with_options(timeout_seconds=WRITE_SECONDS).renew_lease(lease)
+        with self.sending() as client:
+            answer = client.renew_lease(lease)
         return LeaseTime(lease, answer.TTL or -1, answer.TTL)
 
     def revoke_lease(self, lease: int) -> int:
         """Revoke a lease, which deletes its keys, and return the new revision."""
-        request = rpc_pb2.LeaseRevokeRequest(ID=lease)
-        return int(self._write(lambda stubs: stubs.lease.LeaseRevoke, request).header.revision)
-
-    def _write(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
-        with self.sending():
-            return self._client.write(method, request, seconds or WRITE_SECONDS)
+        with self.sending() as client:
+            return client.revoke_lease(lease).header.revision
 
     def _guarded(self, key: bytes, mod_revision: int, operation: Put | Delete) -> Written:
         result = self.txn(Txn((unchanged(key, mod_revision),), (operation,), (Get(key),)))

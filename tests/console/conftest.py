@@ -6,14 +6,15 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
+from inspect import signature
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from django.contrib.auth.hashers import Argon2PasswordHasher
 from django.test import Client as Browser
 from playwright.sync_api import Browser as Chromium
 
-from console.cluster_api import Reader
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
 from console.models import Cluster
@@ -194,13 +195,15 @@ def tab(chromium: Chromium, served: ServeProcess, signed_in: dict[str, object]) 
 
 @pytest.fixture
 def calls(monkeypatch) -> list[object]:
-    """The Range requests that the console sends during the test."""
+    """The arguments of the console's calls of `Client.range` during the test."""
     seen: list[object] = []
-    real = Reader._range
+    real, parameters = Client.range, signature(Client.range)
 
-    def counting(self, request):
-        seen.append(request)
-        return real(self, request)
+    def counting(*arguments, **options):
+        call = parameters.bind(*arguments, **options)
+        call.apply_defaults()
+        seen.append(SimpleNamespace(**call.arguments))
+        return real(*arguments, **options)
 
-    monkeypatch.setattr(Reader, "_range", counting)
+    monkeypatch.setattr(Client, "range", counting)
     return seen

@@ -37,13 +37,13 @@ class _RetryingReader(Writer):
     """Retries failed reads, so that a briefly busy member doesn't end a job. Writes aren't
     retried."""
 
-    def _read(self, method: Any, request: Any) -> Any:
+    def _read(self, call: Any) -> Any:
         for _ in range(READS_TRIED - 1):
             try:
-                return super()._read(method, request)
+                return super()._read(call)
             except Unreachable:
                 continue
-        return super()._read(method, request)
+        return super()._read(call)
 
 
 class _KeysJob(Worker):

@@ -145,7 +145,7 @@ def keep_alive(request: WriteRequest, lease: str) -> HttpResponse:
         attempt(f"Keeping alive {number:x}", **_page_context(number)),
         recorded(request, "keep lease alive", f"{number:x}", command=command) as row,
     ):
-        renewed = request.writer.keep_lease_alive(number)
+        renewed = request.writer.renew_lease(number)
         row.outcome = Outcome.FAILED if renewed.is_gone else Outcome.DONE
         row.detail = "the lease has ended" if renewed.is_gone else ""
     if renewed.is_gone:

@@ -195,11 +195,11 @@ def test_import_job_retries_a_failed_read(as_editor, store: Store, prefix, monke
     plan = upload(as_editor, lines(prefix, 3))
     real, requests = Reader._read, []
 
-    def fails_at_first(self, pick, request):
+    def fails_at_first(self, request):
         requests.append(request)
         if len(requests) == 1:
             raise Unreachable("DEADLINE_EXCEEDED", "busy", "http://h:1")
-        return real(self, pick, request)
+        return real(self, request)
 
     monkeypatch.setattr(Reader, "_read", fails_at_first)
     assert is_complete(apply(as_editor, plan))

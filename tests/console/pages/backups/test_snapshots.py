@@ -121,6 +121,7 @@ class FakeClient:
     def __init__(self, blobs: list[bytes], fails: Exception | None = None) -> None:
         self._blobs, self._fails = blobs, fails
         self.is_cancelled = False
+        self.transport = self
 
     def stream(self, endpoint, pick, request, seconds):
         return self

@@ -15,7 +15,9 @@ from console.pages.clusters import views
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import counts, errors, fact, plain, select, states, texts
-from tests.support.servers import ServerProcess
+from tests.support.certificates import Authority
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 
 @pytest.fixture
@@ -68,8 +70,28 @@ def test_connection_test_gives_a_hint_when_tls_is_used_with_a_plaintext_server(
 ) -> None:
     text = run_connection_test(as_root, server.client_url.replace("http://", "https://"))
     assert states(text) == ["fails"]
-    causes = ("WRONG_VERSION_NUMBER", "Socket closed", "tlsv1 alert")
-    assert "handshake" in text or fact(text, "hint") in map(dict(HINTS).get, causes)
+    assert "doesn't use TLS; try http://" in plain(text)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("kind", kinds())
+def test_connection_test_names_the_cause_of_a_tls_error(as_root, kind: str, tmp_path) -> None:
+    authority = Authority()
+    ada = authority.issue_client("ada")
+    certificate, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
+    ca, _ = authority.identity.write(tmp_path, "ca")
+    flags = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={ca}"]
+    tls = {"tls_ca": authority.certificate, "tls_certificate": ada.certificate, "tls_key": ada.key}
+    trusted = {"tls_ca": authority.certificate.decode()}
+    with running_cluster(kind, tmp_path, flags=[*flags, "--client-cert-auth"], tls=tls) as [member]:
+        for fields, hint in (
+            ({"tls_ca": Authority("another").certificate.decode()}, "certificate of its CA"),
+            (trusted | {"tls_server_name": "other.internal"}, "set Server name"),
+            (trusted, "Paste a client certificate"),
+        ):
+            assert hint in fact(run_connection_test(as_root, member.client_url, **fields), "hint")
+        text = run_connection_test(as_root, member.client_url.replace("https://", "http://"))
+        assert "requires TLS; use https://" in plain(text)
 
 
 def test_invalid_certificate_is_reported_before_connecting(as_root, server: ServerProcess) -> None:

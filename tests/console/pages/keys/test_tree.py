@@ -290,7 +290,7 @@ def test_revisions_of_the_store_and_a_key_cost_one_call(as_viewer, store, prefix
     written = store.put(prefix, b"v")
     other = store.put(prefix + b"other", b"v")
     assert revisions() == {"store": str(other), "key": str(written)}
-    assert [(call.range_end, call.keys_only) for call in calls] == [(b"", True)]
+    assert [(call.end, call.keys_only) for call in calls] == [(b"", True)]
     deleted = store.delete(prefix)
     assert revisions() == {"store": str(deleted), "key": "0"}
 

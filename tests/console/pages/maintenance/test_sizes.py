@@ -124,7 +124,8 @@ class FakeReader:
         self.requests: list[rpc_pb2.RangeRequest] = []
         self.compacts_at = -1
 
-    def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
+    def _range(self, key: bytes, end: bytes, **options) -> rpc_pb2.RangeResponse:
+        request = rpc_pb2.RangeRequest(key=key, range_end=end, **options)
         self.requests.append(request)
         if len(self.requests) == self.compacts_at and request.revision:
             raise Compacted("OUT_OF_RANGE", "revision has been compacted", "e")
@@ -234,10 +235,10 @@ def test_stopped_size_analysis_shows_its_partial_result(cluster, olga, monkeypat
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     real = pages._range
 
-    def stopping(request):
+    def stopping(*keys, **options):
         if len(pages.requests) == 2:
             Job.objects.update(abort_asked=True)
-        return real(request)
+        return real(*keys, **options)
 
     pages._range = stopping
     job = scan(cluster, olga, dependencies(EVENTS, pages))
