@@ -8,6 +8,7 @@ import json
 import re
 from collections import Counter
 from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -532,9 +533,8 @@ def event(revision: int, size: int = 1) -> kv_pb2.Event:
 
 def feed_with(*events: kv_pb2.Event, **options) -> Feed:
     """Return a feed of one range that has received `events`."""
-    feed = feed_of(
-        None, [(KeyRange(b"k", b"l"), 1)], puts=True, deletes=True, **{"kept_max": 10, **options}
-    )
+    client, starts = SimpleNamespace(transport=None), [(KeyRange(b"k", b"l"), 1)]
+    feed = feed_of(client, starts, puts=True, deletes=True, **{"kept_max": 10, **options})
     [part] = feed.parts
     for first in range(0, len(events), 100):
         deliver(part, *events[first : first + 100])
