@@ -36,7 +36,6 @@ suppress_warnings = ["misc.highlighting_failure"]  # examples may contain placeh
 
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
-autoclass_content = "both"
 python_maximum_signature_line_length = 90
 add_module_names = False
 toc_object_entries_show_parents = "hide"
@@ -49,6 +48,7 @@ html_copy_source = html_show_copyright = html_show_sphinx = False
 html_theme_options = {
     f"{theme}_css_variables": {
         **{f"color-brand-{use}": accent for use in ("primary", "content", "visited")},
+        "color-api-name": accent,
         "font-stack": "Inter, system-ui, sans-serif",
         "font-stack--monospace": "'JetBrains Mono', ui-monospace, monospace",
     }
@@ -86,9 +86,17 @@ def convert_docstring(app: Sphinx, *details: Any) -> None:
     lines[:] = [*"\n\n".join(converted).splitlines(), ""]
 
 
+def correct_signature(app: Sphinx, kind: str, name: str, *details: Any) -> tuple[str, str] | None:
+    """The methods of `Client` have the annotations of the asyncio methods that they wrap."""
+    parameters, result = details[-2:]
+    if name.startswith("kvserver.client.Client.") and "AsyncGenerator" in (result or ""):
+        return parameters, result.replace("AsyncGenerator", "Generator")
+    return None
+
+
 def check_python_api(app: Sphinx, environment: BuildEnvironment) -> None:
     for module in PUBLIC_MODULES:
-        for name in getattr(import_module(module), "__all__", ()):
+        for name in import_module(module).__all__:
             if f"{module}.{name}" not in environment.domains.python_domain.objects:
                 getLogger(__name__).warning("the reference lacks %s.%s", module, name)
 
@@ -98,4 +106,5 @@ def setup(app: Sphinx) -> None:
     app.connect("builder-inited", start_django)
     app.connect("source-read", complete_page)
     app.connect("autodoc-process-docstring", convert_docstring)
+    app.connect("autodoc-process-signature", correct_signature)
     app.connect("env-check-consistency", check_python_api)

@@ -10,12 +10,14 @@ import time
 import urllib.request
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import click
 import yaml
 from django.core.management import load_command_class
+from google.protobuf.message import Message
 from prometheus_client import REGISTRY, generate_latest
 
 from console.config import VARIABLES
@@ -190,11 +192,27 @@ def resources() -> Iterator[str]:
     yield from command(operator, "python -m kvserver.tools.operator")
 
 
+def python_object(name: str, found: Any) -> str:
+    """Return the reStructuredText directive for a public function or class."""
+    if not isinstance(found, type):
+        return f".. autofunction:: {name}"
+    if issubclass(found, Message):
+        listed = ", ".join(f"``{field.name}``" for field in found.DESCRIPTOR.fields)
+        return f".. py:class:: {name}\n\n   etcd's protobuf message, with the fields {listed}."
+    if issubclass(found, Exception):
+        return f".. autoexception:: {name}()\n   :members:\n   :show-inheritance:"
+    inherited = ":inherited-members: tuple, dict, int"
+    return f".. autoclass:: {name}\n   :members:\n   :undoc-members:\n   {inherited}"
+
+
 def python_api() -> Iterator[str]:
-    for module in PUBLIC_MODULES:
-        yield f"## {module}\n\n```{{eval-rst}}\n.. automodule:: {module}"
-        yield "   :members:\n   :undoc-members:"
-        yield "   :inherited-members: BaseException, tuple, str, int\n```\n"
+    for module in map(import_module, PUBLIC_MODULES):
+        objects = {name: getattr(module, name) for name in module.__all__}
+        errors = [name for name in objects if Exception in getattr(objects[name], "__mro__", ())]
+        yield f"## {module.__name__}\n\n```{{eval-rst}}\n.. py:module:: {module.__name__}\n"
+        for name in sorted(objects, key=lambda name: (name != "Client", name in errors)):
+            yield f"{python_object(name, objects[name])}\n"
+        yield "```\n"
 
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
