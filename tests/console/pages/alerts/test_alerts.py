@@ -285,6 +285,11 @@ def test_error_with_one_cluster_does_not_stop_the_others(observe, monkeypatch) -
     assert Alert.objects.get().cluster_name == "prod"
 
 
+def test_firing_alert_links_to_its_section_of_the_guide(observe, as_root) -> None:
+    observe(FULL)
+    assert select(as_root.get(reverse("alerts")), "a[href='/guides/monitoring#database-full']")
+
+
 def test_silenced_alert_is_sent_when_the_silence_expires(observe, recipient, as_root) -> None:
     hook = recipient()
     as_root.post(reverse("silence"), {"target": "cluster-prod", "hours": 4})

@@ -6,10 +6,14 @@ from urllib.parse import urljoin, urlsplit
 
 import pytest
 from bs4 import BeautifulSoup
+from django.template.loader import render_to_string
 
+from console.domain.cluster.verdict import verdict_for
 from console.pages.guides.rendering import to_html
 from console.web.help import AREAS, GUIDES
 from kvserver import guides
+from kvserver.client.diagnosis import diagnose
+from kvserver.client.observation import Observation
 from tests.console.support.routes import ROUTES
 
 pytestmark = pytest.mark.django_db
@@ -40,3 +44,11 @@ def test_unknown_guide_is_not_found(as_viewer) -> None:
 def test_help_of_a_page_links_to_its_guide(as_viewer) -> None:
     assert GUIDES.keys() <= ROUTES.keys() | AREAS.keys()
     assert 'href="/guides/guarantees#leases-and-locks"' in as_viewer.get("/c/one/leases").text
+
+
+def test_banner_about_a_problem_links_to_its_section() -> None:
+    verdict = verdict_for(diagnose(Observation(members=())), {})
+    html = render_to_string(
+        "overview/_verdict.html", {"verdict": verdict, "cluster": {"slug": "a"}}
+    )
+    assert 'href="/guides/monitoring#no-response"' in html
