@@ -4,13 +4,14 @@ spec/maintenance.md, spec/auth.md)."""
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, BinaryIO
 
 from kvserver.client.calls import Calls
 from kvserver.client.key_ranges import Text, bounds
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.stubs import MethodSelector
-from kvserver.client.waiting import in_thread, result_of
+from kvserver.client.waiting import SECONDS_MAX, in_thread, result_of
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 
@@ -81,11 +82,12 @@ class ClusterCalls(Calls):
     async def snapshot(self, file: BinaryIO, *, timeout_seconds: float = 3600.0) -> None:
         """Write a backup of one member's database to `file`, and verify its digest. After an
         exception the file is incomplete."""
-        await self.status()  # renews the auth token, which a stream can't
+        await self.status()  # waits for a reachable member
         endpoint = self._endpoint or await self.transport.reachable()
-        download: SnapshotDownload = await result_of(
-            in_thread(lambda: SnapshotDownload(self.transport, endpoint, timeout_seconds))
+        start = partial(
+            SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )
+        download = await self.transport.with_token(lambda _: result_of(in_thread(start)))
         try:
             await result_of(in_thread(lambda: file.writelines(download)))
         finally:

@@ -8,6 +8,7 @@ from typing import Any, Self
 from kvserver.client.config import Endpoint
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.transport import Transport
+from kvserver.client.waiting import SECONDS_MAX
 
 
 class Calls:
@@ -41,7 +42,7 @@ class Calls:
     async def read(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
         """Send any request of etcd's API that is safe to repeat, and return the response:
         `read(lambda stubs: stubs.kv.Range, request)`. `seconds` replaces the client's timeout."""
-        seconds = seconds or self._seconds
+        seconds = min(seconds or self._seconds, SECONDS_MAX)
         if self._endpoint:
             return await self.transport.send_to(self._endpoint, method, request, seconds)
         read = self.transport.read_again if self._is_series else self.transport.read
@@ -50,7 +51,7 @@ class Calls:
     async def write(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
         """Like `read`, for a request that is sent at most once. Raises `OutcomeUnknown` if its
         response is lost."""
-        seconds = seconds or self._seconds
+        seconds = min(seconds or self._seconds, SECONDS_MAX)
         if endpoint := self._endpoint:
             return await self.transport.send_to(endpoint, method, request, seconds, is_write=True)
         return await self.transport.write(method, request, seconds)

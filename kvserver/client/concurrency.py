@@ -6,6 +6,7 @@ lock; the others wait until all older keys are deleted (spec/concurrency.md).
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import TypeVar
@@ -193,9 +194,10 @@ class ConcurrencyCalls(KeyCalls):
         finally:
             lease._end()
             # In a thread, so that it continues if the task is cancelled. If it fails, the lease has
-            # expired or will.
-            with suppress(CallFailed):
-                await result_of(in_thread(lambda: run(self.revoke_lease(lease.id))))
+            # expired or will. While the interpreter exits, starting a thread would hang.
+            if not sys.is_finalizing():
+                with suppress(CallFailed):
+                    await result_of(in_thread(lambda: run(self.revoke_lease(lease.id))))
 
     async def _oldest(self, name: Text) -> rpc_pb2.RangeResponse:
         return await self.range(to_bytes(name) + b"/", prefix=True, sort_by="create", limit=1)
@@ -218,7 +220,7 @@ class ConcurrencyCalls(KeyCalls):
                             raise _lost(lock)
                         if (left := deadline - monotonic()) <= 0:
                             raise TimeoutError(f"another client holds {_shown(prefix[:-1])}")
-                        if await watch.aget(min(left, RETRY_SECONDS)):
+                        if await watch.aget(min(left, RETRY_SECONDS)) or self.transport.is_closed:
                             break
 
     def _notice_deletion(self, lock: Lock, changes: Watch) -> None:

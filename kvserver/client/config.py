@@ -131,9 +131,11 @@ class ClientConfig:
             for path in (options.get("ca_file"), options.get("cert_file"), options.get("key_file"))
         )
         _check_tls_files(options)
-        texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        prefers_tls = bool(ca or certificate or options.get("server_name"))
-        parsed = tuple(Endpoint.of_flag(text.strip(), prefers_tls=prefers_tls) for text in texts)
+        given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        texts = [text.strip() for text in given]
+        has_https = any(text.startswith("https://") for text in texts)
+        prefers_tls = bool(has_https or ca or certificate or options.get("server_name"))
+        parsed = tuple(Endpoint.of_flag(text, prefers_tls=prefers_tls) for text in texts)
         return cls(
             parsed,
             tls_ca=ca or (system_certificates() if any(e.is_tls for e in parsed) else None),

@@ -28,6 +28,13 @@ RESPONSE_DROPPED = "Received message larger"
 """gRPC's error for a response above the size limit. Servers write theirs in lower case."""
 SIGN_IN_FAILURES = ("user name is empty", "invalid user ID or password")
 """The errors for a missing or wrong user, which etcd reports as INVALID_ARGUMENT."""
+TOKEN_FAILURES = (
+    "invalid auth token",
+    "revision of auth store is old",
+    "revision in header is old",
+)
+"""The errors for a token that is no longer valid. etcd 3.4 and 3.5 report some as UNKNOWN."""
+DENIALS = (*SIGN_IN_FAILURES, *TOKEN_FAILURES, "auth: permission denied")
 
 
 class ClientError(Exception):
@@ -107,22 +114,26 @@ class LockLost(ClientError):
 def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
     if message in DEFINITE_FAILURES:
         return CallFailed
+    if code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or message.endswith(DENIALS):
+        return Denied
     if is_sent_write and (code in TRANSIENT_CODES or RESPONSE_DROPPED in message):
         return OutcomeUnknown
     if code in FAILOVER_CODES:
         return Unavailable
     if "revision has been compacted" in message:
         return Compacted
-    if code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or message.endswith(SIGN_IN_FAILURES):
-        return Denied
     return CallFailed
 
 
 def is_token_expired(failure: CallFailed) -> bool:
     """Whether a call failed because its auth token is no longer valid, for example after a member's
     restart or a change of users or roles (spec/auth.md §2, §8)."""
-    is_old = failure.message.endswith("revision of auth store is old")
-    return is_old or failure.code is Code.UNAUTHENTICATED
+    return failure.code is Code.UNAUTHENTICATED or failure.message.endswith(TOKEN_FAILURES)
+
+
+def is_member_at_fault(failure: CallFailed) -> bool:
+    """Whether another member may succeed where this one has failed."""
+    return failure.code in FAILOVER_CODES or failure.message == NOT_FOR_LEARNER
 
 
 def is_unreachable(failure: CallFailed) -> bool:

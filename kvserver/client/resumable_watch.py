@@ -12,10 +12,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import TRANSIENT_CODES, CallFailed, is_token_expired
+from kvserver.client.errors import TRANSIENT_CODES, CallFailed, is_member_at_fault, is_token_expired
 from kvserver.client.transport import Transport
 from kvserver.client.waiting import run
 from kvserver.client.watch_stream import WatchStream, cancellation_error
+from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
 PAUSE_SECONDS = 0.2
@@ -96,23 +97,26 @@ class ResumableWatch:
 
     def __iter__(self) -> Iterator[WatchUpdate]:
         pause = PAUSE_SECONDS
-        has_fresh_token = False
+        renews_token = False
         while not self._closed.is_set():
             try:
                 for item in self._read_stream():
-                    pause, has_fresh_token = PAUSE_SECONDS, False
+                    pause, renews_token = PAUSE_SECONDS, False
                     yield item
                 failure = self._transport.unavailable("the member ended the watch")
             except CallFailed as error:
                 failure = error
-                if is_token_expired(error) and not has_fresh_token:
+                # etcd 3.4 reports an expired token as a missing permission.
+                is_denied = is_token_expired(error) or error.code is Code.PERMISSION_DENIED
+                renews_token = is_denied and not renews_token
+                if renews_token:
                     self._transport.forget_token()
-                    has_fresh_token = True
-                elif error.code not in TRANSIENT_CODES:
+                elif error.code not in TRANSIENT_CODES and not is_member_at_fault(error):
                     raise
             if self._closed.is_set() or self._transport.is_closed:
                 return
-            yield Resuming(self.next_revision, failure)
+            if not renews_token:
+                yield Resuming(self.next_revision, failure)
             self._closed.wait(pause)
             pause = min(pause * 2, PAUSE_SECONDS_MAX)
 
@@ -148,6 +152,10 @@ class ResumableWatch:
                     yield Progress(self.next_revision, is_progress=True)
                 if self._closed.is_set():
                     return
+        except CallFailed as error:
+            if is_member_at_fault(error):  # a learner or a member without a leader answers probes
+                self._transport.mark_failed(endpoint)
+            raise
         finally:
             stream.close()
 

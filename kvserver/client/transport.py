@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import closing, suppress
+from concurrent.futures import Future
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -16,12 +17,12 @@ import grpc
 
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
-    FAILOVER_CODES,
     LEADER_CHANGED,
     NOT_FOR_LEARNER,
     CallFailed,
     TlsFailed,
     Unavailable,
+    is_member_at_fault,
     is_token_expired,
     is_unreachable,
 )
@@ -61,6 +62,7 @@ class Transport:
         self._preferred = config.endpoints[0]
         self._failed_until: dict[Endpoint, float] = {}
         self._token: str | None = None
+        self._sign_in: Future[str | None] | None = None
 
     def close(self) -> None:
         with self._lock:
@@ -72,11 +74,20 @@ class Transport:
     def stubs(self, endpoint: Endpoint) -> Stubs:
         with self._lock:
             if self.is_closed:
-                text = "the client is closed"
-                raise CallFailed(Code.CANCELLED, text, str(endpoint), was_sent=False)
+                raise _closed(endpoint)
             if endpoint not in self._stubs:
                 self._stubs[endpoint] = Stubs(endpoint, self.config)
             return self._stubs[endpoint]
+
+    @contextmanager
+    def _calling(self, endpoint: Endpoint, select_method: MethodSelector) -> Iterator[Any]:
+        """Provide a gRPC method. It raises ValueError if its channel is closed meanwhile."""
+        try:
+            yield select_method(self.stubs(endpoint))
+        except ValueError:
+            if self.is_closed:
+                raise _closed(endpoint) from None
+            raise
 
     # Calls
 
@@ -92,7 +103,7 @@ class Transport:
 
             return self._first_response(start)
 
-        return await self._when_ready(partial(self._with_token, send), deadline)
+        return await self._when_ready(partial(self.with_token, send), deadline)
 
     async def read_again(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Like `read`, for a series of short reads. It first makes a plain call to the endpoint
@@ -111,8 +122,8 @@ class Transport:
             try:
                 return await self.send_to(endpoint, select_method, request, seconds, is_write=True)
             except CallFailed as failure:
-                if failure.code in FAILOVER_CODES or failure.message == NOT_FOR_LEARNER:
-                    self._mark_failed(endpoint)  # it may answer probes and still have no leader
+                if is_member_at_fault(failure):
+                    self.mark_failed(endpoint)  # it may answer probes and still have no leader
                 learners.append(endpoint)
                 if failure.message != NOT_FOR_LEARNER or {*learners} >= {*self.config.endpoints}:
                     raise
@@ -127,18 +138,19 @@ class Transport:
         is_write: bool = False,
     ) -> Any:
         """Send a request to one endpoint, at most once."""
-        method = select_method(self.stubs(endpoint))
 
         async def send(metadata: Metadata) -> Any:
             try:
-                if is_blocking.get():
-                    return method(request, timeout=seconds, metadata=metadata)
-                return await result_of(method.future(request, timeout=seconds, metadata=metadata))
+                with self._calling(endpoint, select_method) as method:
+                    if is_blocking.get():
+                        return method(request, timeout=seconds, metadata=metadata)
+                    call = method.future(request, timeout=seconds, metadata=metadata)
+                    return await result_of(call)
             except grpc.RpcError as error:
                 failure = CallFailed.from_rpc(error, str(endpoint), is_write=is_write)
             raise await self._tls_failure({endpoint: failure}) or failure
 
-        return await self._with_token(send)
+        return await self.with_token(send)
 
     def start_call(
         self,
@@ -149,8 +161,8 @@ class Transport:
         metadata: Metadata = (),
     ) -> Any:
         """Start a call to one endpoint and return gRPC's future."""
-        method = select_method(self.stubs(endpoint))
-        return method.future(request, timeout=seconds, metadata=metadata)
+        with self._calling(endpoint, select_method) as method:
+            return method.future(request, timeout=seconds, metadata=metadata)
 
     def stream(
         self,
@@ -162,8 +174,8 @@ class Transport:
     ) -> Any:
         """Start a streaming call to `endpoint` and return gRPC's response iterator. `requests` is
         one request or an iterator of requests. The iterator raises gRPC's errors."""
-        method = select_method(self.stubs(endpoint))
-        return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
+        with self._calling(endpoint, select_method) as method:
+            return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
 
     async def _first_response(self, start_call: StartCall) -> Any:
         failures: dict[Endpoint, CallFailed] = {}
@@ -177,13 +189,13 @@ class Transport:
                 else:
                     self._mark_healthy(endpoint)
                     return response
-                if failure.code not in FAILOVER_CODES and failure.message != NOT_FOR_LEARNER:
+                if not is_member_at_fault(failure):
                     raise failure
                 failures[endpoint] = failure
                 if failure.message == LEADER_CHANGED:
                     read.retry(endpoint, LEADER_CHANGE_RETRY_SECONDS)
                 else:
-                    self._mark_failed(endpoint)
+                    self.mark_failed(endpoint)
         raise await self._tls_failure(failures) or failure
 
     async def _when_ready(self, attempt: Callable[[], Awaitable[Any]], deadline: float) -> Any:
@@ -219,7 +231,7 @@ class Transport:
                 if probe_succeeded(probe):
                     self._mark_healthy(endpoint)
                     return endpoint
-                self._mark_failed(endpoint)
+                self.mark_failed(endpoint)
                 failures[endpoint] = CallFailed.from_rpc(probe, str(endpoint), is_write=False)
         raise await self._tls_failure(failures) or self.unavailable()
 
@@ -263,7 +275,8 @@ class Transport:
         self._failed_until.pop(endpoint, None)
         self._preferred = endpoint
 
-    def _mark_failed(self, endpoint: Endpoint) -> None:
+    def mark_failed(self, endpoint: Endpoint) -> None:
+        """Try this endpoint last for some seconds."""
         self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
 
     def _probe(self, endpoint: Endpoint) -> Any:
@@ -274,8 +287,8 @@ class Transport:
         timeout = self.config.connect_seconds
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
             timeout = min(timeout, FAILED_PROBE_SECONDS)
-        status = self.stubs(endpoint).maintenance.Status
-        return status.future(rpc_pb2.StatusRequest(), timeout=timeout)
+        request = rpc_pb2.StatusRequest()
+        return self.start_call(endpoint, lambda s: s.maintenance.Status, request, timeout)
 
     # Authentication
 
@@ -286,23 +299,34 @@ class Transport:
 
     def forget_token(self) -> None:
         """Discard the auth token, so that the next call logs in again."""
-        self._token = None
+        with self._lock:
+            self._token = self._sign_in = None
 
     async def _metadata(self, *, signs_in: bool = True) -> Metadata:
         token = self.config.token or self._token
         if not token and self.config.user and signs_in:
-            token = self._token = await self._authenticate()
+            token = self._token = await result_of(self._shared_sign_in())
         return (("token", token),) if token else ()
 
-    async def _with_token(self, send: Callable[[Metadata], Awaitable[Any]]) -> Any:
+    def _shared_sign_in(self) -> Future[str | None]:
+        """Start a sign-in, unless one is running. A member checks only a few passwords per second,
+        so concurrent calls would time out if each of them signed in."""
+        with self._lock:
+            if self._sign_in is None or self._sign_in.done():
+                self._sign_in = in_thread(lambda: run(self._authenticate()))
+            return self._sign_in
+
+    async def with_token(self, send: Callable[[Metadata], Awaitable[Any]]) -> Any:
         """Call `send`, and again with a new auth token if the member rejects the old one. That is
         safe for writes too, because a rejected request wasn't executed."""
+        metadata = await self._metadata()
         try:
-            return await send(await self._metadata())
+            return await send(metadata)
         except CallFailed as error:
             if not self.config.user or not is_token_expired(error):
                 raise
-        self.forget_token()
+        if metadata == await self._metadata(signs_in=False):  # no other call has replaced it
+            self.forget_token()
         return await send(await self._metadata())
 
     async def _authenticate(self) -> str | None:
@@ -313,8 +337,9 @@ class Transport:
         )
 
         def start(endpoint: Endpoint) -> Any:
-            sign_in = self.stubs(endpoint).auth.Authenticate
-            return sign_in.future(request, timeout=SIGN_IN_SECONDS_MAX, metadata=())
+            return self.start_call(
+                endpoint, lambda s: s.auth.Authenticate, request, SIGN_IN_SECONDS_MAX
+            )
 
         try:
             return str((await self._first_response(start)).token)
@@ -322,3 +347,7 @@ class Transport:
             if "authentication is not enabled" in error.message:
                 return None
             raise
+
+
+def _closed(endpoint: Endpoint) -> CallFailed:
+    return CallFailed(Code.CANCELLED, "the client is closed", str(endpoint), was_sent=False)

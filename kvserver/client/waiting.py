@@ -21,6 +21,9 @@ T = TypeVar("T")
 
 monotonic = SystemClock().monotonic
 
+SECONDS_MAX = 1e8
+"""The longest timeout, about three years. gRPC and `threading` overflow with much longer ones."""
+
 is_blocking = ContextVar("is_blocking", default=False)
 """Whether the current coroutine was started by `run`."""
 
@@ -43,7 +46,7 @@ class Inbox(Generic[T]):
         if is_blocking.get():
             event = threading.Event()
             with self._waking(event.set):
-                return bool(self.items) or event.wait(seconds)
+                return bool(self.items) or event.wait(seconds and min(seconds, SECONDS_MAX))
         loop, filled = asyncio.get_running_loop(), asyncio.Event()
         with self._waking(lambda: loop.call_soon_threadsafe(filled.set)), suppress(TimeoutError):
             if not self.items:

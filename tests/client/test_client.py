@@ -44,6 +44,12 @@ def test_invalid_endpoints_are_rejected(text: str) -> None:
         Endpoint.parse(text)
 
 
+def test_endpoint_without_a_scheme_uses_tls_if_another_one_does() -> None:
+    """Otherwise a failover would send the password in plain text."""
+    endpoints = ClientConfig.of("a:1, https://b:1,http://c:1").endpoints
+    assert [endpoint.is_tls for endpoint in endpoints] == [True, True, False]
+
+
 @pytest.fixture(scope="module", params=kinds())
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory):
     with running_cluster(request.param, tmp_path_factory.mktemp("client")) as [member]:
@@ -167,7 +173,7 @@ def test_client_gets_a_new_auth_token_after_a_member_restart(auth_server: Server
     client.close()
 
 
-@pytest.fixture(params=kinds())
+@pytest.fixture(params=kinds("3.4"))
 def jwt_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
     """A member that issues JWTs, which contain the auth revision."""
     key = tmp_path / "token.key"

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import pickle
+import subprocess
+import sys
 import threading
 import uuid
 from collections.abc import Iterator
@@ -27,6 +30,7 @@ from kvserver.client import (
     Put,
 )
 from kvserver.client.backup import backup_status
+from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds, wait_until
@@ -176,6 +180,55 @@ def test_closing_the_client_ends_watches_and_calls(etcd: Client, key: str) -> No
         assert rest.result(SECONDS_MAX) == []
     with pytest.raises(CallFailed, match="the client is closed"):
         etcd.get(key)
+
+
+@pytest.mark.parametrize("method", ["read", "write"])
+def test_call_that_races_with_close_raises_call_failed(etcd: Client, method: str) -> None:
+    def close_and_select(stubs):
+        etcd.transport.close()
+        return stubs.kv.Range
+
+    with pytest.raises(CallFailed, match="the client is closed") as caught:
+        getattr(etcd, method)(close_and_select, rpc_pb2.RangeRequest(key=b"k"))
+    assert not caught.value.is_outcome_unknown
+
+
+def test_closing_the_client_ends_the_wait_for_a_lock(etcd: Client, server, key: str) -> None:
+    def wait() -> None:
+        with etcd.lock(key, ttl_seconds=30):
+            pytest.fail("the lock is held twice")
+
+    with Client(server.client_url) as holder, ThreadPoolExecutor() as pool:
+        holder.put(f"{key}/holder", "")
+        waiter = pool.submit(wait)
+        wait_until(lambda: holder.range(key, prefix=True).count == 2, SECONDS_MAX, "it waits")
+        with pytest.raises(TimeoutError):
+            waiter.result(0.3)
+        etcd.close()
+        assert isinstance(waiter.exception(SECONDS_MAX), CallFailed)
+        holder.delete(key, prefix=True)  # or its expiry would disturb a later test
+
+
+def test_program_that_ends_with_a_lock_and_a_watch_exits(server, key: str) -> None:
+    program = f"""
+import contextlib, kvserver.client
+etcd, stack = kvserver.client.Client({server.client_url!r}), contextlib.ExitStack()
+stack.enter_context(etcd.lock({key!r}))
+events = etcd.watch({key!r})
+"""
+    ended = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, timeout=SECONDS_MAX
+    )
+    assert (ended.returncode, ended.stderr) == (0, b"")
+    with Client(server.client_url) as etcd:
+        etcd.delete(key, prefix=True)  # or its expiry would disturb a later test
+
+
+def test_infinite_timeout_waits(etcd: Client, key: str) -> None:
+    patient = etcd.with_options(timeout_seconds=math.inf)
+    with patient.watch(key) as events:
+        patient.put(key, "v")
+        assert events.get(math.inf).kv.value == b"v"
 
 
 def test_lock_excludes_others(etcd: Client, key: str) -> None:

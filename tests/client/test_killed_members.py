@@ -1,4 +1,4 @@
-"""Both clients while the members of a cluster are killed."""
+"""Both clients while the members of a cluster are killed or partitioned."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from itertools import count, takewhile
 
 import pytest
 
-from kvserver.client import LockLost, OutcomeUnknown, Unavailable
+from kvserver.client import Client, LockLost, OutcomeUnknown, Unavailable
+from kvserver.testing.ports import free_port
 from tests.support.clusters import Cluster, cluster_of
+from tests.support.peer_proxy import PeerProxy, apart
 from tests.support.servers import kinds, program, wait_until
 
 pytestmark = pytest.mark.processes
@@ -92,3 +95,27 @@ def test_without_members_the_lock_is_lost_and_calls_wait(three: Cluster, urls, c
         read = pool.submit(etcd.get, "killed/unsent")
         three.start()
         assert read.result() is None
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_watch_leaves_a_member_that_is_cut_off_from_the_others(kind: str, tmp_path) -> None:
+    """That member still answers the client's probes."""
+    with (
+        closing(PeerProxy(lambda: {p.name: p.pid for p in processes if p.process})) as proxy,
+        cluster_of(tmp_path, *[program(kind)] * 3, starts=False) as cluster,
+    ):
+        processes = [member.process for member in cluster.members]
+        for process in processes:
+            port = free_port()
+            process.flags = (f"--listen-peer-urls=http://127.0.0.1:{port}",)
+            proxy.open(process.name, process.peer_port, port)
+        cluster.start()
+        leader, (cut, other) = cluster.roles()
+        urls = [member.process.client_url for member in (cut, other, leader)]
+        with Client(urls, timeout_seconds=SECONDS_MAX) as etcd, etcd.watch("key") as events:
+            leader.put(b"key", b"before")
+            assert events.get(SECONDS_MAX).kv.value == b"before"
+            proxy.cut(apart([cut.process.name], [leader.process.name, other.process.name]))
+            revision = leader.put(b"key", b"after")
+            changes = iter(lambda: events.get(SECONDS_MAX), None)
+            assert any(event.kv.mod_revision == revision for event in changes)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import closing
+from itertools import islice
 
 import pytest
 
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.errors import NOT_FOR_LEARNER
+from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.clusters import join, running_cluster
@@ -43,5 +45,10 @@ def test_calls_that_a_learner_rejects_go_to_a_voter(tmp_path) -> None:
             with Client(ClientConfig(endpoints)) as client:
                 client.put("k", "v")
                 assert client.get("k").version == 1
+            with Client(ClientConfig(endpoints)) as client:
+                watch = ResumableWatch(
+                    client.transport, rpc_pb2.WatchCreateRequest(key=b"k"), start=1
+                )
+                assert any(isinstance(update, Events) for update in islice(watch, 10))
         finally:
             learner.terminate()

@@ -67,8 +67,8 @@ def hold(
     async def work(client: AsyncClient) -> None:
         nonlocal has_held
         async with client.election(os.fsencode(name), value, ttl_seconds=ttl) as held:
-            has_held = True
             owned = await client.range(held.key)
+            has_held = True
             if program:
                 _on_signal(lambda: None)  # the lock is held for as long as the program runs
                 _run_with_lock(program, held.key, owned.header.revision)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvserver.client import Client
+from kvserver.client import AsyncClient, Client
 from kvserver.storage.author_log import ENTRY_BYTES
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
@@ -142,6 +144,26 @@ def test_member_does_not_record_times_for_writes_received_while_catching_up(tmp_
         recording.process.start()
         assert "is not known" in get_at(recording.process, after)
         assert get_at(recording.process, moment()) == "new"
+
+
+def test_lock_that_is_interrupted_before_its_program_starts_fails(kvctl: Run, monkeypatch) -> None:
+    election = AsyncClient.election
+
+    @asynccontextmanager
+    async def interrupted(*arguments: Any, **options: Any):
+        async with election(*arguments, **options) as held:
+            asyncio.current_task().cancel()  # what the signal handler does
+            yield held
+
+    async def slow_range(*arguments: Any, **options: Any):
+        await asyncio.sleep(0)
+        return await read(*arguments, **options)
+
+    read = AsyncClient.range
+    monkeypatch.setattr(AsyncClient, "range", slow_range)
+    monkeypatch.setattr(AsyncClient, "election", interrupted)
+    result = kvctl("lock", "interrupted", "true")
+    assert (result.code, result.err) == (1, "Error: context canceled\n")
 
 
 def test_locks_command_shows_holder_and_waiters(server: ServerProcess, done: Done) -> None:
