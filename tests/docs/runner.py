@@ -51,7 +51,7 @@ from tests.docs.examples import Example, PageError, read_examples
 
 HERE = Path(__file__).parent
 EXAMPLE_SECONDS_MAX = 180
-NAMESPACES = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+NAMESPACES = "setpriv --pdeathsig KILL unshare --net --pid --fork --kill-child --mount-proc"
 Result = tuple[int, str]
 """An exit status and the output."""
 
@@ -160,8 +160,8 @@ def _enter(directory: Path, programs: list[Path]) -> None:
 
 
 def main() -> None:
-    if os.getpid() != 1:  # all processes of a namespace end with its first one
-        os.execvp("unshare", [*NAMESPACES, *sys.orig_argv])
+    if os.getpid() != 1:  # all processes of the namespace end with its first one, or the caller
+        os.execvp("setpriv", [*NAMESPACES.split(), *sys.orig_argv])
     page, *programs = (Path(argument).absolute() for argument in sys.argv[1:])
     with tempfile.TemporaryDirectory(prefix="keydeck-docs-", ignore_cleanup_errors=True) as name:
         _enter(Path(name, "work"), programs)
