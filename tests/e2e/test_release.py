@@ -86,7 +86,7 @@ def without_checkout(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Keep programs from using the checkout's sources, settings and compiled modules."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KEYDECK_COMPILED", "0")
-    for name in ("PYTHONPATH", "DJANGO_SETTINGS_MODULE"):
+    for name in ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE", "DJANGO_SETTINGS_MODULE"):
         monkeypatch.delenv(name, raising=False)
 
 
