@@ -1,0 +1,188 @@
+"""Lists what a target can restore, and finds the objects for a time or a revision."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+from kvserver.backup import format
+from kvserver.backup.errors import Damaged, NotRestorable
+from kvserver.backup.format import ChangesFile, Head, Snapshot, time_text
+from kvserver.backup.target import Target
+
+PARALLEL_READS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """The restorable part of a series: every time from `start` to `end` (Unix seconds), and every
+    revision from `first_revision` to `last_revision`. The time between two periods is a gap."""
+
+    series: str
+    snapshots: tuple[Snapshot, ...]
+    """Oldest first; there is at least one."""
+    head: Head
+    problem: str = ""
+    """Why the head is unreadable. Revisions can still be restored then, but times can't."""
+
+    @property
+    def cluster_id(self) -> int:
+        return format.cluster_of(self.series)
+
+    @property
+    def start(self) -> float:
+        return self.snapshots[0].time
+
+    @property
+    def end(self) -> float:
+        return self.start if self.problem else max(self.start, self.head.time)
+
+    @property
+    def first_revision(self) -> int:
+        return max(self.snapshots[0].compact_revision, 1)
+
+    @property
+    def last_revision(self) -> int:
+        return max(self.snapshots[-1].revision, self.head.revision)
+
+
+@dataclass(frozen=True, slots=True)
+class Moment:
+    """A state that can be restored: a snapshot and the changes that lead to `revision`."""
+
+    target: Target
+    snapshot: Snapshot
+    revision: int
+    changes: tuple[ChangesFile, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Catalog:
+    """The content of a target at the time of `read_catalog`."""
+
+    target: Target
+    periods: tuple[Period, ...]
+    """The most recent one is last. Periods overlap if two runners have used the target."""
+
+    @property
+    def snapshots(self) -> list[Snapshot]:
+        """All snapshots, oldest first."""
+        found = [snapshot for period in self.periods for snapshot in period.snapshots]
+        return sorted(found, key=lambda snapshot: (snapshot.time, snapshot.series))
+
+    def lag_seconds(self, now: float) -> float | None:
+        """The age of the newest restorable time, or None if there is no backup."""
+        return max(0.0, now - self.periods[-1].end) if self.periods else None
+
+    def find(self, *, time: float | None = None, revision: int = 0) -> Moment:
+        """Return the moment at a Unix time or a revision; by default, the newest one. Raises
+        `NotRestorable`, `Damaged` or `TargetError`.
+
+        A restored cluster repeats revisions. The most recent period that has `revision` is used."""
+        if not self.periods:
+            raise NotRestorable(f"there is no backup in {self.target.url}")
+        if time is not None:
+            return self._at_time(time)
+        revision = revision or self.periods[-1].last_revision
+        for period in reversed(self.periods):
+            if snapshot := _snapshot_for(period, revision):
+                files = format.list_changes(self.target, period.series)
+                return self.moment(snapshot, revision, files)
+        raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
+
+    def moment(self, snapshot: Snapshot, revision: int, files: Sequence[ChangesFile]) -> Moment:
+        """Select the `files` that lead from `snapshot` to `revision`. Raises `Damaged`."""
+        needed, reached = [], snapshot.revision
+        for file in files:
+            if reached < revision and file.first <= reached + 1 <= file.last:
+                needed.append(file)
+                reached = file.last
+        if reached < revision:
+            raise self._missing(reached + 1)
+        return Moment(self.target, snapshot, revision, tuple(needed))
+
+    def _at_time(self, time: float) -> Moment:
+        period = next((p for p in reversed(self.periods) if p.start <= time <= p.end), None)
+        if period is None:
+            raise NotRestorable(self._outside(time))
+        snapshot = [found for found in period.snapshots if found.time <= time][-1]
+        files = format.list_changes(self.target, period.series)
+        revision = max(snapshot.revision, self._last_change(files, time))
+        # Only the time of the next revision proves that it came later.
+        has_next = any(file.first <= revision + 1 <= file.last for file in files)
+        if revision < period.head.revision and not has_next:
+            raise self._missing(revision + 1)
+        return self.moment(snapshot, revision, files)
+
+    def _last_change(self, files: Sequence[ChangesFile], time: float) -> int:
+        earlier = [file for file in files if file.first_time_ms <= time * 1000]
+        if not earlier:
+            return 0
+        times_ms = format.read_changes(self.target, earlier[-1]).times_ms
+        return earlier[-1].first + bisect_right(times_ms, time * 1000) - 1
+
+    def _missing(self, revision: int) -> Damaged:
+        return Damaged(f"the changes of revision {revision} are missing in {self.target.url}")
+
+    def _outside(self, time: float) -> str:
+        before = max((p.end for p in self.periods if p.end < time), default=None)
+        after = min((p.start for p in self.periods if p.start > time), default=None)
+        for period in self.periods:
+            if period.problem and period.end == before:
+                return period.problem
+        text = f"{time_text(time)} is not in the backup, which"
+        if before is None:
+            return f"{text} begins at {time_text(after or 0)}"
+        if after is None:
+            return f"{text} ends at {time_text(before)}"
+        return f"{text} has a gap from {time_text(before)} to {time_text(after)}"
+
+    def _near(self, revision: int) -> str:
+        ends = [end for p in self.periods for end in (p.first_revision, p.last_revision)]
+        before = max((end for end in ends if end < revision), default=0)
+        after = min((end for end in ends if end > revision), default=0)
+        if before and after:
+            return f"which has a gap between revisions {before} and {after}"
+        return f"which {'begins' if after else 'ends'} at revision {after or before}"
+
+
+def _snapshot_for(period: Period, revision: int) -> Snapshot | None:
+    """Prefer the last snapshot before `revision`. A later one has it too unless it is compacted."""
+    earlier = [found for found in period.snapshots if found.revision <= revision]
+    if earlier and revision <= max(period.head.revision, earlier[-1].revision):
+        return earlier[-1]
+    later = (s for s in period.snapshots if max(s.compact_revision, 1) <= revision <= s.revision)
+    return next(later, None)
+
+
+def read_catalog(target: Target) -> Catalog:
+    """List a target's periods. That takes two listings and one small read per period, however many
+    changes there are. Raises `TargetError`."""
+    by_series: dict[str, list[Snapshot]] = {}
+    for snapshot in format.list_snapshots(target):
+        by_series.setdefault(snapshot.series, []).append(snapshot)
+    heads = set(format.list_heads(target))
+
+    def period(series: str) -> Period:
+        return _period(target, tuple(by_series[series]), has_head=series in heads)
+
+    with ThreadPoolExecutor(PARALLEL_READS) as pool:
+        periods = list(pool.map(period, by_series))
+    periods.sort(key=lambda found: (max(found.head.time, found.snapshots[-1].time), found.series))
+    return Catalog(target, tuple(periods))
+
+
+def _period(target: Target, snapshots: tuple[Snapshot, ...], *, has_head: bool) -> Period:
+    series, problem = snapshots[0].series, ""
+    if has_head:
+        try:
+            return Period(series, snapshots, format.read_head(target, series))
+        except Damaged as error:
+            problem = str(error)
+    if files := format.list_changes(target, series):
+        problem = problem or f"{format.HEADS}/{series} is missing in {target.url}"
+        head = Head(files[-1].last, files[-1].first_time_ms / 1000)
+        return Period(series, snapshots, head, problem)
+    return Period(series, snapshots, Head(0, 0.0), problem)

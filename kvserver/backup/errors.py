@@ -1,0 +1,25 @@
+"""The errors of backups. Each message is one sentence for the user, and contains no credentials."""
+
+from __future__ import annotations
+
+from kvserver.errors import KeydeckError
+
+
+class BackupError(KeydeckError):
+    """The base class of this package's errors."""
+
+
+class TargetError(BackupError):
+    """The URL is invalid, or the target is unavailable or denies access."""
+
+
+class Damaged(BackupError):
+    """An object is missing, has a wrong checksum, or has an unknown format."""
+
+
+class ForeignBackup(BackupError):
+    """The target holds the backups of another cluster."""
+
+
+class NotRestorable(BackupError):
+    """The backup doesn't cover the requested time or revision."""

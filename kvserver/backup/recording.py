@@ -1,0 +1,162 @@
+"""The state of one series while it is recorded: changes that wait for the target, and their times.
+
+A revision's time is when it was first seen: in the watch, or in a *sample*, a linearizable read of
+the cluster's revision. So the times stay right while the watch is behind, and a time is never
+earlier than its change. Samples also prove up to which time the stored changes are complete.
+
+The series ends as soon as a revision or a time could be wrong. The next one begins with a snapshot.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import threading
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from operator import attrgetter
+
+from kvserver.backup.format import Head, Revision
+from kvserver.proto import kv_pb2, rpc_pb2
+
+PENDING_BYTES_MAX = 32 * 1024 * 1024
+"""Above this, the watch isn't read until the target has accepted changes."""
+BATCH_BYTES_MAX = 8 * 1024 * 1024
+REVISION_OVERHEAD_BYTES = 400
+"""The memory that a `Revision` takes without its events."""
+SAMPLES_MAX = 100_000
+"""More than a day of samples, for as long as the target is unavailable."""
+CLOCK_STEP_SECONDS_MAX = 1.0
+
+_REVISION = attrgetter("revision")
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The cluster had no later revision at `asked`, and had `revision` at `answered`."""
+
+    cluster_id: int
+    term: int
+    revision: int
+    asked: float
+    answered: float
+
+
+class Recording:
+    """The changes after the sample `first`. It does no I/O, and is thread-safe.
+
+    `unobserved_seconds_max` is the longest time between two samples in which the cluster may
+    change, and so the largest error of a time."""
+
+    def __init__(self, first: Sample, unobserved_seconds_max: float) -> None:
+        self.ended = threading.Event()
+        self.end_reason = ""
+        self.received = first.revision
+        self._unobserved_seconds_max = unobserved_seconds_max
+        self._changed = threading.Condition()
+        self._samples = [first]
+        self._pending: deque[Revision] = deque()
+        self._pending_bytes = 0
+        self._stored = first.revision
+        self._received_digest = b""
+        self._received_time_ms = 0
+
+    def end(self, reason: str) -> None:
+        """Accept no more changes. Those received so far can still be stored."""
+        with self._changed:
+            self.end_reason = self.end_reason or reason
+            self.ended.set()
+            self._changed.notify_all()
+
+    def add_sample(self, sample: Sample) -> None:
+        """Add a sample that was asked for after the previous one was answered."""
+        with self._changed:
+            last = self._samples[-1]
+            if reason := self._discontinuity(last, sample):
+                self.end(reason)
+            if self.ended.is_set():
+                return
+            if sample.revision == last.revision:
+                self._samples[-1] = replace(sample, answered=last.answered)
+            else:
+                self._samples.append(sample)
+
+    def _discontinuity(self, last: Sample, sample: Sample) -> str:
+        unobserved = sample.answered - last.asked
+        if sample.cluster_id != last.cluster_id:
+            return "another cluster answers"
+        if sample.revision < last.revision or sample.term < last.term:
+            return "the cluster was restored from a backup"
+        if unobserved < -CLOCK_STEP_SECONDS_MAX:
+            return "the clock was set back"
+        if sample.revision > last.revision and unobserved > self._unobserved_seconds_max:
+            return f"the cluster has changed while it wasn't observed for {unobserved:.0f} s"
+        if len(self._samples) >= SAMPLES_MAX:
+            return "the target was unavailable for too long"
+        return ""
+
+    def add_revision(self, events: Sequence[kv_pb2.Event], now: float) -> None:
+        """Add all events of the next revision; this waits while too much is pending. A new watch
+        repeats the last revision, which shows whether the cluster still has the same history."""
+        number = events[0].kv.mod_revision
+        data = rpc_pb2.WatchResponse(events=events).SerializeToString()
+        digest = hashlib.sha256(data).digest()
+        with self._changed:
+            self._changed.wait_for(self._has_room)
+            if number == self.received and self._received_digest not in (b"", digest):
+                self.end(f"revision {number} is no longer the one that was recorded")
+            elif number not in (self.received, self.received + 1):
+                self.end(f"revision {self.received + 1} is no longer available")
+            if self.ended.is_set():
+                return
+            if number > self.received:
+                leases = frozenset(event.kv.lease for event in events) - {0}
+                self._pending.append(Revision(number, self._time_ms(number, now), data, leases))
+                self._pending_bytes += _size(self._pending[-1])
+            self.received, self._received_digest = number, digest
+            self._changed.notify_all()
+
+    def _has_room(self) -> bool:
+        return self._pending_bytes < PENDING_BYTES_MAX or self.ended.is_set()
+
+    def _time_ms(self, number: int, now: float) -> int:
+        position = bisect_left(self._samples, number, key=_REVISION)
+        if position < len(self._samples):
+            now = min(now, self._samples[position].answered)
+        self._received_time_ms = max(self._received_time_ms, math.ceil(now * 1000))
+        return self._received_time_ms
+
+    def wait_caught_up(self, seconds: float) -> None:
+        """Wait until the revision of the last sample is received."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.received >= self._samples[-1].revision, seconds)
+
+    def batch(self) -> list[Revision]:
+        """Return the oldest revisions that aren't stored yet."""
+        found, size = [], 0
+        with self._changed:
+            for revision in self._pending:
+                if size >= BATCH_BYTES_MAX:
+                    break
+                found.append(revision)
+                size += _size(revision)
+        return found
+
+    def mark_stored(self, batch: Sequence[Revision]) -> None:
+        with self._changed:
+            for revision in batch:
+                self._pending_bytes -= _size(self._pending.popleft())
+                self._stored = revision.number
+            del self._samples[: bisect_right(self._samples, self._stored, key=_REVISION) - 1]
+            self._changed.notify_all()
+
+    def head(self) -> Head:
+        """Return how far the stored changes are complete."""
+        with self._changed:
+            return Head(self._stored, self._samples[0].asked)
+
+
+def _size(revision: Revision) -> int:
+    return len(revision.events) + REVISION_OVERHEAD_BYTES

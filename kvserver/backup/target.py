@@ -1,0 +1,147 @@
+"""The place where backups are stored: a directory, or a prefix in an object store."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO, Protocol
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from kvserver.backup.errors import Damaged, TargetError
+from kvserver.platform.clock import SystemClock
+
+BUCKET_SCHEMES = ("s3", "gs", "az")
+URL_OPTIONS = ("endpoint", "region")
+PARTIAL = re.compile(r".*/\.keydeck-partial-(\d+)-\w+")
+"""The name of a file that is still being written, or was left by a crash, with its Unix time."""
+
+
+class Target(Protocol):
+    """Stores objects under names such as `folder/name`. It is thread-safe, and its methods raise
+    `TargetError`."""
+
+    url: str
+    """The location for messages. It has no credentials."""
+
+    def list(self, folder: str) -> dict[str, int]:
+        """Return the full name and the size in bytes of each object directly in `folder`."""
+
+    def read(self, name: str, file: BinaryIO) -> None:
+        """Copy an object to `file`. Raises `Damaged` if it doesn't exist."""
+
+    def write(self, name: str, file: BinaryIO) -> None:
+        """Store the content of `file` durably. Readers see all of it or nothing."""
+
+    def delete(self, name: str) -> None:
+        """Delete an object if it exists."""
+
+
+def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
+    """Return the target at a path or a `file://`, `s3://`, `gs://` or `az://` URL, without
+    accessing it. Raises `TargetError` for an invalid URL.
+
+    An object store's credentials come from the environment or from `options`, which are obstore's
+    configuration keys, such as `access_key_id`. The URL's query can set `endpoint` and `region`."""
+    if url and not re.match(r"\w+:", url):  # a mistyped URL must not become a directory
+        return Directory(Path(url))
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        parts = urlsplit("")
+    query = dict(parse_qsl(parts.query, keep_blank_values=True))
+    if "@" in parts.netloc + query.get("endpoint", "") or not set(query) <= set(URL_OPTIONS):
+        raise TargetError(
+            "a backup URL can only have the options endpoint and region; credentials belong in "
+            "environment variables"
+        )
+    if parts.scheme == "file" and parts.path and not parts.netloc and not query:
+        return Directory(Path(unquote(parts.path)))
+    if parts.scheme not in BUCKET_SCHEMES or not parts.netloc or ":" in parts.netloc:
+        raise TargetError(
+            "a backup URL is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "
+            "az://CONTAINER/PREFIX"
+        )
+    try:
+        from kvserver.backup.bucket import Bucket  # obstore is optional
+    except ImportError:
+        text = f"{parts.scheme}:// needs the package obstore: install keydeck[backup]"
+        raise TargetError(text) from None
+    return Bucket(f"{parts.scheme}://{parts.netloc}{parts.path}", {**query, **(options or {})})
+
+
+class Directory:
+    """A `Target` in the file system. Only the owner can read its files. obstore's local store isn't
+    used, because it neither syncs files nor sets their mode."""
+
+    def __init__(self, root: Path) -> None:
+        self.url = str(root)
+        self._root = root.absolute()
+
+    def list(self, folder: str) -> dict[str, int]:
+        found = {}
+        with self._explained("read"), suppress(FileNotFoundError):
+            for path in (self._root / folder).iterdir():
+                with suppress(FileNotFoundError):  # renamed or deleted meanwhile
+                    found[f"{folder}/{path.name}"] = path.stat().st_size
+        return found
+
+    def read(self, name: str, file: BinaryIO) -> None:
+        with self._explained("read"):
+            try:
+                with (self._root / name).open("rb") as stored:
+                    shutil.copyfileobj(stored, file)
+            except FileNotFoundError:
+                raise Damaged(f"{name} is missing in {self.url}") from None
+
+    def write(self, name: str, file: BinaryIO) -> None:
+        path = self._root / name
+        with self._explained("write to"):
+            _make_directory(path.parent)
+            prefix = f".keydeck-partial-{int(SystemClock.wall())}-"
+            descriptor, partial = tempfile.mkstemp(prefix=prefix, dir=path.parent)
+            try:
+                with os.fdopen(descriptor, "wb") as stored:
+                    shutil.copyfileobj(file, stored)
+                    stored.flush()
+                    os.fsync(descriptor)
+                os.replace(partial, path)
+            except BaseException:
+                os.unlink(partial)
+                raise
+            _sync(path.parent)
+
+    def delete(self, name: str) -> None:
+        path = self._root / name
+        with self._explained("delete from"):
+            path.unlink(missing_ok=True)
+        if path.parent.parent != self._root:
+            with suppress(OSError):  # it isn't empty
+                path.parent.rmdir()
+
+    @contextmanager
+    def _explained(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            reason = (error.strerror or str(error)).lower()
+            raise TargetError(f"can't {action} {self.url}: {reason}") from None
+
+
+def _make_directory(path: Path) -> None:
+    if not path.exists():
+        _make_directory(path.parent)
+        path.mkdir(mode=0o700, exist_ok=True)
+        _sync(path.parent)
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,124 @@
+"""Runs backups in the test's process, and writes small ones without a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from kvserver.backup import Policy, Retention, Runner, Target, TargetError, format, read_catalog
+from kvserver.backup.format import Head, Revision, Snapshot
+from kvserver.backup.target import Directory
+from kvserver.client import Client
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.storage.bbolt.tables import BUCKETS
+from kvserver.storage.bbolt.writer import ImageWriter
+from kvserver.storage.mvcc.revision import revision_key
+from tests.support.servers import ServerProcess, wait_until
+
+SECONDS_MAX = 120.0
+QUICK = Policy(retention=Retention(), upload_seconds=0.1, unobserved_seconds_max=SECONDS_MAX)
+"""A policy with which a slow machine causes no gap."""
+
+
+def client_of(*servers: ServerProcess, **options: Any) -> Client:
+    return Client([server.client_url for server in servers], timeout_seconds=30, **options)
+
+
+@contextlib.contextmanager
+def backing_up(client: Client, target: Target, **changes: Any) -> Iterator[Runner]:
+    """Run a backup until the block ends. The block begins when the present can be restored."""
+    runner = Runner(client, target, replace(QUICK, **changes))
+    runner.start()
+    try:
+        wait_until(lambda: runner.snapshot_time, SECONDS_MAX, "the first snapshot")
+        wait_restorable(runner)
+        yield runner
+    finally:
+        runner.stop()
+
+
+def wait_restorable(runner: Runner) -> float:
+    """Wait until all earlier writes can be restored; return a time that has exactly these."""
+
+    def covers(moment: float) -> bool:
+        periods = read_catalog(runner.target).periods
+        return bool(periods) and periods[-1].start <= moment <= periods[-1].head.time
+
+    # The backup may have seen the last write only after the test did, so wait twice.
+    for _ in range(2):
+        began = time.time()
+        wait_until(lambda: covers(max(began, runner.snapshot_time)), SECONDS_MAX, "backup", 0.05)  # noqa: B023
+    return max(began, runner.snapshot_time)
+
+
+class Unreliable(Directory):
+    """A directory that fails while `is_down` is set. `loses_answers` fails writes afterwards."""
+
+    is_down = loses_answers = False
+
+    def list(self, folder: str) -> dict[str, int]:
+        self._check(self.is_down)
+        return super().list(folder)
+
+    def write(self, name: str, file: BinaryIO) -> None:
+        self._check(self.is_down)
+        super().write(name, file)
+        self._check(self.loses_answers)
+
+    def _check(self, fails: bool) -> None:
+        if fails:
+            raise TargetError("the target is down")
+
+
+def files_in(directory: Path) -> dict[str, bytes]:
+    found = (path for path in directory.rglob("*") if path.is_file())
+    return {str(path.relative_to(directory)): path.read_bytes() for path in found}
+
+
+def put(revision: int, value: str = "v") -> kv_pb2.Event:
+    """Return the event of a cluster in which every revision writes the key `k`."""
+    kv = kv_pb2.KeyValue(key=b"k", value=f"{value}{revision}".encode(), mod_revision=revision)
+    kv.create_revision, kv.version = 2, revision - 1
+    return kv_pb2.Event(kv=kv)
+
+
+def write_series(
+    target: Target, start: int, revisions: range, snapshots: Sequence[int], value: str = "v"
+) -> str:
+    """Write a series that begins at the time `start` with the first of `revisions`, and has a
+    revision every 10 s, two in each file. The snapshots are compacted. It ends 5 s after the last
+    revision."""
+    series = format.new_series(1, start)
+    times = {number: start + 10 * index for index, number in enumerate(revisions)}
+    for number in snapshots:
+        data = _image(number, value)
+        snapshot = Snapshot(series, times[number], number, number, data[-32:-24].hex(), len(data))
+        target.write(snapshot.name, io.BytesIO(data))
+    for first in revisions[1::2]:
+        batch = [_revision(n, times[n], value) for n in (first, first + 1) if n in times]
+        format.write_changes(target, series, batch, {})
+    format.write_head(target, series, Head(revisions[-1], times[revisions[-1]] + 5))
+    return series
+
+
+def _revision(number: int, seconds: int, value: str) -> Revision:
+    events = rpc_pb2.WatchResponse(events=[put(number, value)]).SerializeToString()
+    return Revision(number, seconds * 1000, events, frozenset())
+
+
+def _image(revision: int, value: str) -> bytes:
+    writer = ImageWriter()
+    for bucket in BUCKETS:
+        writer.begin(bucket.encode())
+        if bucket == "key":
+            writer.add([(revision_key(revision, 0), put(revision, value).kv.SerializeToString())])
+        writer.end()
+    metas = writer.finish()
+    data = metas + writer.take()[len(metas) :]
+    return data + hashlib.sha256(data).digest()

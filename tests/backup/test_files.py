@@ -1,0 +1,252 @@
+"""Finding moments, damage and retention, on backups that are written without a cluster."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import stat
+from pathlib import Path
+
+import pytest
+
+from kvserver.backup import (
+    Damaged,
+    NotRestorable,
+    Retention,
+    Target,
+    TargetError,
+    apply_retention,
+    find_problems,
+    format,
+    open_target,
+    read_catalog,
+    read_keys,
+    verify,
+)
+from kvserver.backup.retention import ABANDONED_SECONDS
+from kvserver.client.key_ranges import prefix_range
+from tests.backup.helpers import files_in, write_series
+
+T = 1_800_000_000
+"""2027-01-15 08:00:00 UTC."""
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> Target:
+    """Two periods: revisions 2 to 10 from T to T + 85, and 20 to 24 from T + 200 to T + 245."""
+    target = open_target(str(tmp_path))
+    write_series(target, T, range(2, 11), snapshots=[2, 5, 8])
+    write_series(target, T + 200, range(20, 25), snapshots=[20])
+    return target
+
+
+def value(target: Target, **moment: float) -> str:
+    [kv] = read_keys(read_catalog(target).find(**moment), prefix_range(b""))
+    return kv.value.decode()
+
+
+def changes_file(root: Path, first: int) -> Path:
+    [path] = root.glob(f"changes/*/{first:019}-*")
+    return path
+
+
+def test_every_time_and_revision_of_a_period_is_found(target: Target) -> None:
+    for second in (*range(0, 86, 5), 9.999, 29.999):
+        assert value(target, time=T + second) == f"v{2 + int(second // 10)}"
+    for revision in (*range(2, 11), *range(20, 25)):
+        assert value(target, revision=revision) == f"v{revision}"
+    assert value(target) == "v24"
+    assert read_catalog(target).lag_seconds(T + 250) == 5
+    assert list(find_problems(read_catalog(target))) == []
+
+
+@pytest.mark.parametrize(
+    ("moment", "ending"),
+    [
+        ({"time": T - 1}, "begins at 2027-01-15 08:00:00 UTC"),
+        ({"time": T + 86}, "gap from 2027-01-15 08:01:25 UTC to 2027-01-15 08:03:20 UTC"),
+        ({"time": T + 246}, "ends at 2027-01-15 08:04:05 UTC"),
+        ({"revision": 1}, "begins at revision 2"),
+        ({"revision": -1}, "begins at revision 2"),
+        ({"revision": 11}, "gap between revisions 10 and 20"),
+        ({"revision": 25}, "ends at revision 24"),
+    ],
+)
+def test_moment_outside_the_periods_is_refused(target: Target, moment: dict, ending: str) -> None:
+    with pytest.raises(NotRestorable, match=f"is not in the backup, which .*{ending}$"):
+        read_catalog(target).find(**moment)
+
+
+def test_repeated_revisions_come_from_the_latest_period_or_by_time(target: Target) -> None:
+    write_series(target, T + 300, range(5, 8), snapshots=[5], value="restored")
+    assert value(target) == "restored7"
+    assert value(target, revision=6) == "restored6"
+    assert value(target, time=T + 40) == "v6"
+
+
+def test_every_damaged_byte_of_changes_is_noticed(target: Target, tmp_path: Path) -> None:
+    path = changes_file(tmp_path, 23)
+    data, moment = path.read_bytes(), read_catalog(target).find()
+    for position in range(len(data)):
+        for damaged in (data[:position], data[:position] + b"\xa7" + data[position + 1 :]):
+            if damaged != data:
+                path.write_bytes(damaged)
+                with pytest.raises(Damaged, match="its checksum is wrong"):
+                    format.read_changes(target, moment.changes[-1])
+    assert value(target, revision=22) == "v22"
+    assert len(list(find_problems(read_catalog(target)))) == 1
+
+
+def test_newer_format_is_named(target: Target, tmp_path: Path) -> None:
+    path = changes_file(tmp_path, 23)
+    path.write_bytes(path.read_bytes().replace(b"backup 1", b"backup 2"))
+    with pytest.raises(Damaged, match="has format 2, which needs a newer Keydeck"):
+        value(target)
+
+
+def test_object_from_another_place_is_refused(target: Target, tmp_path: Path) -> None:
+    shutil.copy(changes_file(tmp_path, 3), changes_file(tmp_path, 23))
+    first, second, *_ = read_catalog(target).snapshots
+    shutil.copy(tmp_path / first.name, tmp_path / second.name)
+    with pytest.raises(Damaged, match="its checksum is wrong"):
+        value(target)
+    with pytest.raises(Damaged, match="it was replaced by another snapshot"):
+        value(target, revision=5)
+
+
+@pytest.mark.parametrize("first", [21, 23])
+def test_missing_changes_are_not_taken_for_an_idle_time(target, tmp_path: Path, first: int):
+    changes_file(tmp_path, first).unlink()
+    for moment in ({}, {"time": T + 235}):
+        with pytest.raises(Damaged, match=f"the changes of revision {first} are missing"):
+            value(target, **moment)
+
+
+def test_deleting_a_damaged_snapshot_makes_its_time_restorable(target: Target, tmp_path: Path):
+    path = tmp_path / read_catalog(target).snapshots[1].name
+    path.write_bytes(path.read_bytes().replace(b"v5", b"v6"))
+    with pytest.raises(Damaged, match=f"{path.name} in .* is damaged: its checksum is wrong"):
+        verify(read_catalog(target).find(time=T + 45))
+    assert len(list(find_problems(read_catalog(target)))) == 1
+    path.unlink()
+    assert verify(read_catalog(target).find(time=T + 45)).revision == 6
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"x")])
+def test_revisions_but_no_times_are_restorable_without_the_head(target, tmp_path: Path, damage):
+    damage(max(tmp_path.glob("heads/*")))
+    assert (value(target), value(target, time=T + 45)) == ("v24", "v6")
+    with pytest.raises(NotRestorable, match="heads/"):
+        value(target, time=T + 225)
+    assert len(list(find_problems(read_catalog(target)))) == 1
+
+
+def test_changes_that_differ_from_the_next_snapshot_are_found(target: Target, tmp_path: Path):
+    other = open_target(str(tmp_path / "other"))
+    series = write_series(other, T, range(2, 6), snapshots=[5], value="other")
+    [foreign], ours = read_catalog(other).snapshots, read_catalog(target).snapshots[1]
+    (tmp_path / ours.name).unlink()
+    os.rename(
+        tmp_path / "other" / foreign.name, tmp_path / foreign.name.replace(series, ours.series)
+    )
+    [problem] = find_problems(read_catalog(target))
+    assert "don't lead to the keys of" in problem
+
+
+@pytest.mark.parametrize("seconds", range(5, 260, 15))
+def test_retention_keeps_every_moment_of_its_time(target: Target, seconds: int) -> None:
+    now = T + 250
+    times = [t for t in (*range(T, T + 86, 5), *range(T + 200, T + 246, 15)) if t >= now - seconds]
+    before = [value(target, time=time) for time in times]
+    apply_retention(target, Retention(seconds), now)
+    assert [value(target, time=time) for time in times] == before
+    assert list(find_problems(read_catalog(target))) == []
+
+
+@pytest.mark.parametrize(
+    ("retention", "revisions", "files"),
+    [
+        (Retention(), [2, 5, 8, 20], 12),
+        (Retention(seconds=215), [5, 8, 20], 10),
+        (Retention(snapshots=2), [8, 20], 7),
+        (Retention(seconds=1), [20], 4),
+        (Retention(seconds=1000, snapshots=1), [20], 4),
+    ],
+)
+def test_retention_deletes_the_rest(target, tmp_path: Path, retention, revisions, files) -> None:
+    apply_retention(target, retention, T + 250)
+    assert [snapshot.revision for snapshot in read_catalog(target).snapshots] == revisions
+    assert len(files_in(tmp_path)) == files
+
+
+def test_retention_leaves_foreign_files(target: Target, tmp_path: Path) -> None:
+    [series, _] = (period.series for period in read_catalog(target).periods)
+    folders = (".", "snapshots", "heads", "changes", f"changes/{series}")
+    foreign = [tmp_path / folder / "backup.db" for folder in folders]
+    for path in foreign:
+        path.write_text("mine")
+    apply_retention(target, Retention(seconds=1), T + 10**7)
+    assert [path.read_text() for path in foreign] == ["mine"] * len(folders)
+    assert value(target) == "v24"
+
+
+def test_retention_deletes_what_a_crash_left_only_after_a_day(target: Target, tmp_path: Path):
+    complete = files_in(tmp_path)
+    write_series(target, T + 300, range(30, 33), snapshots=[])
+    (tmp_path / f"snapshots/.keydeck-partial-{T + 300}-abc").touch()
+    apply_retention(target, Retention(), T + 1000)
+    assert len(files_in(tmp_path)) == len(complete) + 3
+    apply_retention(target, Retention(), T + 1000 + ABANDONED_SECONDS)
+    assert files_in(tmp_path) == complete
+
+
+def test_only_the_owner_can_read_a_directory(tmp_path: Path) -> None:
+    write_series(open_target(f"file://{tmp_path}/a%20b"), T, range(2, 4), snapshots=[2])
+    modes = {(path.is_dir(), stat.S_IMODE(path.stat().st_mode)) for path in tmp_path.rglob("*")}
+    assert modes == {(True, 0o700), (False, 0o600)} and (tmp_path / "a b").exists()
+
+
+def test_file_instead_of_a_directory_is_explained(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    target = open_target(str(tmp_path / "file"))
+    with pytest.raises(TargetError, match=r"^can't read .*/file: not a directory$"):
+        read_catalog(target)
+    with pytest.raises(TargetError, match=r"^can't write to .*/file: not a directory$"):
+        target.write("heads/x", io.BytesIO())
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "",
+        "s3://",
+        "s3://bucket?endpoint=host:9000",
+        "s3:/bucket",
+        "s3://[SECRET",
+        "ftp://host/SECRET",
+        "file://host/SECRET",
+        "s3://key:SECRET@bucket/prefix",
+        "s3://key:SECRET/more@bucket",
+        "az://container/prefix?sig=SECRET",
+        "s3://bucket?endpoint=https://user:SECRET@host",
+    ],
+)
+def test_invalid_url_is_refused_without_showing_it(url: str) -> None:
+    with pytest.raises(TargetError, match=r"^a backup URL") as raised:
+        open_target(url)
+    assert "SECRET" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "reason"),
+    [
+        ("s3://b", {"access_key_id": "a\n", "secret_access_key": "SECRET"}, "invalid characters"),
+        ("gs://b", {"service_account_key": '{"private_key": "SECRET"}'}, "missing field"),
+        ("az://b", {"account_name": "a", "account_key": "SECRET!"}, "Invalid Access Key"),
+    ],
+)
+def test_malformed_credentials_are_explained(url: str, options: dict, reason: str) -> None:
+    with pytest.raises(TargetError, match=rf"^can't \w+ {url}: .*{reason}") as raised:
+        read_catalog(open_target(url, options))
+    assert "SECRET" not in str(raised.value)

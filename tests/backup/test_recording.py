@@ -1,0 +1,112 @@
+"""The times of revisions, the head, and the reasons to end a series."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+
+import pytest
+
+from kvserver.backup import recording as module
+from kvserver.backup.format import Head
+from kvserver.backup.recording import Recording, Sample
+from kvserver.backup.source import follow
+from kvserver.proto import rpc_pb2
+from tests.backup.helpers import SECONDS_MAX, put
+
+
+def sample(revision: int, time: float) -> Sample:
+    return Sample(cluster_id=1, term=3, revision=revision, asked=time, answered=time + 0.5)
+
+
+@pytest.fixture
+def recording() -> Recording:
+    return Recording(sample(5, 100), unobserved_seconds_max=10)
+
+
+def test_revision_gets_the_time_when_the_watch_or_a_sample_first_saw_it(recording: Recording):
+    recording.add_revision([put(6)], 100.75)
+    recording.add_sample(sample(8, 101))
+    recording.add_sample(sample(8, 102))
+    recording.add_sample(sample(9, 103))
+    for number in (7, 8, 9, 10):
+        recording.add_revision([put(number)], 500)
+    times = [revision.time_ms for revision in recording.batch()]
+    assert times == [100_750, 101_500, 101_500, 103_500, 500_000]
+
+
+def test_head_claims_a_time_only_when_its_revision_is_stored(recording: Recording) -> None:
+    recording.add_sample(sample(5, 101))
+    recording.add_sample(sample(7, 102))
+    recording.add_revision([put(6)], 102)
+    assert recording.head() == Head(5, 101)
+    recording.mark_stored(recording.batch())
+    assert recording.head() == Head(6, 101)
+    recording.add_revision([put(7)], 103)
+    recording.mark_stored(recording.batch())
+    assert recording.head() == Head(7, 102)
+
+
+def test_long_silence_without_changes_is_no_gap(recording: Recording) -> None:
+    recording.add_sample(sample(5, 5000))
+    assert (recording.end_reason, recording.head()) == ("", Head(5, 5000))
+
+
+@pytest.mark.parametrize(
+    ("second", "reason"),
+    [
+        (sample(6, 110), "wasn't observed for 10 s"),
+        (sample(4, 101), "restored from a backup"),
+        (replace(sample(5, 101), term=2), "restored from a backup"),
+        (replace(sample(5, 101), cluster_id=2), "another cluster"),
+        (sample(5, 90), "clock was set back"),
+    ],
+)
+def test_doubtful_sample_ends_the_series(recording: Recording, second: Sample, reason: str):
+    recording.add_sample(second)
+    recording.add_sample(sample(5, 102))
+    assert reason in recording.end_reason
+    assert recording.head() == Head(5, 100)
+
+
+def test_repeated_revision_must_have_the_same_content(recording: Recording) -> None:
+    for event in (put(5), put(6), put(6)):
+        recording.add_revision([event], 101)
+    assert not recording.ended.is_set()
+    recording.add_revision([put(6, "other")], 102)
+    recording.add_revision([put(7, "other")], 102)
+    assert recording.end_reason == "revision 6 is no longer the one that was recorded"
+    assert [revision.number for revision in recording.batch()] == [6]
+
+
+def test_skipped_revision_ends_the_series(recording: Recording) -> None:
+    recording.add_revision([put(7)], 101)
+    assert (recording.end_reason, recording.batch()) == ("revision 6 is no longer available", [])
+
+
+def test_revision_whose_last_fragment_is_missing_is_not_recorded(recording: Recording) -> None:
+    first = rpc_pb2.WatchResponse(events=[put(6), put(7, "a")], fragment=True)
+    follow([first], recording, lambda: None)
+    assert recording.received == 6
+    follow([first, rpc_pb2.WatchResponse(events=[put(7, "b")])], recording, lambda: None)
+    events = rpc_pb2.WatchResponse.FromString(recording.batch()[-1].events).events
+    assert list(events) == [put(7, "a"), put(7, "b")]
+
+
+def test_watch_waits_while_too_much_is_pending(recording: Recording, monkeypatch) -> None:
+    monkeypatch.setattr(module, "PENDING_BYTES_MAX", 1)
+    recording.add_revision([put(6)], 101)
+    watch = threading.Thread(target=recording.add_revision, args=([put(7)], 102))
+    watch.start()
+    watch.join(0.1)
+    assert recording.received == 6
+    recording.mark_stored(recording.batch())
+    watch.join(SECONDS_MAX)
+    assert recording.received == 7
+
+
+def test_number_of_waiting_samples_is_limited(recording: Recording, monkeypatch) -> None:
+    monkeypatch.setattr(module, "SAMPLES_MAX", 3)
+    for number in (6, 7, 8):
+        recording.add_sample(sample(number, 95 + number))
+    assert recording.end_reason == "the target was unavailable for too long"

@@ -1,0 +1,316 @@
+"""Continuous backups of real members, with the faults that they must survive."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvserver.backup import (
+    ForeignBackup,
+    Moment,
+    NotRestorable,
+    Retention,
+    Runner,
+    find_problems,
+    open_target,
+    read_catalog,
+    read_keys,
+    recording,
+    save_snapshot,
+    snapshot_file,
+    store_snapshot,
+)
+from kvserver.backup import runner as runner_module
+from kvserver.client import CallFailed, Client, Delete, Denied, Put
+from kvserver.client.key_ranges import prefix_range
+from kvserver.tools.kvutl.database import open_database
+from kvserver.tools.kvutl.main import run as kvutl
+from kvserver.tools.kvutl.maintenance import hash_history
+from tests.backup.helpers import (
+    QUICK,
+    SECONDS_MAX,
+    Unreliable,
+    backing_up,
+    client_of,
+    files_in,
+    wait_restorable,
+)
+from tests.support.clusters import cluster_of, running_cluster
+from tests.support.etcd_binaries import etcd_release
+from tests.support.servers import ETCD, KEYDECK, ServerProcess, kinds, program, running, wait_until
+from tests.support.snapshots import etcdutl, run_tool
+
+pytestmark = pytest.mark.processes
+ALL = prefix_range(b"")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+    with running_cluster(KEYDECK, tmp_path_factory.mktemp("member")) as [one]:
+        yield one
+
+
+@pytest.fixture
+def client(server: ServerProcess) -> Iterator[Client]:
+    with client_of(server) as client:
+        client.delete(b"", prefix=True)
+        client.compact(client.put("first", "1").header.revision, physical=True)
+        yield client
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> Unreliable:
+    return Unreliable(tmp_path / "backup")
+
+
+def hash_of(moment: Moment) -> int:
+    with snapshot_file(moment) as path, open_database(path) as database:
+        return hash_history(database, 0).hash
+
+
+def assert_equal(client: Client, moment: Moment) -> None:
+    assert read_keys(moment, ALL) == list(client.iterate(revision=moment.revision, page_keys=10))
+    assert hash_of(moment) == client.hash_kv(moment.revision).hash
+
+
+def write_history(client: Client) -> None:
+    """Write revisions of every kind, including one that a watch sends in fragments."""
+    lease = client.grant_lease(3000).ID
+    client.txn(then=[Put("z", "1"), Put("a", ""), Delete("old/", prefix=True), Put(b"\xff", b"\0")])
+    client.txn(then=[Put(f"leased/{number}", "x", lease) for number in (3, 1, 2)])
+    client.revoke_lease(lease)
+    for part in range(4):
+        client.txn(then=[Put(f"long/{part}/{n}/" + "k" * 5000, "") for n in range(128)])
+    client.delete("long/", prefix=True)
+    client.put("z", "2")
+    client.delete("a")
+
+
+def restore_over(member: ServerProcess, moment: Moment, tool: Path | None = None) -> None:
+    """Replace a stopped member's data. The cluster keeps its ID."""
+    shutil.rmtree(member.data_dir, ignore_errors=True)
+    member.allocate_ports()
+    with snapshot_file(moment) as path:
+        words = ["snapshot", "restore", path, f"--data-dir={member.data_dir}"]
+        words += [f"--name={member.name}", f"--initial-cluster={member.name}={member.peer_url}"]
+        words += [f"--initial-advertise-peer-urls={member.peer_url}"]
+        assert (run_tool([tool, *words]).returncode if tool else kvutl(words)) == 0
+
+
+@pytest.mark.parametrize("kind", kinds("3.4"))
+def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path) -> None:
+    with running_cluster(kind, tmp_path) as [original], client_of(original) as client:
+        for number in range(6):
+            client.put(f"old/{number % 3}", str(number))
+        client.compact(4, physical=True)
+        with backing_up(client, target) as runner:
+            write_history(client)
+            lease = client.grant_lease(1234, lease=2**62).ID
+            revision = client.put("session", "x", lease=lease).header.revision
+            chosen = wait_restorable(runner)
+            client.delete(b"", prefix=True)
+        catalog = read_catalog(target)
+        assert (runner.error, len(catalog.snapshots)) == ("", 1)
+        for number in (5, 7, 8, 10, revision - 3, revision + 1):
+            assert_equal(client, catalog.find(revision=number))
+        expected = list(client.iterate(revision=revision)), client.hash_kv(revision).hash
+    moment = catalog.find(time=chosen)
+    for new_kind, tool in ((KEYDECK, None), (ETCD, etcdutl(etcd_release()))):
+        if kind == "etcd-3.4" and tool:
+            continue  # etcd 3.7 doesn't start on any snapshot of 3.4
+        member = ServerProcess(program(new_kind), tmp_path / new_kind / "data")
+        restore_over(member, moment, tool)
+        with running(member), client_of(member) as client:
+            assert client.revision() == revision
+            assert (list(client.iterate()), client.hash_kv(revision).hash) == expected
+            found = client.get_lease(lease, keys=True)
+            assert (found.grantedTTL, list(found.keys)) == (1234, [b"session"])
+
+
+def test_idle_cluster_stays_restorable_without_new_objects(client: Client, target, tmp_path):
+    with backing_up(client, target) as runner:
+        names = set(files_in(tmp_path))
+        later = wait_restorable(runner)
+    assert {name for name in names if "partial" not in name} == set(files_in(tmp_path))
+    assert_equal(client, read_catalog(target).find(time=later))
+
+
+def test_time_between_two_runners_is_a_gap_but_its_revisions_are_kept(client: Client, target):
+    with backing_up(client, target):
+        pass
+    lease = client.grant_lease(3000).ID
+    revision = client.put("unseen", "1", lease=lease).header.revision
+    unseen = time.time()
+    client.revoke_lease(lease)
+    with backing_up(client, target):
+        pass
+    catalog = read_catalog(target)
+    with pytest.raises(NotRestorable, match="has a gap from"):
+        catalog.find(time=unseen)
+    assert_equal(client, catalog.find(revision=revision))
+    with snapshot_file(catalog.find(revision=revision)) as path:
+        assert kvutl(["snapshot", "verify", path]) == 0  # the key's lease exists
+
+
+def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypatch) -> None:
+    monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
+    with backing_up(client, target) as runner:
+        target.is_down = True
+        revision = [client.put("k", str(number)).header.revision for number in range(5)][-1]
+        wait_until(lambda: runner.lag_seconds > 2, SECONDS_MAX, "the lag grows")
+        assert runner.error == "the target is down"
+        target.is_down, target.loses_answers = False, True
+        during = time.time()
+        client.put("k", "later")
+        wait_until(lambda: any(Path(target.url).glob("changes/*/0*")), SECONDS_MAX, "an upload")
+        target.loses_answers = False
+        wait_restorable(runner)
+        assert (runner.error, runner.gaps) == ("", 0)
+    assert read_catalog(target).find(time=during).revision == revision
+    assert_equal(client, read_catalog(target).find(revision=revision + 1))
+
+
+def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target, monkeypatch) -> None:
+    monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
+    with backing_up(client, target) as runner:
+        target.is_down = True
+        first = client.put("k", "stored later").header.revision
+        for _ in range(40):  # more than the buffers of the member and of gRPC take
+            client.put("k", b"x" * 1_000_000)
+        lost = client.put("k", "lost").header.revision
+        client.put("k", "kept")
+        client.compact(lost + 1, physical=True)
+        target.is_down = False
+        wait_until(lambda: len(read_catalog(target).periods) == 2, SECONDS_MAX, "a new period")
+        client.put("k", "after")
+    catalog = read_catalog(target)
+    assert runner.gaps == 1
+    assert read_keys(catalog.find(revision=first), ALL)[-1].value == b"stored later"
+    with pytest.raises(NotRestorable, match="has a gap between revisions"):
+        catalog.find(revision=lost)
+    assert_equal(client, catalog.find(revision=lost + 2))
+
+
+def test_snapshots_are_repeated_and_old_ones_deleted(client: Client, target) -> None:
+    with backing_up(client, target, snapshot_seconds=0.1, retention=Retention(snapshots=2)) as run:
+        first = read_catalog(target).snapshots[0]
+        wait_until(
+            lambda: client.put("k", "v") and run.snapshot_time >= first.time + 3,
+            SECONDS_MAX,
+            "more snapshots",
+            0.05,
+        )
+    catalog = read_catalog(target)
+    assert len(catalog.periods) == 1 and first not in catalog.snapshots
+    assert list(find_problems(catalog)) == []
+    assert_equal(client, catalog.find(revision=client.revision()))
+
+
+def test_emptied_target_gets_a_new_snapshot(client: Client, target, monkeypatch) -> None:
+    monkeypatch.setattr(runner_module, "SNAPSHOT_CHECK_SECONDS", 0.1)
+    with backing_up(client, target):
+        client.put("k", "v")
+        target.delete(read_catalog(target).snapshots[0].name)
+        wait_until(lambda: read_catalog(target).snapshots, SECONDS_MAX, "a new snapshot")
+    assert_equal(client, read_catalog(target).find(revision=client.revision()))
+
+
+def test_two_runners_share_a_target(client: Client, target) -> None:
+    with backing_up(client, target), backing_up(client, target):
+        for number in range(20):
+            client.put("k", str(number))
+    catalog = read_catalog(target)
+    assert [period.last_revision for period in catalog.periods] == [client.revision()] * 2
+    assert list(find_problems(catalog)) == []
+    assert_equal(client, catalog.find())
+
+
+def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_path: Path) -> None:
+    ours = save_snapshot(client, open_target(str(tmp_path / "ours")))
+    with (tmp_path / "ours" / ours.name).open("rb") as file:
+        store_snapshot(target, file, cluster_id=0xABC, time=time.time())
+    before = files_in(tmp_path)
+    for attempt in (Runner(client, target).run, lambda: save_snapshot(client, target)):
+        with pytest.raises(ForeignBackup, match="has backups of the cluster abc, but this is"):
+            attempt()
+    assert files_in(tmp_path) == before
+
+
+def test_failover_leaves_no_gap(target, tmp_path: Path) -> None:
+    with cluster_of(tmp_path, *[program(KEYDECK)] * 3) as cluster:
+        leader, followers = cluster.roles()
+        with (
+            client_of(*(member.process for member in (leader, *followers))) as client,
+            backing_up(client, target) as runner,
+        ):
+            before = leader.put(b"k", b"before")
+            leader.process.kill()
+            after = followers[0].put(b"k", b"after")
+            wait_restorable(runner)
+            catalog = read_catalog(target)
+            assert (runner.gaps, len(catalog.snapshots)) == (0, 1)
+            cluster.wait_equal(after)
+            for revision in (before, after):
+                assert_equal(client, catalog.find(revision=revision))
+
+
+def test_cluster_restored_under_the_runner_begins_a_new_period(target, tmp_path: Path) -> None:
+    with (
+        running_cluster(KEYDECK, tmp_path) as [member],
+        client_of(member) as client,
+        backing_up(client, target) as runner,
+    ):
+        kept = client.put("k", "kept").header.revision
+        client.put("k", "undone")
+        before = wait_restorable(runner)
+        member.kill()
+        restore_over(member, read_catalog(target).find(revision=kept))
+        port, member.client_port = member.client_port, 0
+        with running(member), client_of(member) as unseen:  # it passes the old revision
+            unseen.put("k", "new")
+            unseen.put("other", "new")
+        member.client_port = port
+        member.start()
+        wait_until(lambda: len(read_catalog(target).periods) == 2, SECONDS_MAX, "a new period")
+        catalog = read_catalog(target)
+        assert_equal(client, catalog.find(revision=kept + 2))
+        assert read_keys(catalog.find(time=before), ALL)[0].value == b"undone"
+        assert catalog.periods[0].last_revision == kept + 1
+
+
+def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path) -> None:
+    with running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member]:
+        with client_of(member) as client:
+            client.add_role("reader")
+            client.grant_permission("reader", "read", b"", prefix=True)
+            for name in ("root", "reader"):
+                client.add_user(name, "password")
+                client.grant_role(name, name)
+            client.enable_auth()
+        with client_of(member, user="reader", password="password") as client:
+            with pytest.raises(Denied):
+                Runner(client, target, QUICK).run()
+            assert not Path(target.url).exists()
+        with (
+            client_of(member, user="root", password="password") as client,
+            backing_up(client, target) as runner,
+        ):
+            member.kill()
+            wait_until(lambda: "can't read the cluster" in runner.error, SECONDS_MAX, "an error")
+            member.spawn()
+            wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
+            wait_restorable(runner)
+            assert runner.gaps == 0
+            assert_equal(client, read_catalog(target).find(revision=client.revision()))
+
+
+def _writes(client: Client) -> bool:
+    try:
+        client.put("k", "v")
+    except CallFailed:
+        return False
+    return True
