@@ -25,7 +25,7 @@ def create_private(path: str) -> int:
     _refuse_special_file(path)
     with suppress(FileNotFoundError):
         os.unlink(path)
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, MODE)
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, MODE)
 
 
 @contextmanager
@@ -35,7 +35,7 @@ def atomic_write(path: str) -> Iterator[BinaryIO]:
     partial = f"{path}.part"
     descriptor = create_private(partial)
     try:
-        with os.fdopen(descriptor, "wb") as file:
+        with os.fdopen(descriptor, "w+b") as file:
             yield file
             file.flush()
             os.fsync(descriptor)

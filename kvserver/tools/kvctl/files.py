@@ -14,6 +14,7 @@ import click
 from kvserver.client import Get
 from kvserver.client.batches import Change
 from kvserver.client.key_files import FORMATS, Entry, KeyFileError, encode_entry, read_entries
+from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
@@ -27,6 +28,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys, write_guarded
 from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
@@ -100,14 +102,25 @@ class Folder:
 )
 @click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
 @click.option("--at", default="", help=AT_HELP)
+@FROM_BACKUP
 @click.option("--output", "-o", default="-", help="a file instead of standard output")
 def export(
-    settings: CtlSettings, arguments: tuple[str, ...], kind: str, rev: int, at: str, output: str
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    kind: str,
+    rev: int,
+    at: str,
+    backup_url: str,
+    output: str,
 ) -> None:
     expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
-    connection = Connection(settings)
     prefix = os.fsencode(arguments[0])
-    kvs = all_keys(connection, prefix, revision_at(settings, at, prefix) if at else rev)
+    kvs: Iterable[kv_pb2.KeyValue]
+    if backup_url:
+        kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev)
+    else:
+        connection = Connection(settings)
+        kvs = all_keys(connection, prefix, revision_at(settings, at, prefix) if at else rev)
     if output == "-":
         _write(kvs, kind, sys.stdout.buffer)
         return

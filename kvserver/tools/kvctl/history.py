@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import click
 
 from kvserver.client.batches import Change
+from kvserver.client.key_ranges import prefix_range
 from kvserver.client.line_diff import hunks
 from kvserver.client.replay import Replay
 from kvserver.proto import kv_pb2
@@ -15,6 +16,7 @@ from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arg
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.ranges import all_keys, write_guarded
@@ -104,21 +106,38 @@ def _summary(value: bytes) -> str:
 @click.option("--from-rev", type=INTEGER, default=0, help="the earlier revision")
 @click.option("--to-rev", type=INTEGER, default=0, help="the later revision (default: now)")
 @click.option("--at", default="", help="the earlier time, such as `yesterday 17:00`")
+@FROM_BACKUP
 def diff(
-    settings: CtlSettings, arguments: tuple[str, ...], from_rev: int, to_rev: int, at: str
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    from_rev: int,
+    to_rev: int,
+    at: str,
+    backup_url: str,
 ) -> None:
     expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
-    if at:
-        from_rev = revision_at(settings, at, prefix)
-    if from_rev <= 0:
+    if not at and from_rev <= 0:
         bad_arguments("diff needs --from-rev or --at")
-    connection = Connection(settings)
-    later = to_rev or connection.client.revision(*key_range(arguments, is_prefix=True))
-    old = all_keys(connection, prefix, from_rev)
-    new = all_keys(connection, prefix, later)
+    old, from_rev = _state(settings, prefix, at, from_rev, backup_url)
+    new, later = _state(settings, prefix, "", to_rev, backup_url if to_rev else "")
     for before, after in changed_pairs(old, new):
         write_lines(difference(before, after, from_rev, later))
+
+
+def _state(
+    settings: CtlSettings, prefix: bytes, at: str, revision: int, backup_url: str
+) -> tuple[Iterator[kv_pb2.KeyValue], int]:
+    """Return the keys at a time or a revision, by default now, and their revision."""
+    keys = prefix_range(prefix)
+    if backup_url:
+        kvs, revision = keys_in_backup(backup_url, keys, at, revision)
+        return iter(kvs), revision
+    if at:
+        revision = revision_at(settings, at, prefix)
+    connection = Connection(settings)
+    revision = revision or connection.client.revision(keys.start, keys.end)
+    return all_keys(connection, prefix, revision), revision
 
 
 def changed_pairs(

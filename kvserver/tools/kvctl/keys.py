@@ -7,12 +7,13 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import IO, Any
 
 import click
 
 from kvserver.client.download import Download
-from kvserver.client.key_ranges import FROM_NUL, prefix_end
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, prefix_end
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_FORMAT,
@@ -24,7 +25,9 @@ from kvserver.tools.cli.arguments import (
     expect_count,
 )
 from kvserver.tools.cli.fields import delete_fields, put_fields, range_fields, txn_fields
+from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import quoted, unquoted
+from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlSettings,
@@ -41,6 +44,7 @@ CONSISTENCY = click.option(
 )
 ORDERS = {"": 0, "ASCEND": 1, "DESCEND": 2}
 TARGETS = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
+SORT_FIELDS = ("key", "version", "create_revision", "mod_revision", "value")
 
 
 def kv_lines(
@@ -136,6 +140,7 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @Switch.option("--from-key", help="all keys from this one on")
 @click.option("--rev", type=INTEGER, default=0, help="at this revision instead of now")
 @click.option("--at", default="", help=AT_HELP)
+@FROM_BACKUP
 @Switch.option("--keys-only", help="without values")
 @Switch.option("--count-only", help="only the number of keys, with `--write-out=fields`")
 @Switch.option("--print-value-only", help="without keys, with `--write-out=simple`")
@@ -147,22 +152,28 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @click.option("--max-mod-rev", type=INTEGER, default=0, help="changed at this revision or before")
 @Switch.option("--stream", help="receive the answer in parts; for servers from 3.7 on")
 def get(
-    settings: CtlSettings, /, stream: bool, print_value_only: bool, at: str, **options: Any
+    settings: CtlSettings,
+    /,
+    stream: bool,
+    print_value_only: bool,
+    at: str,
+    backup_url: str,
+    **options: Any,
 ) -> None:
     request = range_request(**options)
-    if at:
-        request.revision = revision_at(settings, at, request.key)
-    connection = Connection(settings)
-    output = connection.output
+    output = Output(settings.write_out, settings.hex)
     if request.count_only and output.format != "fields":
         bad_arguments("--count-only is only for `--write-out=fields`")
     if print_value_only and output.format != "simple":
         bad_arguments("print-value-only is only for `--write-out=simple`")
-    response = (
-        streamed_range(connection, request)
-        if stream
-        else connection.client.read(lambda stubs: stubs.kv.Range, request)
-    )
+    if at and not backup_url:
+        request.revision = revision_at(settings, at, request.key)
+    if backup_url:
+        response = range_in_backup(backup_url, request, at)
+    elif stream:
+        response = streamed_range(Connection(settings), request)
+    else:
+        response = Connection(settings).client.read(lambda stubs: stubs.kv.Range, request)
     output.show(
         kv_lines(response.kvs, settings.hex, has_keys=not print_value_only),
         response,
@@ -233,6 +244,26 @@ def parse_consistency(text: str) -> bool:
     if text not in ("l", "s"):
         raise CommandFailed(f'unknown consistency flag "{text}"', EXIT_BAD_FORMAT)
     return text == "s"
+
+
+def range_in_backup(url: str, request: rpc_pb2.RangeRequest, at: str) -> rpc_pb2.RangeResponse:
+    """Answer a Range request from a backup. The header has only the revision that was read."""
+    keys = KeyRange(request.key, request.range_end or after(request.key))
+    kvs, revision = keys_in_backup(url, keys, at, request.revision)
+    count = len(kvs)
+    for field, low, high in (
+        ("create_revision", request.min_create_revision, request.max_create_revision),
+        ("mod_revision", request.min_mod_revision, request.max_mod_revision),
+    ):
+        kvs = [kv for kv in kvs if low <= getattr(kv, field) <= (high or revision)]
+    descends = request.sort_order == ORDERS["DESCEND"]
+    kvs.sort(key=attrgetter(SORT_FIELDS[request.sort_target]), reverse=descends)
+    kvs = [] if request.count_only else kvs
+    shown = kvs[: request.limit] if request.limit > 0 else kvs
+    for kv in shown if request.keys_only else ():
+        kv.value = b""
+    header = rpc_pb2.ResponseHeader(revision=revision)
+    return rpc_pb2.RangeResponse(header=header, kvs=shown, more=len(shown) < len(kvs), count=count)
 
 
 def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:

@@ -21,6 +21,7 @@ from kvserver.tools.cli.arguments import (
 )
 from kvserver.tools.kvctl import (
     auth,
+    backup,
     blame,
     check,
     clients,
@@ -72,6 +73,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
         maintenance.move_leader,
         maintenance.downgrade,
         snapshot.snapshot,
+        backup.backup,
     ),
     "Find problems": (doctor.doctor, top.top, clients.clients, check.check, guide.guide),
     "Locks and elections": (concurrency.lock, concurrency.elect, concurrency.locks),
@@ -106,7 +108,7 @@ class RootGroup(CtlGroup):
 
     additions = frozenset(
         {command.name or "" for command in SECTIONS["More for keys"]}
-        | {"doctor", "top", "clients", "locks", "kubernetes", "guide"}
+        | {"doctor", "top", "clients", "locks", "kubernetes", "guide", "backup"}
     )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

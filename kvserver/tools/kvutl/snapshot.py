@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import click
 
+from kvserver.backup import snapshot_file
 from kvserver.config.complete import parse_initial_cluster
 from kvserver.config.values import parse_urls
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.importer import Bump
-from kvserver.storage.bbolt.restore import NewCluster, RestoreRefused
+from kvserver.storage.bbolt.restore import NewCluster, RestoreRefused, refuse_used_target
 from kvserver.storage.bbolt.restore import restore as restore_files
 from kvserver.storage.bbolt.status import image_status
 from kvserver.storage.datadir import DataDir
@@ -20,6 +23,7 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Group, Switch
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
+from kvserver.tools.kvctl.backup import find_moment, moment_options
 from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
 from kvserver.tools.kvutl.database import open_database
@@ -89,7 +93,13 @@ def verify(arguments: tuple[str, ...]) -> None:
     print(f"{path} is complete and can be restored, up to revision {revision}")
 
 
-@snapshot.command("restore", arguments="<file>", help="Make a data directory of a backup.")
+@snapshot.command(
+    "restore",
+    arguments="<file|url>",
+    help="Make a data directory of a snapshot file, or of a moment of a continuous backup (by "
+    "default the newest).",
+)
+@moment_options
 @click.option("--data-dir", default="", help="where to restore to (default NAME.etcd)")
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 @click.option("--name", default="default", help="this member's name")
@@ -102,6 +112,8 @@ def verify(arguments: tuple[str, ...]) -> None:
 @click.option("--initial-memory-map-size", type=INTEGER, default=0, hidden=True)
 def restore(
     arguments: tuple[str, ...],
+    at: str,
+    rev: int,
     data_dir: str,
     wal_dir: str,
     name: str,
@@ -116,15 +128,25 @@ def restore(
     path = one_file(arguments, "snapshot restore")
     root = data_dir or f"{name}.etcd"
     cluster = new_cluster(name, initial_cluster, initial_cluster_token, initial_advertise_peer_urls)
-    restore_files(
-        RealFileSystem(),
-        path,
-        DataDir.at(root, wal_dir),
-        cluster,
-        skip_hash_check=skip_hash_check,
-        bump=bump_of(bump_revision, is_marked=mark_compacted),
-    )
-    print(f"restored {path} to {root}", file=sys.stderr)
+    bump = bump_of(bump_revision, is_marked=mark_compacted)
+    fs, target = RealFileSystem(), DataDir.at(root, wal_dir)
+    refuse_used_target(fs, target)  # before a long download
+    with _snapshot_file(path, at, rev) as (file, origin):
+        restore_files(fs, file, target, cluster, skip_hash_check=skip_hash_check, bump=bump)
+    print(f"restored {origin} to {root}", file=sys.stderr)
+
+
+@contextmanager
+def _snapshot_file(source: str, at: str, revision: int) -> Iterator[tuple[str, str]]:
+    """Yield the path of the snapshot file to restore, and a description of its origin."""
+    if "://" not in source and not os.path.isdir(source):
+        if at or revision:
+            raise CommandFailed(f"--at and --rev need a continuous backup, and {source} is none")
+        yield source, source
+        return
+    moment = find_moment(source, at, revision)
+    with snapshot_file(moment) as path:
+        yield path, f"revision {moment.revision} of {moment.target.url}"
 
 
 def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: str) -> NewCluster:
