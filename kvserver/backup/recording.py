@@ -149,13 +149,16 @@ class Recording:
             for revision in batch:
                 self._pending_bytes -= _size(self._pending.popleft())
                 self._stored = revision.number
-            del self._samples[: bisect_right(self._samples, self._stored, key=_REVISION) - 1]
+            del self._samples[: self._last_stored_sample()]
             self._changed.notify_all()
 
     def head(self) -> Head:
         """Return how far the stored changes are complete."""
         with self._changed:
-            return Head(self._stored, self._samples[0].asked)
+            return Head(self._stored, self._samples[self._last_stored_sample()].asked)
+
+    def _last_stored_sample(self) -> int:
+        return bisect_right(self._samples, self._stored, key=_REVISION) - 1
 
 
 def _size(revision: Revision) -> int:

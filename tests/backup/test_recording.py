@@ -47,6 +47,13 @@ def test_head_claims_a_time_only_when_its_revision_is_stored(recording: Recordin
     assert recording.head() == Head(7, 102)
 
 
+def test_head_follows_samples_of_a_revision_that_was_stored_first(recording: Recording) -> None:
+    recording.add_revision([put(6)], 101)
+    recording.mark_stored(recording.batch())
+    recording.add_sample(sample(6, 102))
+    assert recording.head() == Head(6, 102)
+
+
 def test_long_silence_without_changes_is_no_gap(recording: Recording) -> None:
     recording.add_sample(sample(5, 5000))
     assert (recording.end_reason, recording.head()) == ("", Head(5, 5000))
