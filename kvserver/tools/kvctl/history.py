@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from functools import cache, partial
 
 import click
 
@@ -119,25 +120,20 @@ def diff(
     prefix = os.fsencode(arguments[0])
     if not at and from_rev <= 0:
         bad_arguments("diff needs --from-rev or --at")
-    old, from_rev = _state(settings, prefix, at, from_rev, backup_url)
-    new, later = _state(settings, prefix, "", to_rev, backup_url if to_rev else "")
+    keys, connect = prefix_range(prefix), cache(partial(Connection, settings))
+
+    def read(at: str, revision: int, url: str) -> tuple[Iterator[kv_pb2.KeyValue], int]:
+        if url:
+            kvs, revision = keys_in_backup(url, keys, at, revision)
+            return iter(kvs), revision
+        revision = revision_at(settings, at, prefix) if at else revision
+        revision = revision or connect().client.revision(keys.start, keys.end)
+        return all_keys(connect(), prefix, revision), revision
+
+    old, from_rev = read(at, from_rev, backup_url)
+    new, later = read("", to_rev, backup_url if to_rev else "")
     for before, after in changed_pairs(old, new):
         write_lines(difference(before, after, from_rev, later))
-
-
-def _state(
-    settings: CtlSettings, prefix: bytes, at: str, revision: int, backup_url: str
-) -> tuple[Iterator[kv_pb2.KeyValue], int]:
-    """Return the keys at a time or a revision, by default now, and their revision."""
-    keys = prefix_range(prefix)
-    if backup_url:
-        kvs, revision = keys_in_backup(backup_url, keys, at, revision)
-        return iter(kvs), revision
-    if at:
-        revision = revision_at(settings, at, prefix)
-    connection = Connection(settings)
-    revision = revision or connection.client.revision(keys.start, keys.end)
-    return all_keys(connection, prefix, revision), revision
 
 
 def changed_pairs(
