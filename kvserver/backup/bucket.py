@@ -37,6 +37,11 @@ class Bucket:
             objects = self._store.list_with_delimiter(folder)["objects"]
         return {found["path"]: found["size"] for found in objects}
 
+    def names_after(self, folder: str, start: str) -> Iterator[str]:
+        with self._explained("read"):
+            for page in self._store.list(folder, offset=start):
+                yield from (found["path"] for found in page)
+
     def read(self, name: str, file: BinaryIO) -> None:
         with self._explained("read"):
             try:

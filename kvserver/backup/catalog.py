@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import takewhile
 
 from kvserver.backup import format
 from kvserver.backup.errors import Damaged, NotRestorable
@@ -88,19 +88,21 @@ class Catalog:
         revision = revision or self.periods[-1].last_revision
         for period in reversed(self.periods):
             if snapshot := _snapshot_for(period, revision):
-                files = format.list_changes(self.target, period.series)
-                return self.moment(snapshot, revision, files)
+                return self.moment(snapshot, revision)
         raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
 
-    def moment(self, snapshot: Snapshot, revision: int, files: Sequence[ChangesFile]) -> Moment:
-        """Select the `files` that lead from `snapshot` to `revision`. Raises `Damaged`."""
+    def moment(self, snapshot: Snapshot, revision: int | None = None) -> Moment:
+        """Return the moment of a snapshot, or that of `revision` in its series. Raises `Damaged` if
+        changes are missing."""
+        revision = revision or snapshot.revision
+        files = format.list_changes(self.target, snapshot.series, snapshot.revision)
         needed, reached = [], snapshot.revision
-        for file in files:
-            if reached < revision and file.first <= reached + 1 <= file.last:
-                needed.append(file)
-                reached = file.last
-        if reached < revision:
-            raise self._missing(reached + 1)
+        while reached < revision:
+            file = next(files, None)
+            if file is None or file.first > reached + 1:
+                raise self._missing(reached + 1)
+            needed.append(file)
+            reached = file.last
         return Moment(self.target, snapshot, revision, tuple(needed))
 
     def _at_time(self, time: float) -> Moment:
@@ -108,20 +110,17 @@ class Catalog:
         if period is None:
             raise NotRestorable(self._outside(time))
         snapshot = [found for found in period.snapshots if found.time <= time][-1]
-        files = format.list_changes(self.target, period.series)
-        revision = max(snapshot.revision, self._last_change(files, time))
-        # Only the time of the next revision proves that it came later.
-        has_next = any(file.first <= revision + 1 <= file.last for file in files)
-        if revision < period.head.revision and not has_next:
-            raise self._missing(revision + 1)
-        return self.moment(snapshot, revision, files)
-
-    def _last_change(self, files: Sequence[ChangesFile], time: float) -> int:
-        earlier = [file for file in files if file.first_time_ms <= time * 1000]
-        if not earlier:
-            return 0
-        times_ms = format.read_changes(self.target, earlier[-1]).times_ms
-        return earlier[-1].first + bisect_right(times_ms, time * 1000) - 1
+        files = format.list_changes(self.target, period.series, snapshot.revision)
+        earlier = list(takewhile(lambda file: file.first_time_ms <= time * 1000, files))
+        revision = snapshot.revision
+        if earlier:
+            times_ms = format.read_changes(self.target, earlier[-1]).times_ms
+            revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
+        if revision < period.head.revision:  # only the next revision proves that it came later
+            later = next(format.list_changes(self.target, period.series, revision), None)
+            if later is None or later.first > revision + 1:
+                raise self._missing(revision + 1)
+        return self.moment(snapshot, revision)
 
     def _missing(self, revision: int) -> Damaged:
         return Damaged(f"the changes of revision {revision} are missing in {self.target.url}")
@@ -158,8 +157,8 @@ def _snapshot_for(period: Period, revision: int) -> Snapshot | None:
 
 
 def read_catalog(target: Target) -> Catalog:
-    """List a target's periods. That takes two listings and one small read per period, however many
-    changes there are. Raises `TargetError`."""
+    """List a target's periods. That takes two listings, and one small request per period, however
+    many changes there are. Raises `TargetError`."""
     by_series: dict[str, list[Snapshot]] = {}
     for snapshot in format.list_snapshots(target):
         by_series.setdefault(snapshot.series, []).append(snapshot)
@@ -175,14 +174,12 @@ def read_catalog(target: Target) -> Catalog:
 
 
 def _period(target: Target, snapshots: tuple[Snapshot, ...], *, has_head: bool) -> Period:
-    series, problem = snapshots[0].series, ""
-    if has_head:
-        try:
-            return Period(series, snapshots, format.read_head(target, series))
-        except Damaged as error:
-            problem = str(error)
-    if files := format.list_changes(target, series):
-        problem = problem or f"{format.HEADS}/{series} is missing in {target.url}"
-        head = Head(files[-1].last, files[-1].first_time_ms / 1000)
-        return Period(series, snapshots, head, problem)
-    return Period(series, snapshots, Head(0, 0.0), problem)
+    series = snapshots[0].series
+    if not has_head and not any(format.list_changes(target, series)):
+        return Period(series, snapshots, Head(0, 0.0))
+    try:
+        return Period(series, snapshots, format.read_head(target, series))
+    except Damaged as error:
+        heads = (Head(f.last, f.first_time_ms / 1000) for f in format.list_changes(target, series))
+        head = max(heads, key=lambda found: found.revision, default=Head(0, 0.0))
+        return Period(series, snapshots, head, str(error))

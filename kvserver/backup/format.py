@@ -1,7 +1,7 @@
 """The objects of a backup, format 1.
 
     snapshots/<series>-<time>-<compact revision>-<revision>-<digest>.db
-    changes/<series>/<first revision>-<last revision>-<time of the first, in ms>
+    changes/<series>/<last revision>-<first revision>-<time of the first, in ms>
     heads/<series>
 
 A *series* is one uninterrupted recording, named `<start in ms>-<cluster ID>-<random>`. Only the
@@ -24,7 +24,7 @@ import json
 import re
 import secrets
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Any
@@ -135,7 +135,7 @@ class ChangesFile:
 
     @property
     def name(self) -> str:
-        return f"{CHANGES}/{self.series}/{self.first:019}-{self.last:019}-{self.first_time_ms:013}"
+        return f"{CHANGES}/{self.series}/{self.last:019}-{self.first:019}-{self.first_time_ms:013}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,10 +149,13 @@ class Changes:
     """The granted TTL of the leases that the events use, as far as it is known."""
 
 
-def list_changes(target: Target, series: str) -> list[ChangesFile]:
-    """Return the change files of a series, oldest first."""
-    found = map(_CHANGES.fullmatch, sorted(target.list(f"{CHANGES}/{series}")))
-    return [ChangesFile(series, *map(int, parts.groups()[1:])) for parts in found if parts]
+def list_changes(target: Target, series: str, after: int = 0) -> Iterator[ChangesFile]:
+    """Yield the files of a series that have revisions above `after`, oldest first. A week can have
+    300,000 files, so callers stop as early as they can."""
+    folder = f"{CHANGES}/{series}"
+    for name in target.names_after(folder, f"{folder}/{after + 1:019}"):
+        if parts := _CHANGES.fullmatch(name):
+            yield ChangesFile(parts[1], int(parts[3]), int(parts[2]), int(parts[4]))
 
 
 def write_changes(

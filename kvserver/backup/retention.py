@@ -69,8 +69,9 @@ def _is_abandoned(target: Target, series: str, now: float) -> bool:
 
 def _delete_changes(target: Target, series: str, up_to: float) -> None:
     for file in format.list_changes(target, series):
-        if file.last <= up_to:
-            target.delete(file.name)
+        if file.last > up_to:
+            return
+        target.delete(file.name)
 
 
 def _delete_series(target: Target, series: str) -> None:

@@ -228,11 +228,13 @@ class _Series:
         revision, ended = self._sample(), self._recording.ended
         with source.download(self._client, self._name, revision, ended) as (snapshot, file):
             self._may_upload = True
-            self._target.write(snapshot.name, file)
-        self._has_snapshot, self._runner.snapshot_time = True, snapshot.time
-        log.info("stored a snapshot of revision %d in %s", snapshot.revision, self._target.url)
-        with self._retried("retention"):
-            apply_retention(self._target, self._policy.retention, clock.wall())
+            try:
+                self._target.write(snapshot.name, file)
+                self._has_snapshot, self._runner.snapshot_time = True, snapshot.time
+                log.info("stored a snapshot of revision %d", snapshot.revision)
+            finally:  # also after a failure, because the target may be full
+                with self._retried("retention"):
+                    apply_retention(self._target, self._policy.retention, clock.wall())
         return 0.0
 
     # Changes

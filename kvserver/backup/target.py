@@ -31,6 +31,10 @@ class Target(Protocol):
     def list(self, folder: str) -> dict[str, int]:
         """Return the full name and the size in bytes of each object directly in `folder`."""
 
+    def names_after(self, folder: str, start: str) -> Iterator[str]:
+        """Yield the full names in `folder` that sort after the full name `start`, in order. An
+        object store is listed only as far as the names are used."""
+
     def read(self, name: str, file: BinaryIO) -> None:
         """Copy an object to `file`. Raises `Damaged` if it doesn't exist."""
 
@@ -89,6 +93,11 @@ class Directory:
                 with suppress(FileNotFoundError):  # renamed or deleted meanwhile
                     found[f"{folder}/{path.name}"] = path.stat().st_size
         return found
+
+    def names_after(self, folder: str, start: str) -> Iterator[str]:
+        with self._explained("read"), suppress(FileNotFoundError):
+            names = (f"{folder}/{name}" for name in os.listdir(self._root / folder))
+            yield from sorted(name for name in names if name > start)
 
     def read(self, name: str, file: BinaryIO) -> None:
         with self._explained("read"):

@@ -6,7 +6,6 @@ import hashlib
 import os
 from collections.abc import Iterator
 
-from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Moment, Period
 from kvserver.backup.errors import Damaged
 from kvserver.backup.restore import read_records, snapshot_file
@@ -43,13 +42,12 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
 
 
 def _problems(catalog: Catalog, period: Period) -> Iterator[str]:
-    files = format.list_changes(catalog.target, period.series)
     for snapshot, later in zip(period.snapshots, [*period.snapshots[1:], None], strict=True):
         end = min(later.revision, period.head.revision) if later else period.head.revision
         try:
-            keys = _keys(catalog.moment(snapshot, max(end, snapshot.revision), files))
+            keys = _keys(catalog.moment(snapshot, max(end, snapshot.revision)))
             is_comparable = later is not None and snapshot.revision <= end == later.revision
-            if later and is_comparable and keys != _keys(Moment(catalog.target, later, end)):
+            if later and is_comparable and keys != _keys(catalog.moment(later)):
                 yield f"the changes after {snapshot.name} don't lead to the keys of {later.name}"
         except Damaged as error:
             yield str(error)

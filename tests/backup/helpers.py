@@ -60,7 +60,7 @@ def wait_restorable(runner: Runner) -> float:
 class Unreliable(Directory):
     """A directory that fails while `is_down` is set. `loses_answers` fails writes afterwards."""
 
-    is_down = loses_answers = False
+    is_down = is_full = loses_answers = False
 
     def list(self, folder: str) -> dict[str, int]:
         self._check(self.is_down)
@@ -68,6 +68,8 @@ class Unreliable(Directory):
 
     def write(self, name: str, file: BinaryIO) -> None:
         self._check(self.is_down)
+        if self.is_full:
+            raise TargetError("the target is full")
         super().write(name, file)
         self._check(self.loses_answers)
 

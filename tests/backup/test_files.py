@@ -47,7 +47,7 @@ def value(target: Target, **moment: float) -> str:
 
 
 def changes_file(root: Path, first: int) -> Path:
-    [path] = root.glob(f"changes/*/{first:019}-*")
+    [path] = root.glob(f"changes/*/*-{first:019}-*")
     return path
 
 
@@ -96,6 +96,15 @@ def test_every_damaged_byte_of_changes_is_noticed(target: Target, tmp_path: Path
                     format.read_changes(target, moment.changes[-1])
     assert value(target, revision=22) == "v22"
     assert len(list(find_problems(read_catalog(target)))) == 1
+
+
+def test_backup_of_format_1_is_read() -> None:
+    """The directory is a real backup of etcd. It must never be written again."""
+    catalog = read_catalog(open_target(str(Path(__file__).with_name("format-1"))))
+    moment = catalog.find(time=catalog.periods[0].end)
+    found = [(kv.key, kv.value, kv.version) for kv in read_keys(moment, prefix_range(b""))]
+    assert found == [(b"a", b"2", 2), (b"leased", b"x", 1)]
+    assert (verify(moment).revision, list(find_problems(catalog))) == (6, [])
 
 
 def test_newer_format_is_named(target: Target, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from kvserver.backup import (
     NotRestorable,
     Retention,
     Runner,
+    TargetError,
     find_problems,
     open_target,
     read_catalog,
@@ -118,6 +120,8 @@ def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path)
         for number in (5, 7, 8, 10, revision - 3, revision + 1):
             assert_equal(client, catalog.find(revision=number))
         expected = list(client.iterate(revision=revision)), client.hash_kv(revision).hash
+        client.compact(revision - 2, physical=True)
+        compacted_hash = client.hash_kv(revision).hash
     moment = catalog.find(time=chosen)
     for new_kind, tool in ((KEYDECK, None), (ETCD, etcdutl(etcd_release()))):
         if kind == "etcd-3.4" and tool:
@@ -129,6 +133,8 @@ def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path)
             assert (list(client.iterate()), client.hash_kv(revision).hash) == expected
             found = client.get_lease(lease, keys=True)
             assert (found.grantedTTL, list(found.keys)) == (1234, [b"session"])
+            client.compact(revision - 2, physical=True)
+            assert client.hash_kv(revision).hash == compacted_hash
 
 
 def test_idle_cluster_stays_restorable_without_new_objects(client: Client, target, tmp_path):
@@ -208,6 +214,16 @@ def test_snapshots_are_repeated_and_old_ones_deleted(client: Client, target) -> 
     assert len(catalog.periods) == 1 and first not in catalog.snapshots
     assert list(find_problems(catalog)) == []
     assert_equal(client, catalog.find(revision=client.revision()))
+
+
+def test_full_target_is_freed_by_retention(client: Client, target: Unreliable) -> None:
+    for _ in range(2):
+        client.put("k", "v")
+        newest = save_snapshot(client, target)
+    target.is_full = True
+    with pytest.raises(TargetError, match="full"):
+        Runner(client, target, replace(QUICK, retention=Retention(snapshots=1))).run()
+    assert read_catalog(target).snapshots == [newest]
 
 
 def test_emptied_target_gets_a_new_snapshot(client: Client, target, monkeypatch) -> None:
@@ -305,7 +321,11 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
             wait_restorable(runner)
             assert runner.gaps == 0
-            assert_equal(client, read_catalog(target).find(revision=client.revision()))
+            client.delete_user("reader")
+            moment = read_catalog(target).find(revision=client.revision())
+            assert_equal(client, moment)
+    with snapshot_file(moment) as path, open_database(path) as database:
+        assert database.get("authUsers", b"reader"), "users are those of the snapshot"
 
 
 def _writes(client: Client) -> bool:
