@@ -25,13 +25,13 @@ spec:
       schema:
         openAPIV3Schema:
           description: >-
-            A request to save one snapshot of an EtcdCluster as the file NAME.db. An existing file is never overwritten.
-            Deleting the EtcdBackup keeps the file.
+            A request to save one snapshot of an EtcdCluster in the directory manual/NAME. An existing backup is never
+            overwritten. Deleting the EtcdBackup keeps the file.
           type: object
           required: [spec]
           x-kubernetes-validations:
             - rule: size(self.metadata.name) <= 200
-              message: the name of a backup has at most 200 characters, because it is also a file name
+              message: the name of a backup has at most 200 characters, because it is also a directory name
           properties:
             spec:
               description: What to back up, and where. It can't be changed.
@@ -84,7 +84,7 @@ spec:
                 size: {description: The size of the backup's database in bytes., type: integer, format: int64}
                 hash: {description: The hash that `etcdutl snapshot status` prints for the backup., type: string}
                 verified: {description: "Whether the file's digest, pages and records were checked.", type: boolean}
-                file: {description: The name of the file in the target., type: string}
+                file: {description: The path of the snapshot in the target., type: string}
 
 ---
 # Source: keydeck/crds/etcdclusters.yaml
@@ -249,6 +249,43 @@ spec:
                             !self.matches(r'/0+\b')
                           message: the fields are minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7), and a step is at least 1
                     keep: {description: Number of backups; older ones are deleted., type: integer, minimum: 1, default: 14}
+                    target:
+                      description: Where to store the files.
+                      type: object
+                      x-kubernetes-validations:
+                        - rule: has(self.persistentVolumeClaim) != has(self.s3)
+                          message: name either a persistentVolumeClaim or an s3 bucket
+                      properties:
+                        persistentVolumeClaim:
+                          description: A PersistentVolumeClaim in the same namespace, with the label keydeck.dev/backups=true.
+                          type: string
+                          pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                        s3:
+                          description: A bucket of Amazon S3 or a compatible server.
+                          type: object
+                          required: [bucket, secret]
+                          properties:
+                            endpoint: {description: "The URL of a server other than Amazon's, such as https://minio:9000.", type: string, pattern: '^https?://\S+$'}
+                            bucket: {description: The name of an existing bucket., type: string, minLength: 1}
+                            prefix: {description: The directory in the bucket., type: string}
+                            region: {description: The bucket's region. The default is us-east-1., type: string}
+                            secret:
+                              description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
+                              type: string
+                              pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                continuousBackup:
+                  description: A pod that stores snapshots and every change, so that an EtcdRestore can restore any second.
+                  type: object
+                  required: [directory, target]
+                  properties:
+                    directory:
+                      description: The directory in the target. It holds the backups of one cluster; a restored cluster needs a new one.
+                      type: string
+                      maxLength: 200
+                      pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                      x-kubernetes-validations:
+                        - {rule: "!(self in ['manual', 'scheduled'])", message: EtcdBackups use the directories manual and scheduled}
+                    keepHours: {description: How far back the cluster can be restored., type: integer, minimum: 1, default: 168}
                     target:
                       description: Where to store the files.
                       type: object
@@ -454,10 +491,11 @@ spec:
                   type: string
                   pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 source:
-                  description: The file to restore, if there is no EtcdBackup. It may come from `etcdctl snapshot save`.
+                  description: A file or a directory of backups, instead of an EtcdBackup.
                   type: object
-                  required: [file]
                   x-kubernetes-validations:
+                    - {rule: has(self.file) != has(self.directory), message: name either a file or a directory}
+                    - {rule: "!has(self.time) || has(self.directory)", message: a time needs the directory of a continuous backup}
                     - rule: has(self.persistentVolumeClaim) != has(self.s3)
                       message: name either a persistentVolumeClaim or an s3 bucket
                   properties:
@@ -478,7 +516,15 @@ spec:
                           description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
                           type: string
                           pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
-                    file: {description: The path of the file in the volume or under the prefix., type: string, minLength: 1}
+                    file:
+                      description: The path of a snapshot in the volume or under the prefix. It may come from `etcdctl snapshot save`.
+                      type: string
+                      minLength: 1
+                    directory:
+                      description: The path of a continuous backup, or of the directory of a manual or a scheduled one.
+                      type: string
+                      pattern: '^[\w.-]+(/[\w.-]+)*$'
+                    time: {description: "The moment to restore, such as 2026-03-02T17:03:00Z. The default is the newest.", type: string, format: date-time}
                 bumpRevision:
                   description: >-
                     A number to add to the backup's revision. Earlier revisions are marked as compacted, so that clients that have

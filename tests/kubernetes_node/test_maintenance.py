@@ -141,12 +141,8 @@ def test_scheduled_backups_are_uploaded_to_s3(kubernetes: Kubernetes) -> None:
     )
     kubernetes.node.apply(cluster("minutely", replicas=1))  # no later backup deletes this one
     backups = kubernetes.all("etcdbackup", "minutely")
-    name = max(
-        backup["metadata"]["name"]
-        for backup in backups
-        if backup.get("status", {}).get("phase") == "Completed"
-    )
-    source = {**target, "file": f"{name}.db"}
+    statuses = [backup.get("status", {}) for backup in backups]
+    source = {**target, "file": max(status["file"] for status in statuses if "file" in status)}
     spec = cluster("", replicas=1)["spec"]
     restore = {"name": "fetched", "source": source, "cluster": spec}
     kubernetes.node.apply(object_of("EtcdRestore", "fetched", restore))

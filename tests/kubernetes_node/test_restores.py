@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -85,7 +87,7 @@ def test_restore_under_the_old_name_runs_once_although_manifests_are_applied_aga
     etcdctl(node, "config", "put", "k", "new")
     wanted = node.client.get(EtcdRestore, "config-from-first")["spec"]
     del wanted["backup"]
-    wanted["source"] = {**TARGET, "file": "first.db"}
+    wanted["source"] = {**TARGET, "directory": "manual/first"}
     node.kubectl("delete", "etcdrestore/config-from-first", "etcdbackup/first", "ec/config")
     node.apply(resource("EtcdRestore", "config-from-first", **wanted))
     wait_for(node, EtcdRestore, "config-from-first", "was applied before", phase="Failed")
@@ -97,6 +99,34 @@ def test_restore_under_the_old_name_runs_once_although_manifests_are_applied_aga
     node.apply(resource("EtcdRestore", "copy", **copy, source=wanted["source"]))
     wait_for(node, EtcdRestore, "copy", phase="Completed")
     assert etcdctl(node, "copy", "get", "k", "--print-value-only") == "good"
+    restore_a_moment(node, shell)
+
+
+def restore_a_moment(node: Node, shell: Shell) -> None:
+    """Continue with the running cluster `config`, whose key `k` is then overwritten."""
+    shell.follow("Back up continuously")
+    etcdctl(node, "config", "put", "k", "wanted")
+    moment = int(time.time()) + 2
+    wait_until(lambda: time.time() > moment + 1, SECONDS_MAX, "the moment has passed")
+    etcdctl(node, "config", "put", "k", "too late")
+    selector = "--selector=keydeck.dev/task=continuous-backup"
+    pod = node.kubectl("get", "pods", selector, "-o=name").strip()
+
+    def is_stored() -> bool:
+        listed = node.kubectl(
+            "exec", pod, "--", "kvctl", "backup", "list", "-wjson", "/backups/config-1"
+        )
+        return json.loads(listed)["periods"][-1]["end"] > moment + 1
+
+    wait_until(is_stored, SECONDS_MAX, "the moment is stored", poll_seconds=1)
+    for name, seconds in (("early", 0), ("moment", moment)):
+        at = f"{datetime.fromtimestamp(seconds, UTC):%FT%TZ}"
+        source = {**TARGET, "directory": "config-1", "time": at}
+        cluster = {"image": ETCD, "replicas": 1}
+        node.apply(resource("EtcdRestore", name, name=name, source=source, cluster=cluster))
+    wait_for(node, EtcdRestore, "early", "is not in the backup, which begins", phase="Failed")
+    wait_for(node, EtcdRestore, "moment", phase="Completed")
+    assert etcdctl(node, "moment", "get", "k", "--print-value-only") == "wanted"
 
 
 @pytest.mark.usefixtures("shell")

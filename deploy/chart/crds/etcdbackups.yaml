@@ -22,13 +22,13 @@ spec:
       schema:
         openAPIV3Schema:
           description: >-
-            A request to save one snapshot of an EtcdCluster as the file NAME.db. An existing file is never overwritten.
-            Deleting the EtcdBackup keeps the file.
+            A request to save one snapshot of an EtcdCluster in the directory manual/NAME. An existing backup is never
+            overwritten. Deleting the EtcdBackup keeps the file.
           type: object
           required: [spec]
           x-kubernetes-validations:
             - rule: size(self.metadata.name) <= 200
-              message: the name of a backup has at most 200 characters, because it is also a file name
+              message: the name of a backup has at most 200 characters, because it is also a directory name
           properties:
             spec:
               description: What to back up, and where. It can't be changed.
@@ -81,4 +81,4 @@ spec:
                 size: {description: The size of the backup's database in bytes., type: integer, format: int64}
                 hash: {description: The hash that `etcdutl snapshot status` prints for the backup., type: string}
                 verified: {description: "Whether the file's digest, pages and records were checked.", type: boolean}
-                file: {description: The name of the file in the target., type: string}
+                file: {description: The path of the snapshot in the target., type: string}

@@ -183,6 +183,43 @@ spec:
                               description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
                               type: string
                               pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                continuousBackup:
+                  description: A pod that stores snapshots and every change, so that an EtcdRestore can restore any second.
+                  type: object
+                  required: [directory, target]
+                  properties:
+                    directory:
+                      description: The directory in the target. It holds the backups of one cluster; a restored cluster needs a new one.
+                      type: string
+                      maxLength: 200
+                      pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                      x-kubernetes-validations:
+                        - {rule: "!(self in ['manual', 'scheduled'])", message: EtcdBackups use the directories manual and scheduled}
+                    keepHours: {description: How far back the cluster can be restored., type: integer, minimum: 1, default: 168}
+                    target:
+                      description: Where to store the files.
+                      type: object
+                      x-kubernetes-validations:
+                        - rule: has(self.persistentVolumeClaim) != has(self.s3)
+                          message: name either a persistentVolumeClaim or an s3 bucket
+                      properties:
+                        persistentVolumeClaim:
+                          description: A PersistentVolumeClaim in the same namespace, with the label keydeck.dev/backups=true.
+                          type: string
+                          pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                        s3:
+                          description: A bucket of Amazon S3 or a compatible server.
+                          type: object
+                          required: [bucket, secret]
+                          properties:
+                            endpoint: {description: "The URL of a server other than Amazon's, such as https://minio:9000.", type: string, pattern: '^https?://\S+$'}
+                            bucket: {description: The name of an existing bucket., type: string, minLength: 1}
+                            prefix: {description: The directory in the bucket., type: string}
+                            region: {description: The bucket's region. The default is us-east-1., type: string}
+                            secret:
+                              description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
+                              type: string
+                              pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 podTemplate:
                   description: Settings of the members' pods, as in a Pod.
                   type: object

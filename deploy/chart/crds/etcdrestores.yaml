@@ -46,10 +46,11 @@ spec:
                   type: string
                   pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 source:
-                  description: The file to restore, if there is no EtcdBackup. It may come from `etcdctl snapshot save`.
+                  description: A file or a directory of backups, instead of an EtcdBackup.
                   type: object
-                  required: [file]
                   x-kubernetes-validations:
+                    - {rule: has(self.file) != has(self.directory), message: name either a file or a directory}
+                    - {rule: "!has(self.time) || has(self.directory)", message: a time needs the directory of a continuous backup}
                     - rule: has(self.persistentVolumeClaim) != has(self.s3)
                       message: name either a persistentVolumeClaim or an s3 bucket
                   properties:
@@ -70,7 +71,15 @@ spec:
                           description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
                           type: string
                           pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
-                    file: {description: The path of the file in the volume or under the prefix., type: string, minLength: 1}
+                    file:
+                      description: The path of a snapshot in the volume or under the prefix. It may come from `etcdctl snapshot save`.
+                      type: string
+                      minLength: 1
+                    directory:
+                      description: The path of a continuous backup, or of the directory of a manual or a scheduled one.
+                      type: string
+                      pattern: '^[\w.-]+(/[\w.-]+)*$'
+                    time: {description: "The moment to restore, such as 2026-03-02T17:03:00Z. The default is the newest.", type: string, format: date-time}
                 bumpRevision:
                   description: >-
                     A number to add to the backup's revision. Earlier revisions are marked as compacted, so that clients that have

@@ -26,27 +26,7 @@ from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, Task, Unfi
 SCHEDULED = "keydeck.dev/scheduled"
 """The label of backups created by a schedule. Only these are deleted automatically."""
 SCRIPT = """
-file=$BACKUPS/$FILE
-if [ -e "$file" ]; then echo "$FILE already exists, and a backup is never overwritten"; exit 1; fi
-trap 'rm -f "$file.new"' EXIT
-saved=
-for endpoint in $ENDPOINTS; do
-  if kvctl --endpoints="$endpoint" snapshot save "$file.new"; then saved=yes; break; fi
-done
-[ -n "$saved" ]
-kvutl snapshot verify "$file.new"
-result=$(kvutl snapshot status "$file.new" -w json)
-mv "$file.new" "$file"
-if [ -n "$S3_BUCKET" ]; then
-  python -P -m kvserver.tools.operator.s3 put "$file"
-else
-  sync "$BACKUPS"
-  if [ -n "$KEEP" ]; then
-    four='[0-9][0-9][0-9][0-9]'
-    ls -r "$BACKUPS/$CLUSTER"-$four$four-$four.db | tail -n +$((KEEP + 1)) | xargs -r rm --
-  fi
-fi
-echo "$result" > "$RESULT"
+python -P -m kvserver.tools.operator.transfer save --keep="$KEEP" -- "$URL" "$DIRECTORY" > "$RESULT"
 """
 
 
@@ -54,42 +34,54 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
     """Advance a backup and return the fields of its final status. Raises `Unfinished` or `Refused`
     until it is complete."""
     if (result := tasks.result(objects, backup)) is not None:
-        return {**result, "file": _file(backup), "verified": True, "message": ""}
+        return {**result, "verified": True, "message": ""}
     name = backup["spec"]["cluster"]
     cluster = objects.find(EtcdCluster, name)
     if cluster is None:
         raise Unfinished(FAILED, f"EtcdCluster {name} doesn't exist")
     spec = ClusterSpec.parse(cluster, tools_image)
-    members = _followers_first(cluster.get("status") or {})
-    if not members:
+    status = cluster.get("status") or {}
+    if not (_followers_first(status) and status.get("clusterID")):
         raise Unfinished(PENDING, f"Waiting for a healthy member of {name}")
+    check_root_secret(objects, spec)
+    tasks.start(objects, backup, spec, backup_task(backup, spec, status))
+
+
+def check_root_secret(objects: Objects, spec: ClusterSpec) -> None:
+    """Raise `Refused` unless a pod may be given the cluster's root password."""
     if spec.root_secret and not objects.secret(spec, spec.root_secret):
-        raise Refused(f"Secret {spec.root_secret} must exist and have the label {CLUSTER}={name}")
-    tasks.start(objects, backup, spec, backup_task(backup, spec, members))
+        label = f"{CLUSTER}={spec.name}"
+        raise Refused(f"Secret {spec.root_secret} must exist and have the label {label}")
 
 
-def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, members: Sequence[str]) -> Task:
-    """Return the task that saves a snapshot of the first of `members` that responds."""
-    is_scheduled = SCHEDULED in (backup["metadata"].get("labels") or {})
+def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Task:
+    """Return the task that saves a snapshot, if possible of a follower."""
+    directory, keep, target = f"manual/{backup['metadata']['name']}", 0, backup["spec"]["target"]
+    if spec.backup and SCHEDULED in (backup["metadata"].get("labels") or {}):
+        directory, keep = f"scheduled/{spec.name}-{status['clusterID']}", spec.backup.keep
+    urls = (f"{spec.scheme}://{spec.host(m)}:{CLIENT_PORT}" for m in _followers_first(status))
     variables = {
-        "FILE": _file(backup),
-        "ENDPOINTS": " ".join(f"{spec.scheme}://{spec.host(m)}:{CLIENT_PORT}" for m in members),
-        "CLUSTER": spec.name,
-        "KEEP": str(spec.backup.keep) if is_scheduled and spec.backup else "",
+        "ETCDCTL_ENDPOINTS": ",".join(urls),
+        "URL": tasks.url_of(target, directory),
+        "DIRECTORY": directory,
+        "KEEP": str(keep),
     }
+    return client_task(spec, "backup", SCRIPT, target, variables)
+
+
+def client_task(
+    spec: ClusterSpec, name: str, script: str, target: Mapping[str, Any], variables: dict[str, str]
+) -> Task:
+    """Return a task that has the cluster's credentials in kvctl's environment variables."""
     volumes, secrets = {}, {}
     if spec.has_tls:
         volumes[CERTIFICATES] = {"secret": {"secretName": f"{spec.name}-client-tls"}}
         files = {"CACERT": "ca.crt", "CERT": "tls.crt", "KEY": "tls.key"}
-        variables |= {f"ETCDCTL_{name}": f"{CERTIFICATES}/{file}" for name, file in files.items()}
+        variables |= {f"ETCDCTL_{kind}": f"{CERTIFICATES}/{file}" for kind, file in files.items()}
     if spec.root_secret:
         variables["ETCDCTL_USER"] = "root"
         secrets["ETCDCTL_PASSWORD"] = (spec.root_secret, "password")
-    return Task("backup", SCRIPT, backup["spec"]["target"], variables, secrets, volumes)
-
-
-def _file(backup: Mapping[str, Any]) -> str:
-    return f"{backup['metadata']['name']}.db"
+    return Task(name, script, target, variables, secrets, volumes)
 
 
 def _followers_first(status: Mapping[str, Any]) -> list[str]:

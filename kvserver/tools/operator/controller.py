@@ -20,6 +20,7 @@ from kvserver.client import CallFailed
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator.backups import follow_schedule, take_backup
+from kvserver.tools.operator.continuous_backup import follow_continuous_backup
 from kvserver.tools.operator.manifests import Manifest
 from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, Objects, Refused
 from kvserver.tools.operator.reconciler import FAILURES, Reconciler, Settings
@@ -215,6 +216,8 @@ class NamespaceLoop(Loop):
         for cluster in self._objects.list(EtcdCluster):
             with self._isolated(cluster, cluster.metadata.name):
                 follow_schedule(self._objects, cluster, self._clock.wall())
+            with self._isolated(cluster, cluster.metadata.name):
+                follow_continuous_backup(self._objects, cluster, self._tools_image)
         for backup in self._objects.list(EtcdBackup):
             with self._isolated(backup, backup.spec["cluster"]):
                 self._advance(backup, take_backup)

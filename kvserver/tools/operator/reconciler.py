@@ -17,6 +17,7 @@ from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests, steps
 from kvserver.tools.operator.backups import backup_problem, scheduled_backups
 from kvserver.tools.operator.certificates import KeyPair, issue, new_authority, renewal_due
+from kvserver.tools.operator.continuous_backup import continuous_problem
 from kvserver.tools.operator.manifests import JOINED, RECOVERING, RETIRED, VOTER, Start
 from kvserver.tools.operator.members import name_of
 from kvserver.tools.operator.objects import INVALID, EtcdCluster, Objects, Refused, is_voter
@@ -287,7 +288,7 @@ class Reconciler:
             for name, pod in snapshot.pods.items()
         }
         generation = cluster["metadata"].get("generation", 0)
-        backups = self._backup_problem(spec)
+        backups = self._backup_problem(cluster, spec)
         status = new_status(
             spec, generation, last, state, snapshot.health, snapshot.report, nodes, step, backups
         )
@@ -302,11 +303,15 @@ class Reconciler:
         self._objects.record_event(cluster, reason, text, kind)
         self._log.info(text, cluster=cluster["metadata"]["name"])
 
-    def _backup_problem(self, spec: ClusterSpec) -> str | None:
-        if spec.backup is None:
+    def _backup_problem(self, cluster: Mapping[str, Any], spec: ClusterSpec) -> str | None:
+        if spec.backup is None and spec.continuous_backup is None:
             return None
-        scheduled = scheduled_backups(self._objects, spec)
-        return backup_problem(spec.backup.schedule, scheduled, self._clock.wall())
+        now = self._clock.wall()
+        problems = [continuous_problem(self._objects, cluster, now)]
+        if spec.backup:
+            scheduled = scheduled_backups(self._objects, spec)
+            problems.append(backup_problem(spec.backup.schedule, scheduled, now))
+        return ". ".join(filter(None, problems))
 
 
 def _is_smaller(volume: Any, size: str) -> bool:

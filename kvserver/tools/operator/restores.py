@@ -26,10 +26,11 @@ RESTORED_BY = "keydeck.dev/restored-by"
 REPLACED_BY = "keydeck.dev/replaced-by"
 """The label of a volume that is kept but no longer used. It holds the name of the EtcdRestore."""
 SCRIPT = """
-file=$BACKUPS/$FILE
-if [ -n "$S3_BUCKET" ]; then
-  file=$BACKUPS/download.db
-  python -P -m kvserver.tools.operator.s3 get -- "$FILE" "$file"
+file=/tmp/backup.db
+if [ -n "$FILE" ]; then
+  python -P -m kvserver.tools.operator.transfer fetch -- "$URL" "$FILE" "$file"
+else
+  kvctl backup download --at="$TIME" -- "$URL" "$file" >&2
 fi
 kvutl snapshot verify "$file"
 rm -rf "$DATA"
@@ -141,7 +142,13 @@ def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest
     ]
     if bump := restore["spec"].get("bumpRevision"):
         flags += [f"--bump-revision={bump}", "--mark-compacted"]
-    variables = {"FILE": source["file"], "DATA": f"{DATA}/data", "FLAGS": " ".join(flags)}
+    variables = {
+        "URL": tasks.url_of(source, source.get("directory", "")),
+        "FILE": source.get("file", ""),
+        "TIME": source.get("time", ""),
+        "DATA": f"{DATA}/data",
+        "FLAGS": " ".join(flags),
+    }
     volumes = {DATA: {"persistentVolumeClaim": {"claimName": name}}}
     return Task("restore", SCRIPT, source, variables, volumes=volumes)
 

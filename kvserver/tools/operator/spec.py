@@ -24,6 +24,13 @@ class BackupSchedule:
 
 
 @dataclass(frozen=True, slots=True)
+class ContinuousBackup:
+    directory: str
+    keep_hours: int
+    target: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterSpec:
     name: str
     namespace: str
@@ -47,6 +54,7 @@ class ClusterSpec:
     replace_after_seconds: float
     recovery: Recovery | None
     backup: BackupSchedule | None
+    continuous_backup: ContinuousBackup | None
     is_paused: bool
     tools_image: str
     """The operator's own image, which is also used for restores, conversions and backups."""
@@ -58,6 +66,7 @@ class ClusterSpec:
         spec, meta = cluster["spec"], cluster["metadata"]
         storage, tls = spec.get("storage", {}), spec.get("tls", {})
         backup, recovery = spec.get("backup"), spec.get("recovery")
+        stream = spec.get("continuousBackup")
         return cls(
             name=meta["name"],
             namespace=meta["namespace"],
@@ -81,6 +90,10 @@ class ClusterSpec:
             recovery=recovery and Recovery(recovery["fromMember"], recovery.get("outage", "")),
             backup=backup
             and BackupSchedule(backup["schedule"], backup.get("keep", 14), backup["target"]),
+            continuous_backup=stream
+            and ContinuousBackup(
+                stream["directory"], stream.get("keepHours", 168), stream["target"]
+            ),
             is_paused=spec.get("paused", False),
             tools_image=tools_image,
             owner={

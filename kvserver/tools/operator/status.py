@@ -81,7 +81,7 @@ def new_status(
     backup_problem: str | None,
 ) -> Manifest:
     """Build an EtcdCluster's `status`. Values that can't be observed now are copied from `last`,
-    the previous status. `backup_problem` is None if there is no backup schedule."""
+    the previous status. `backup_problem` is None if the spec asks for no backups."""
     since = unhealthy_since(last)
     members = [_member(name_of(spec, row.member), row, state, nodes, since) for row in health.rows]
     if isinstance(step, Promote):  # the list may not be readable again before an outage

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from posixpath import basename
 from typing import Any, NoReturn
+from urllib.parse import urlencode
 
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod, Secret
 
@@ -40,7 +41,7 @@ class Unfinished(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A script that reads or writes the backup $FILE, which is in $BACKUPS or in $S3_BUCKET."""
+    """A script that reads or writes backups at $URL."""
 
     name: str
     script: str
@@ -53,9 +54,19 @@ class Task:
     """Further volumes by mount path."""
 
 
+def url_of(target: Mapping[str, Any], directory: str = "") -> str:
+    """Return the URL, for `kvctl backup` in a task's pod, of a directory in a target."""
+    if "s3" not in target:
+        return f"{BACKUPS}/{directory}"
+    s3 = target["s3"]
+    path = "/".join(filter(None, (s3["bucket"], s3.get("prefix", "").strip("/"), directory)))
+    options = {"region": s3.get("region") or "us-east-1", "endpoint": s3.get("endpoint")}
+    return f"s3://{path}?{urlencode({key: value for key, value in options.items() if value})}"
+
+
 def start(objects: Objects, request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> NoReturn:
     """Create the request's pod and raise `Unfinished`, or `Refused` for a forbidden target."""
-    _check_target(objects, task.target)
+    check_target(objects, task.target)
     objects.create(task_pod(request, spec, task))
     raise Unfinished(PENDING, f"Waiting for pod {pod_name(request)} to start")
 
@@ -66,7 +77,7 @@ def result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
     return None if found is None else result_of(found)
 
 
-def _check_target(objects: Objects, target: Mapping[str, Any]) -> None:
+def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
     """Raise `Refused` unless the target's volume or Secret is meant for backups. Mounting a volume
     changes the group of its files, and a Secret's credentials may open other buckets."""
     kind, name = (
@@ -92,6 +103,7 @@ def result_of(pod: Any) -> Manifest:
                 "hash": f"{found['hash']:x}",
                 "keys": found["totalKey"],
                 "size": found["totalSize"],
+                **({"file": found["file"]} if "file" in found else {}),
             }
     problem = pod_problem(pod, now=0.0)  # the time matters only for containers that restart
     if phase in ("Succeeded", "Failed"):
@@ -129,10 +141,9 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
     metadata["labels"] = {**passed, **MANAGED, TASK: task.name}
     metadata["annotations"] = template.get("annotations", {})
     claim = task.target.get("persistentVolumeClaim")
-    backups: Manifest = (
-        {"persistentVolumeClaim": {"claimName": claim}} if claim else {"emptyDir": {}}
-    )
-    volumes: Manifest = {BACKUPS: backups, "/tmp": {"emptyDir": {}}, **task.volumes}
+    volumes: Manifest = {"/tmp": {"emptyDir": {}}, **task.volumes}
+    if claim:
+        volumes[BACKUPS] = {"persistentVolumeClaim": {"claimName": claim}}
     container = {
         "name": task.name,
         "image": spec.tools_image,
@@ -165,13 +176,11 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
 def _environment(task: Task) -> list[Manifest]:
     """Return a task's environment. Credentials come last, because Kubernetes expands `$(NAME)` in a
     value to any earlier variable, and error messages would then show the credential."""
-    s3 = dict(task.target.get("s3", {}))
     secrets = dict(task.secrets)
-    if secret := s3.pop("secret", ""):
+    if secret := task.target.get("s3", {}).get("secret"):
         secrets["AWS_ACCESS_KEY_ID"] = (secret, "accessKey")
         secrets["AWS_SECRET_ACCESS_KEY"] = (secret, "secretKey")
-    variables = {"BACKUPS": BACKUPS, "RESULT": RESULT, "S3_BUCKET": "", **task.variables}
-    variables |= {f"S3_{key.upper()}": value for key, value in s3.items()}
+    variables = {"RESULT": RESULT, **task.variables}
     return [
         *({"name": name, "value": value} for name, value in variables.items()),
         *(

@@ -23,7 +23,11 @@ from kvserver.tools.operator.spec import ClusterSpec
 SETTINGS = Settings("tools", 3600.0)
 VERSIONS = {"Etcd": "keydeck.dev/v1alpha1", "PodD": "policy/v1", "Cert": "cert-manager.io/v1"}
 TARGET = {"persistentVolumeClaim": "backups"}
-HEALTHY = {"members": [{"name": "m", "healthy": True, "learner": False}]}
+HEALTHY = {
+    "clusterID": "1d",
+    "readyReplicas": 1,
+    "members": [{"name": "m", "healthy": True, "learner": False}],
+}
 
 
 class FakeApi:
@@ -72,12 +76,13 @@ class FakeApi:
 
     def finish_pods(self, hash: int = 0xABC) -> None:
         """Let the pods of backups and restores succeed."""
-        found = json.dumps({"hash": hash, "revision": 9, "totalKey": 2, "totalSize": 4096})
+        found = {"hash": hash, "revision": 9, "totalKey": 2, "totalSize": 4096}
         container = {"name": "c", "image": "i", "imageID": "", "ready": False, "restartCount": 0}
-        container["state"] = {"terminated": {"exitCode": 0, "message": found}}
         for name in self.names("Pod"):
             if name.startswith(("etcdbackup-", "etcdrestore-")):
-                status = {"phase": "Succeeded", "containerStatuses": [container]}
+                file = {"file": "manual/b/snapshots/1.db"} if name.startswith("etcdbackup-") else {}
+                state = {"terminated": {"exitCode": 0, "message": json.dumps(found | file)}}
+                status = {"phase": "Succeeded", "containerStatuses": [container | {"state": state}]}
                 self.stored["Pod", name]["status"] = status
 
     # For the operator

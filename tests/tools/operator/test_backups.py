@@ -7,22 +7,20 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import click
 import pytest
 from lightkube.codecs import from_dict
 from lightkube.resources.core_v1 import Pod
-from obstore.store import MemoryStore
 from prometheus_client import REGISTRY
 
-from kvserver.proto import rpc_pb2
-from kvserver.tools.operator import backups, s3
+from kvserver.backup import BackupError, open_target, read_catalog, save_snapshot
+from kvserver.tools.operator import backups, transfer
+from kvserver.tools.operator.continuous_backup import continuous_problem
 from kvserver.tools.operator.manifests import CLUSTER, VOTER
+from kvserver.tools.operator.objects import EtcdCluster
 from kvserver.tools.operator.tasks import FOR_BACKUPS, Unfinished, result_of
-from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import keydeck_server, running
 from tests.tools.operator.fake_api import HEALTHY, TARGET, FakeApi
 
@@ -198,63 +196,57 @@ def test_old_backups_are_explained_with_the_latest_failure() -> None:
     assert backups.backup_problem("0 * * * *", found, time.time()).endswith("0: no space")
 
 
-def test_upload_never_overwrites_and_detects_a_damaged_copy(tmp_path: Path) -> None:
-    class Truncating(MemoryStore):
-        def put(self, path: str, file: Any, **_: Any) -> Any:
-            return super().put(path, file.read_bytes()[:-1])
+def test_continuous_backup_follows_its_settings_and_reports_its_state() -> None:
+    def message() -> str:
+        return continuous_problem(api.objects, api.objects.find(EtcdCluster, "c"), time.time())
 
-    file, store = tmp_path / "b.db", MemoryStore()
-    file.write_bytes(b"good")
-    s3.upload(store, file)
-    file.write_bytes(b"damaged")
-    with pytest.raises(click.ClickException, match="already exists"):
-        s3.upload(store, file)
-    assert bytes(store.get("b.db").bytes()) == b"good"
-    with pytest.raises(click.ClickException, match="differs"):
-        s3.upload(Truncating(), file)
+    api = FakeApi()
+    target = {"s3": {"bucket": "b", "secret": "s3"}}
+    api.add_cluster("c", HEALTHY, continuousBackup={"directory": "d", "target": target})
+    secret = api.add("Secret", "s3")
+    api.reconcile_requests()
+    assert f"{FOR_BACKUPS}=true" in message() and not api.names("Pod")
+
+    secret["metadata"]["labels"] = {FOR_BACKUPS: "true"}
+    api.reconcile_requests()
+    (name,) = api.names("Pod")
+    assert "starting or behind" in message()
+    ready = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+    api.stored["Pod", name]["status"] = ready
+    api.reconcile_requests()
+    assert message() == ""
+
+    secret["metadata"]["resourceVersion"] = "2"
+    api.reconcile_requests()
+    assert message() == "The continuous backup isn't running"
+    api.reconcile_requests()
+    assert api.names("Pod") == [name]
+    del api.stored["EtcdCluster", "c"]["spec"]["continuousBackup"]
+    api.reconcile_requests()
+    assert not api.names("Pod")
 
 
 @pytest.mark.processes
-def test_schedule_neither_counts_nor_deletes_files_with_similar_names(tmp_path: Path) -> None:
-    manual, new = ["c-snapshot-prod.db", "c-snapshot-test.db"], "c-20200102-0000.db"
-    for name in ("c-20200101-0000.db", *manual):
-        (tmp_path / name).touch()
-    tools = 'kvctl() { touch "$4"; }; kvutl() { :; }'
-    variables = {"BACKUPS": str(tmp_path), "RESULT": os.devnull, "S3_BUCKET": ""}
-    variables |= {"FILE": new, "CLUSTER": "c", "KEEP": "1", "ENDPOINTS": "e"}
-    subprocess.run(["sh", "-euc", tools + backups.SCRIPT], env=os.environ | variables, check=True)
-    assert sorted(path.name for path in tmp_path.iterdir()) == [new, *manual]
+def test_backup_keeps_earlier_files_unless_a_verified_one_replaces_them(tmp_path: Path) -> None:
+    def run(keep: int) -> Any:
+        variables = {"URL": str(tmp_path / "d"), "DIRECTORY": "d", "KEEP": str(keep)}
+        variables |= {"RESULT": str(tmp_path / "result"), "ETCDCTL_ENDPOINTS": server.client_url}
+        variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        done = subprocess.run(["sh", "-euc", backups.SCRIPT], env=os.environ | variables)
+        return done.returncode, [snapshot.revision for snapshot in read_catalog(target).snapshots]
 
+    target = open_target(str(tmp_path / "d"))
+    with running(keydeck_server(tmp_path / "data")) as server, server.client() as client:
+        assert run(keep=0) == (0, [1])
+        client.put("k", "")
+        assert run(keep=0) == (1, [1])
 
-@pytest.mark.processes
-def test_backup_script_keeps_earlier_files_unless_a_verified_one_replaces_them(
-    tmp_path: Path,
-) -> None:
-    target = tmp_path / "backups"
-    target.mkdir()
-    for name in ("c-20200101-0000.db", "c-20200102-0000.db", "manual.db"):
-        (target / name).write_text("old")
-
-    def run(file: str, kvctl: str = f'{sys.executable} -m kvserver.tools.kvctl "$@"') -> Any:
-        tools = (
-            f'kvctl() {{ {kvctl}; }}; kvutl() {{ {sys.executable} -m kvserver.tools.kvutl "$@"; }}'
-        )
-        variables = {"BACKUPS": str(target), "RESULT": str(tmp_path / "result"), "S3_BUCKET": ""}
-        variables |= {"FILE": file, "CLUSTER": "c", "KEEP": "2", "ENDPOINTS": server.client_url}
-        done = subprocess.run(
-            ["sh", "-euc", tools + backups.SCRIPT],
-            env=os.environ | variables,
-            cwd=REPOSITORY,
-            check=False,
-        )
-        return done.returncode, sorted(path.name for path in target.iterdir())
-
-    with running(keydeck_server(tmp_path / "data")) as server, closing(server.client()) as client:
-        client.write(lambda stubs: stubs.kv.Put, rpc_pb2.PutRequest(key=b"k"), 60)
-        before = sorted(path.name for path in target.iterdir())
-        assert run("manual.db") == (1, before)
-        damaging = f'{sys.executable} -m kvserver.tools.kvctl "$@"; truncate -s -32 "$4"'
-        assert run("c-20200103-0000.db", damaging) == (1, before)
-        assert run("c-20200103-0000.db") == (0, [before[1], "c-20200103-0000.db", "manual.db"])
-    assert (target / "manual.db").read_text() == "old"
-    assert json.loads((tmp_path / "result").read_text())["totalKey"] == 1
+        damaged = tmp_path / "d" / (name := save_snapshot(client, target).name)
+        damaged.write_bytes(damaged.read_bytes()[:-1])
+        with pytest.raises(BackupError, match="is damaged"):
+            transfer.verified_status(target, name)
+        assert run(keep=2) == (0, [1, 2])
+        client.put("k", "")
+        assert run(keep=2) == (0, [2, 3])
+    result = json.loads((tmp_path / "result").read_text())
+    assert (result["totalKey"], (tmp_path / result["file"]).exists()) == (1, True)

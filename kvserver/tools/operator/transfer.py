@@ -1,0 +1,90 @@
+"""Runs in the pods of backups and restores: stores one snapshot, or fetches one file.
+
+URL names a directory or a bucket, as for `kvctl backup`; the cluster's settings are kvctl's
+environment variables.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvserver.backup import (
+    BackupError,
+    Retention,
+    Target,
+    apply_retention,
+    open_target,
+    read_catalog,
+    save_snapshot,
+)
+from kvserver.client import CallFailed, Client
+from kvserver.platform.clock import SystemClock
+
+CLIENT_OPTIONS = {
+    "ca_file": "ETCDCTL_CACERT",
+    "cert_file": "ETCDCTL_CERT",
+    "key_file": "ETCDCTL_KEY",
+    "user": "ETCDCTL_USER",
+    "password": "ETCDCTL_PASSWORD",
+}
+
+
+@click.group(help=__doc__)
+def main() -> None:
+    pass
+
+
+@main.command()
+@click.argument("url")
+@click.argument("directory")
+@click.option("--keep", default=0, help="the number of snapshots; 0: URL must be unused")
+def save(url: str, directory: str, keep: int) -> None:
+    """Store and verify a snapshot, and print its status as JSON. DIRECTORY is the end of URL."""
+    target = open_target(url)
+    if not keep and read_catalog(target).periods:
+        raise BackupError(f"{target.url} already exists, and a backup is never overwritten")
+    options: Any = {name: os.environ.get(variable) for name, variable in CLIENT_OPTIONS.items()}
+    with Client(os.environ["ETCDCTL_ENDPOINTS"], **options) as client:
+        name = save_snapshot(client, target).name
+    status = verified_status(target, name)
+    if keep:
+        apply_retention(target, Retention(snapshots=keep), SystemClock.wall())
+    print(json.dumps({**status, "file": f"{directory}/{name}"}))
+
+
+def verified_status(target: Target, name: str) -> Any:
+    """Read a stored snapshot back and return its status. A damaged one is deleted, so that it
+    doesn't displace a good one."""
+    kvutl = [sys.executable, "-P", "-m", "kvserver.tools.kvutl", "snapshot"]
+    with tempfile.NamedTemporaryFile() as file:
+        target.read(name, file.file)  # type: ignore[arg-type]
+        file.flush()
+        if subprocess.run([*kvutl, "verify", file.name], stdout=sys.__stderr__).returncode:
+            target.delete(name)
+            raise BackupError(f"the stored {name} is damaged")
+        return json.loads(subprocess.check_output([*kvutl, "status", file.name, "-w", "json"]))
+
+
+@main.command()
+@click.argument("url")
+@click.argument("name")
+@click.argument("path", type=click.Path(path_type=Path))
+def fetch(url: str, name: str, path: Path) -> None:
+    """Copy the object NAME to PATH."""
+    with path.open("wb") as file:
+        open_target(url).read(name, file)
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (BackupError, CallFailed, OSError) as error:
+        raise SystemExit(f"Error: {error}") from None
