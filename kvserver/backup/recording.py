@@ -128,10 +128,14 @@ class Recording:
         self._received_time_ms = max(self._received_time_ms, math.ceil(now * 1000))
         return self._received_time_ms
 
-    def wait_caught_up(self, seconds: float) -> None:
-        """Wait until the revision of the last sample is received."""
+    def wait_for(self, revision: int, seconds: float) -> None:
+        """Wait until `revision` is received, or until no more can be received for now."""
+
+        def is_over() -> bool:
+            return self.received >= revision or self.ended.is_set() or not self._has_room()
+
         with self._changed:
-            self._changed.wait_for(lambda: self.received >= self._samples[-1].revision, seconds)
+            self._changed.wait_for(is_over, seconds)
 
     def batch(self) -> list[Revision]:
         """Return the oldest revisions that aren't stored yet."""

@@ -24,7 +24,7 @@ RETRY_SECONDS = 0.5
 SNAPSHOT_CHECK_SECONDS = 60.0
 """How often the runner checks that its snapshot still exists; also the longest retry delay."""
 STOP_SECONDS = 5.0
-"""How long a stop waits for the last changes, and for a snapshot that is being uploaded."""
+"""How long a stop waits for the next change, and for a snapshot that is being uploaded."""
 ONE_WEEK = Retention(seconds=7 * 86400.0)
 
 log = logging.getLogger(__name__)
@@ -104,11 +104,11 @@ class Runner:
                 self.stopping.wait(next(pauses))
 
     def _record(self, *, is_first: bool) -> None:
-        first = source.read_sample(self.client)
-        source.check_cluster(self.target, first.cluster_id)
         if not self.restorable_until:
             periods = read_catalog(self.target).periods
             self.restorable_until = periods[-1].end if periods else 0.0
+        first = source.read_sample(self.client)
+        source.check_cluster(self.target, first.cluster_id)
         self._errors.clear()
         recording = Recording(first, self.policy.unobserved_seconds_max)
         series = format.new_series(first.cluster_id, first.asked)
@@ -164,8 +164,9 @@ class _Series:
             try:
                 work()
             except Exception as error:
-                self._fatal = error
-                self._recording.end(str(error))
+                if not self._recording.ended.is_set():  # the end cancels a snapshot
+                    self._fatal = error
+                    self._recording.end(str(error))
 
         thread = threading.Thread(target=run, name=f"backup{work.__name__}", daemon=True)
         thread.start()
@@ -252,10 +253,21 @@ class _Series:
                     return
             if self._fatal:
                 return
+        self._upload_last_changes()
+
+    def _upload_last_changes(self) -> None:
+        """Store all changes that were made before the stop, as long as the watch makes progress."""
+        recording, last = self._recording, 0
         with suppress(CallFailed):
-            self._sample()
-            recording.wait_caught_up(STOP_SECONDS)
-        self._upload()
+            last = self._sample()
+        while True:
+            before = recording.head().revision
+            recording.wait_for(last, STOP_SECONDS)
+            self._upload()
+            if not before < recording.head().revision < last:
+                break
+        if (stored := recording.head().revision) < last:
+            log.warning("the backup ends at revision %d, but the cluster has %d", stored, last)
 
     def _upload(self) -> None:
         """Store the revisions received so far. A failed batch is repeated unchanged, because its

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from kvserver.backup import Policy, Retention, Runner, Target, TargetError, format, read_catalog
+from kvserver.backup import Policy, Retention, Runner, Target, TargetError, format
 from kvserver.backup.format import Head, Revision, Snapshot
 from kvserver.backup.target import Directory
 from kvserver.client import Client
@@ -46,15 +46,14 @@ def backing_up(client: Client, target: Target, **changes: Any) -> Iterator[Runne
 def wait_restorable(runner: Runner) -> float:
     """Wait until all earlier writes can be restored; return a time that has exactly these."""
 
-    def covers(moment: float) -> bool:
-        periods = read_catalog(runner.target).periods
-        return bool(periods) and periods[-1].start <= moment <= periods[-1].head.time
+    def wait_for_now() -> float:
+        now = max(time.time(), runner.snapshot_time)
+        what = f"the backup has reached {now}"
+        wait_until(lambda: runner.restorable_until >= now, SECONDS_MAX, what)
+        return now
 
-    # The backup may have seen the last write only after the test did, so wait twice.
-    for _ in range(2):
-        began = time.time()
-        wait_until(lambda: covers(max(began, runner.snapshot_time)), SECONDS_MAX, "backup", 0.05)  # noqa: B023
-    return max(began, runner.snapshot_time)
+    wait_for_now()  # the backup may see the last write only after the test did
+    return wait_for_now()
 
 
 class Unreliable(Directory):

@@ -6,6 +6,8 @@ import threading
 from dataclasses import replace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from kvserver.backup import recording as module
 from kvserver.backup.format import Head
@@ -52,6 +54,29 @@ def test_head_follows_samples_of_a_revision_that_was_stored_first(recording: Rec
     recording.mark_stored(recording.batch())
     recording.add_sample(sample(6, 102))
     assert recording.head() == Head(6, 102)
+
+
+@given(st.lists(st.sampled_from(["write", "watch", "sample", "store"]), max_size=40))
+def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None:
+    recording = Recording(sample(5, 0), unobserved_seconds_max=1000)
+    written, sampled, stored = {5: 0}, {0: 5}, []
+    for now, step in enumerate([*steps, "store"], 1):
+        if step == "write":
+            written[max(written) + 1] = now
+        elif step == "watch" and recording.received < max(written):
+            recording.add_revision([put(recording.received + 1)], now)
+        elif step == "sample":
+            sampled[now] = max(written)
+            recording.add_sample(sample(max(written), now))
+        elif step == "store":
+            stored += (batch := recording.batch())
+            recording.mark_stored(batch)
+        head = recording.head()
+        assert head.time == max(time for time in sampled if sampled[time] <= head.revision)
+    assert [revision.number for revision in stored] == list(range(6, recording.received + 1))
+    for revision in stored:
+        seen = min((time + 0.5 for time in sampled if sampled[time] >= revision.number), default=99)
+        assert written[revision.number] <= revision.time_ms / 1000 <= seen
 
 
 def test_long_silence_without_changes_is_no_gap(recording: Recording) -> None:

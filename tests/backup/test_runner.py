@@ -167,8 +167,9 @@ def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypa
     with backing_up(client, target) as runner:
         target.is_down = True
         revision = [client.put("k", str(number)).header.revision for number in range(5)][-1]
-        wait_until(lambda: runner.lag_seconds > 2, SECONDS_MAX, "the lag grows")
-        assert runner.error == "the target is down"
+        wait_until(lambda: runner.error == "the target is down", SECONDS_MAX, "the error")
+        lag = runner.lag_seconds
+        wait_until(lambda: runner.lag_seconds > lag + 2, SECONDS_MAX, "the lag grows")
         target.is_down, target.loses_answers = False, True
         during = time.time()
         client.put("k", "later")
@@ -178,6 +179,16 @@ def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypa
         assert (runner.error, runner.gaps) == ("", 0)
     assert read_catalog(target).find(time=during).revision == revision
     assert_equal(client, read_catalog(target).find(revision=revision + 1))
+
+
+def test_stop_waits_for_a_watch_that_is_behind(client: Client, target, monkeypatch) -> None:
+    monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
+    with backing_up(client, target):
+        target.is_down = True
+        for number in range(20):
+            client.put("k", str(number))
+        target.is_down = False
+    assert read_catalog(target).find().revision == client.revision()
 
 
 def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target, monkeypatch) -> None:
