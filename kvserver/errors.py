@@ -48,6 +48,10 @@ class FatalError(KeydeckError):
     do."""
 
 
+class DamagedDatabase(FatalError):
+    """The database file doesn't hold what was written to it."""
+
+
 class RequestError(KeydeckError):
     """An error that the client gets as a gRPC status."""
 
