@@ -52,6 +52,10 @@ class DamagedDatabase(FatalError):
     """The database file doesn't hold what was written to it."""
 
 
+class DamagedLog(FatalError):
+    """The WAL and the snapshot files don't hold what was written to them."""
+
+
 class RequestError(KeydeckError):
     """An error that the client gets as a gRPC status."""
 

@@ -126,7 +126,11 @@ def handle_vote_request(raft: Raft, message: Message) -> None:
         or (raft.vote == NO_ID and raft.leader == NO_ID)
         or (is_pre_vote and message.term > raft.term)
     )
-    granted = may_vote and raft.log.is_up_to_date(message.index, message.log_term)
+    granted = (
+        may_vote
+        and raft.log.is_up_to_date(message.index, message.log_term)
+        and not raft.may_lack_lost_entries(message.log_term)
+    )
     raft.send(
         Message(
             MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE,

@@ -2,11 +2,15 @@
 
 from enum import Enum
 
-from kvserver.errors import FatalError, KeydeckError
+from kvserver.errors import DamagedLog, FatalError, KeydeckError
 
 
 class InvariantViolation(FatalError):
     """A safety property of Raft does not hold; the member must stop."""
+
+
+class AcknowledgedEntriesLost(InvariantViolation, DamagedLog):
+    """The leader has an acknowledgement for entries that this member's log doesn't have."""
 
 
 def check(holds: bool, message: str, *values: object) -> None:

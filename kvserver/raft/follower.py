@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvserver.raft import commits, confchange, election
-from kvserver.raft.errors import DropReason, ProposalDropped
+from kvserver.raft.errors import AcknowledgedEntriesLost, DropReason, ProposalDropped
 from kvserver.raft.state import Raft
 from kvserver.raft.types import (
     EARLY_COMMIT,
@@ -80,7 +80,13 @@ def _reject(raft: Raft, message: Message) -> None:
 
 def handle_heartbeat(raft: Raft, message: Message) -> None:
     _record_leader_contact(raft, message)
-    raft.log.commit_to(message.commit)
+    commit, last = message.commit, raft.log.last_index
+    # A member that has lost its term too can't be repaired. `commit_to` stops it.
+    if commit > last > 0 and raft.persisted_term == raft.term:
+        raise AcknowledgedEntriesLost(
+            f"raft: asked to commit {commit} but the log ends at {last}: it has lost entries"
+        )
+    raft.log.commit_to(commit)
     raft.send(
         Message(
             MessageType.HEARTBEAT_RESPONSE,

@@ -63,6 +63,7 @@ class Raft:
         self.tracker = ProgressTracker(config.inflight_appends_max)
         self.term = self.persisted_term = storage.hard_state.term
         self.vote = self.persisted_vote = storage.hard_state.vote
+        assert not self.may_lack_lost_entries(self.term), "the term of a lost log is over"
         self.role = Role.FOLLOWER
         self.leader = NO_ID
         self.election_elapsed = 0
@@ -99,11 +100,20 @@ class Raft:
 
     @property
     def is_promotable(self) -> bool:
-        """Whether this member may campaign: it is a voter and no snapshot is pending."""
+        """Whether this member may campaign: it is a voter, no snapshot is pending, and its log is
+        complete."""
         progress = self.tracker.progress.get(self.id)
         return (
-            progress is not None and not progress.is_learner and self.log.pending_snapshot is None
+            progress is not None
+            and not progress.is_learner
+            and self.log.pending_snapshot is None
+            and not self.may_lack_lost_entries(self.log.last_term)
         )
+
+    def may_lack_lost_entries(self, last_term: int) -> bool:
+        """Whether a log that ends in `last_term` may lack entries that this member acknowledged
+        before it discarded its log."""
+        return self.config.lost_term > 0 and last_term <= self.config.lost_term
 
     @property
     def is_in_lease(self) -> bool:
