@@ -13,6 +13,7 @@ from console.cluster_api.client_pool import clients
 from console.cluster_api.errors import Compacted, Denied, TooLarge, Unreachable, cluster_errors
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
+from console.cluster_api.repairs import repairs
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
@@ -205,7 +206,8 @@ class Reader:
         """Poll all members and return a diagnosis of the cluster's health."""
         observation = clients.observer_of(self.cluster).observe(STATUS_SECONDS)
         ends = certificates.ends(observation.members)
-        return diagnose(replace(observation, certificate_ends=ends))
+        members = tuple(repairs.added_to(m, self._client.config) for m in observation.members)
+        return diagnose(replace(observation, members=members, certificate_ends=ends))
 
     def latency_metrics(self, member: Member) -> Metrics:
         """The latency histograms of a member that has responded. Raises OSError."""

@@ -197,6 +197,7 @@ def diagnose(observation: Observation) -> Health:
         *_check_alarms(alarms, statuses),
         *_check_silent_members(observation, rows),
         *_check_certificates(observation),
+        *_check_repairs(observation),
         *_check_space(rows),
         *_check_raft(observation, rows, leader),
         *_check_latencies(members),
@@ -478,6 +479,21 @@ def _check_certificates(observation: Observation) -> Iterator[Finding]:
             yield Finding("certificate-expiring", Severity.WARN, title, summary, advice)
         else:
             yield Finding("certificate", Severity.OK, "Certificate valid", summary)
+
+
+def _check_repairs(observation: Observation) -> Iterator[Finding]:
+    for member in observation.members:
+        if member.last_repair and observation.wall_seconds - member.last_repair[1] < DAY_SECONDS:
+            part, seconds = member.last_repair
+            yield Finding(
+                "member-repaired",
+                Severity.WARN,
+                "Member repaired",
+                f"The {part} of {member.label} was damaged. The member replaced its data with a "
+                f"copy from the others at {utc(seconds):%Y-%m-%d %H:%M} UTC.",
+                "Check its disk. Its log says what was damaged and where the old files are kept.",
+                member_id=member.id,
+            )
 
 
 def check_database(

@@ -22,6 +22,7 @@ LATENCIES = {
     "apply": "etcd_server_apply_duration_seconds",
     "network": "etcd_network_peer_round_trip_time_seconds",
 }
+LAST_REPAIR = "keydeck_last_repair_timestamp_seconds"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,11 @@ class Metrics:
 
     def total(self, name: str) -> float:
         return sum(value for _, value in self.values(name))
+
+    def last_repair(self) -> tuple[str, float] | None:
+        """Return the value for `Member.last_repair`."""
+        found = [(labels.get("part", "data"), at) for labels, at in self.values(LAST_REPAIR)]
+        return found[0] if found else None
 
     def p99_seconds(self, since: Metrics | None = None) -> dict[str, float]:
         """Return the 99th percentile of each latency histogram in `LATENCIES` that has data. If

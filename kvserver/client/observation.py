@@ -67,6 +67,8 @@ class Member:
     p99_seconds: Mapping[str, float] = field(default_factory=dict)
     """The 99th percentile of each latency in `metrics.LATENCIES` that was measured."""
     clock_offset_seconds: float | None = None
+    last_repair: tuple[str, float] | None = None
+    """The part that the member last found damaged, and when it repaired itself, in Unix seconds."""
 
     @property
     def hex_id(self) -> str:

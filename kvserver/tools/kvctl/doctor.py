@@ -66,7 +66,7 @@ def examine(client: Client, seconds: float) -> Health:
     """Diagnose the cluster, including metrics and certificates. First waits briefly for a running
     leader election to end."""
     # These take a while to import, which other commands shouldn't pay for.
-    from kvserver.client.metrics import LATENCIES, read_metrics
+    from kvserver.client.metrics import LAST_REPAIR, LATENCIES, read_metrics
     from kvserver.client.observer import Observer, certificate_end
 
     observer = Observer(client)
@@ -80,10 +80,17 @@ def examine(client: Client, seconds: float) -> Health:
             continue
         endpoint = Endpoint.parse(member.reached_at)
         with suppress(OSError):
-            metrics = read_metrics(client.config, endpoint, seconds, *LATENCIES.values())
+            metrics = read_metrics(
+                client.config, endpoint, seconds, LAST_REPAIR, *LATENCIES.values()
+            )
             offset = metrics.wall_seconds and metrics.wall_seconds - SystemClock().wall()
             p99 = metrics.p99_seconds()
-            members[index] = replace(member, p99_seconds=p99, clock_offset_seconds=offset)
+            members[index] = replace(
+                member,
+                p99_seconds=p99,
+                clock_offset_seconds=offset,
+                last_repair=metrics.last_repair(),
+            )
         if endpoint.is_tls and (end := certificate_end(endpoint, seconds)):
             certificate_ends[member.reached_at] = end
     return diagnose(replace(observation, members=tuple(members), certificate_ends=certificate_ends))
