@@ -8,20 +8,20 @@ entries after the applied index again, like any others.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from kvserver.app.force_new_cluster import rewrite_for_new_cluster
 from kvserver.apply.alarms import Alarms
 from kvserver.auth.store import AuthStore
 from kvserver.config import Config
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
 from kvserver.lease.lessor import Lessor, ttl_seconds_min
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
 from kvserver.member.disk.storage import database_sizes, log_defragment
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Member, Membership, cluster_id, member_id
-from kvserver.membership.codec import decode_conf_state, encode_conf_context
+from kvserver.membership.codec import decode_conf_state, decode_member, encode_conf_context
 from kvserver.observability.logs import Logger
 from kvserver.raft.codec import encode_conf_change
 from kvserver.raft.storage import MemoryStorage
@@ -38,9 +38,11 @@ from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.member_record import MemberRecord, Peer, read_record, write_record
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
+from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
+from kvserver.storage.wal.end_file import EndFile, read_end
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
 from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
 from kvserver.storage.wal.segment import has_segments
@@ -79,8 +81,7 @@ class NewCluster:
 class Recovered:
     """The state of a member, as recovered from its data directory."""
 
-    member_id: int
-    cluster_id: int
+    record: MemberRecord
     wal: Wal
     snapshotter: Snapshotter
     backend: FileBackend
@@ -90,6 +91,14 @@ class Recovered:
     known_members: tuple[Member, ...] = ()
     """The member list of the cluster that this member is joining. It is used until this member has
     received the cluster's raft log."""
+
+    @property
+    def member_id(self) -> int:
+        return self.record.member_id
+
+    @property
+    def cluster_id(self) -> int:
+        return self.record.cluster_id
 
 
 def recover(
@@ -101,9 +110,15 @@ def recover(
     log: Logger,
     open_backend: Callable[[str, int], FileBackend] = LmdbBackend,
     segment_bytes: int = WAL_SEGMENT_BYTES,
+    records_fs: FileSystem | None = None,
 ) -> Recovered:
     """Load a member's state from its data directory, or create a new cluster if the directory is
-    empty. Only the test simulator passes `open_backend` and `segment_bytes`."""
+    empty. Raises `DamagedLog` or `DamagedDatabase`. Only the test simulator passes the arguments
+    after `log`."""
+    records_fs, directory = records_fs or fs, os.path.dirname(snap_dir)
+    stored, end = read_record(records_fs, directory), read_end(records_fs, directory)
+    lost_term = max(stored.lost_term if stored else 0, end.lost_term if end else 0)
+    record = (stored or MemberRecord(0, 0))._replace(lost_term=lost_term)
     snapshotter = Snapshotter(fs, snap_dir, log)
     backend_path = os.path.join(snap_dir, "db")
     is_new = not has_segments(fs, wal_dir)
@@ -115,14 +130,39 @@ def recover(
     for path in backend.removed_temporaries:
         log.warn("removed a left-over file", path=path)
     if not is_new:
-        point = open_starting_point(fs, wal_dir, snapshotter, segment_bytes=segment_bytes, log=log)
-        return _reopen(fs, snap_dir, point, new_cluster, snapshotter, backend, log)
-    if backend.applied_position.consistent_index:
-        raise FatalError(
-            f"{backend_path!r} holds applied entries but {wal_dir!r} holds no log: the "
+        point = open_starting_point(
+            fs, wal_dir, snapshotter, synced=end, segment_bytes=segment_bytes, log=log
+        )
+        found = _reopen(fs, record, point, new_cluster, snapshotter, backend, log)
+    elif stored or end or backend.applied_position.consistent_index:
+        raise DamagedLog(
+            f"{directory!r} holds a member's data but {wal_dir!r} holds no log: the "
             f"write-ahead log is missing. Is --wal-dir right? If the log is lost: "
             f"{RECOVERY_ADVICE}"
         )
+    else:
+        found = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
+    # Only now is the WAL known to be intact, and its term to be this member's latest.
+    found.wal.record_end_in(EndFile(records_fs, directory, lost_term))
+    if found.record != stored:
+        write_record(records_fs, directory, found.record)
+    return found
+
+
+def with_members(record: MemberRecord, members: Iterable[Member]) -> MemberRecord:
+    """Return `record` with `members` as its peers."""
+    return record._replace(peers=tuple(Peer(m.id, m.peer_urls, m.is_learner) for m in members))
+
+
+def _create(
+    fs: FileSystem,
+    wal_dir: str,
+    new_cluster: NewCluster,
+    snapshotter: Snapshotter,
+    backend: FileBackend,
+    log: Logger,
+    segment_bytes: int,
+) -> Recovered:
     number, cluster, known = _choose_ids(new_cluster)
     metadata = encode_metadata(WalMetadata(number, cluster))
     wal = Wal.create(fs, wal_dir, metadata, segment_bytes=segment_bytes, log=log)
@@ -135,7 +175,8 @@ def recover(
         wal.save(hard_state, entries)
         storage = MemoryStorage(hard_state=hard_state, entries=entries)
         log.info("founded a cluster", **ids)
-    return Recovered(number, cluster, wal, snapshotter, backend, storage, 0, 0, known)
+    record = with_members(MemberRecord(number, cluster), known or new_cluster.members())
+    return Recovered(record, wal, snapshotter, backend, storage, 0, 0, known)
 
 
 def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: Logger) -> None:
@@ -185,35 +226,47 @@ def _first_entries(new_cluster: NewCluster) -> tuple[HardState, list[Entry]]:
 
 def _reopen(
     fs: FileSystem,
-    snap_dir: str,
+    record: MemberRecord,
     point: StartingPoint,
     new_cluster: NewCluster,
     snapshotter: Snapshotter,
     backend: FileBackend,
     log: Logger,
 ) -> Recovered:
+    point = _despite_lost_snapshot_files(point)
     metadata = decode_metadata(point.contents.metadata)
-    known = _finish_bootstrap(point, metadata.node_id, new_cluster)
+    record = record._replace(member_id=metadata.node_id, cluster_id=metadata.cluster_id)
+    if record.lost_term:
+        known = _resume_repair(point, record, new_cluster, log)
+    else:
+        known = _finish_bootstrap(point, metadata.node_id, new_cluster)
     snapshot_index = point.snapshot.index if point.snapshot else 0
-    received = os.path.join(snap_dir, snapshot_db_name(snapshot_index))
+    received = snapshotter.database_path(snapshot_index)
     if backend.applied_position.consistent_index < snapshot_index and fs.exists(received):
         # The process was killed after recording the leader's snapshot and before installing it.
         log.info("installing a received database", path=received)
         backend.adopt(received).run(NO_PAUSE)
     applied = backend.applied_position.consistent_index
     if applied < snapshot_index:
-        raise FatalError(
+        raise DamagedDatabase(
             f"the backend (index {applied}) does not match with snapshot (index {snapshot_index}): "
             "the backend's file was lost or replaced. Restore this member from a snapshot"
         )
     entries = point.contents.entries
     last = entries[-1].index if entries else snapshot_index
     if applied > last:
-        raise FatalError(
+        raise DamagedLog(
             f"the backend has applied entry {applied}, but the log ends at {last}: the write-ahead "
             f"log was damaged or replaced. {RECOVERY_ADVICE}"
         )
     found = point.contents.hard_state
+    if found.commit > last:
+        raise DamagedLog(
+            f"entry {found.commit} is committed, but the log ends at {last}: a snapshot file was "
+            f"damaged or deleted. {RECOVERY_ADVICE}"
+        )
+    if not record.peers:
+        record = with_members(record, [decode_member(row) for _, row in backend.items("members")])
     hard_state = HardState(found.term, found.vote, max(found.commit, applied))
     conf_state = _conf_state(backend, point.snapshot)
     if new_cluster.is_forced:
@@ -238,8 +291,7 @@ def _reopen(
         snapshot_index=snapshot_index,
     )
     return Recovered(
-        metadata.node_id,
-        metadata.cluster_id,
+        record,
         point.wal,
         snapshotter,
         backend,
@@ -248,6 +300,42 @@ def _reopen(
         snapshot_index,
         known,
     )
+
+
+def _despite_lost_snapshot_files(point: StartingPoint) -> StartingPoint:
+    """Start at the WAL's first committed snapshot if no snapshot file is left. The entries before
+    it must not reach an empty database: after a restore, they lack the data of the backup."""
+    contents = point.contents
+    recorded = [
+        found for found in contents.snapshots if 0 < found.index <= contents.hard_state.commit
+    ]
+    if point.snapshot or not recorded:
+        return point
+    first = recorded[0]
+    del contents.entries[: first.index]
+    return point._replace(
+        snapshot=Snapshot(first.index, first.term, first.conf_state or ConfState())
+    )
+
+
+def _resume_repair(
+    point: StartingPoint, record: MemberRecord, new_cluster: NewCluster, log: Logger
+) -> tuple[Member, ...]:
+    """Prepare the start of a member that has once discarded its log. Return the members from which
+    it gets the log again, unless it has it already."""
+    contents = point.contents
+    last = contents.entries[-1] if contents.entries else point.snapshot
+    if last is not None and last.term > record.lost_term:
+        return ()
+    if new_cluster.is_forced:
+        raise FatalError(
+            "this member is being repaired and lacks data: use --force-new-cluster on another one"
+        )
+    if contents.hard_state.term <= record.lost_term:
+        contents.hard_state = HardState(record.lost_term + 1, 0, contents.hard_state.commit)
+        point.wal.save(contents.hard_state, [])
+    log.warn("this member gets its data from the leader, and serves no clients until then")
+    return tuple(Member(p.id, p.peer_urls, is_learner=p.is_learner) for p in record.peers)
 
 
 def _finish_bootstrap(

@@ -7,19 +7,24 @@ import asyncio
 import os
 import signal
 import sys
-from typing import NoReturn
+from collections.abc import Coroutine
+from typing import Any, NoReturn
 
 import uvloop
 
 from kvserver import guides
 from kvserver.app.convert import NotConverted
+from kvserver.app.listeners import Listeners
+from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
 from kvserver.errors import FatalError, KeydeckError
 from kvserver.limits import GIL_SWITCH_SECONDS
 from kvserver.observability.logs import Logger
+from kvserver.platform.clock import SystemClock
 from kvserver.platform.memory import keep_freed_memory
-from kvserver.storage.datadir import DataDir
+from kvserver.rafthttp.http_client import HttpClient
+from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.wal.segment import has_segments
 from kvserver.tls.settings import TlsError
@@ -61,6 +66,9 @@ def main() -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         code = runner.run(serve(config, log))
     log.close()
+    if code is None:
+        # A new program under the same process ID holds no memory or files of the damaged member.
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     exit_process(code)
 
 
@@ -88,8 +96,9 @@ def with_discovered_members(config: Config, log: Logger) -> Config:
     return discover(config, log)
 
 
-async def serve(config: Config, log: Logger) -> int:
-    """Run one member until SIGTERM, SIGINT or a fatal error. Return the code for `exit_process`."""
+async def serve(config: Config, log: Logger) -> int | None:
+    """Run one member until SIGTERM, SIGINT or a fatal error. Return the code for `exit_process`, or
+    None if the member has set damaged files aside and must start again."""
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     received: list[int] = []
@@ -101,16 +110,25 @@ async def serve(config: Config, log: Logger) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, number)
     server: MemberServer | None = None
+    damage: FatalError | None = None
     code = 0
     try:
         server = MemberServer(config, log, loop)
-        await _until_stopped(server, stopping)
+        await _until_stopped(_run(server), stopping)
         log.info("received signal; shutting down")
+    except DAMAGE as error:
+        damage = error
     except (KeydeckError, OSError) as error:
-        log.fatal(f"the member stops: {error}", error=type(error).__name__, **_guide(error))
-        code = EXIT_FAILED
+        code = _failed(log, error)
     if server is not None:
         await server.stop()
+    if damage is not None:
+        try:
+            await _until_stopped(_repair(config, log, damage), stopping)
+        except (KeydeckError, OSError) as error:
+            return _failed(log, error)
+        if not received:
+            return None
     return code or -next(iter(received), 0)
 
 
@@ -120,9 +138,26 @@ def _guide(error: Exception) -> dict[str, str]:
     return {"guide": guides.command(links[0])} if links else {}
 
 
-async def _until_stopped(server: MemberServer, stopping: asyncio.Event) -> None:
-    """Run the server until a signal arrives. Raises the error that stopped the member, if any."""
-    running = asyncio.ensure_future(_run(server))
+def _failed(log: Logger, error: Exception) -> int:
+    log.fatal(f"the member stops: {error}", error=type(error).__name__, **_guide(error))
+    return EXIT_FAILED
+
+
+async def _repair(config: Config, log: Logger, damage: FatalError) -> None:
+    fs, clock = RealFileSystem(), SystemClock()
+    layout = DataDir.at(config.data_dir, config.wal_dir)
+    client = HttpClient(asyncio.get_running_loop(), Listeners(config, clock, log).peer_client)
+    lock = prepare(fs, layout, log)
+    try:
+        await SelfRepair(config, fs, layout, client, clock, log).run(damage)
+    finally:
+        client.stop()
+        lock.release()
+
+
+async def _until_stopped(work: Coroutine[Any, Any, None], stopping: asyncio.Event) -> None:
+    """Run `work` until it ends or a signal arrives. Raises its error, if any."""
+    running = asyncio.ensure_future(work)
     signalled = asyncio.ensure_future(stopping.wait())
     await asyncio.wait((running, signalled), return_when=asyncio.FIRST_COMPLETED)
     signalled.cancel()

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvserver.app.bootstrap import Recovered, make_state
+from kvserver.app.bootstrap import Recovered, make_state, with_members
 from kvserver.app.cluster_member import ClusterMember
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.auth.store import AuthStore
@@ -37,6 +37,7 @@ from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.author_log import DISABLED, AuthorLog
 from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.member_record import MemberRecord
 from kvserver.transport.traffic import Traffic
 
 
@@ -64,6 +65,8 @@ class Dependencies(NamedTuple):
     hash_password: Callable[[str, int], bytes]
     """Hashes a password with the given bcrypt cost."""
     log: Logger
+    save_record: Callable[[MemberRecord], None]
+    """Writes the member's record, without blocking the event loop."""
     raft_limits: RaftLimits = RaftLimits()
     authors: AuthorLog = DISABLED
     lag_probe_seconds: float = PROBE_SECONDS
@@ -99,12 +102,32 @@ class Core:
         urls = tuple(config.initial_advertise_peer_urls)
         identity = Identity(recovered.member_id, recovered.cluster_id, urls)
         network = self.network = deps.make_network(identity, membership, inbox, storage)
-        member = MemberLoop(runtime, node, state, storage, inbox, network, deps.clients, deps.plan)
+        member = MemberLoop(
+            runtime,
+            node,
+            state,
+            storage,
+            inbox,
+            network,
+            deps.clients,
+            deps.plan,
+            self._record_members,
+        )
         self.member = member
         if interrupted_compaction is not None:
             member.compactions.add(interrupted_compaction)
         self.cluster = ClusterMember(runtime, member, network)
         self.periodic = PeriodicTasks(runtime, member, storage, deps.lag_probe_seconds)
+        self._save_record = deps.save_record
+        self.cluster.published.add_done_callback(lambda _: self._record_members())
+
+    def _record_members(self) -> None:
+        """Store the member list outside the database. Until this member has caught up, its list may
+        be older than the stored one."""
+        record = with_members(self.recovered.record, self.state.membership.members())
+        if self.cluster.published.done() and record != self.recovered.record:
+            self.recovered.record = record
+            self._save_record(record)
 
     def _make_auth(self, deps: Dependencies, membership: Membership) -> AuthStore:
         config, cost = self.config, self.bcrypt_cost
@@ -136,6 +159,7 @@ class Core:
                 append_bytes_max=limits.append_bytes_max,
                 inflight_appends_max=limits.inflight_appends_max,
                 apply_bytes_max=limits.apply_bytes_max,
+                lost_term=recovered.record.lost_term,
             ),
             recovered.raft_storage,
             recovered.applied_index,

@@ -38,6 +38,7 @@ from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.member_record import MemberRecord, write_record
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport import Server as Transport
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
@@ -115,6 +116,7 @@ class MemberServer:
             random=random.SystemRandom().randint,
             hash_password=hash_password,
             log=self._log,
+            save_record=self._save_record,
             authors=AuthorLog(
                 self._layout.authors,
                 self._config.author_log_bytes,
@@ -127,6 +129,10 @@ class MemberServer:
         self._core = Core(self._config, self._recovered, deps)
         self._removed = self._core.member.inbox.removed
         self._services = Services(self._core, deps, self._layout)
+
+    def _save_record(self, record: MemberRecord) -> None:
+        directory = self._layout.member
+        self._wal_thread.submit(lambda: write_record(self._fs, directory, record), lambda _: None)
 
     def _make_network(
         self, identity: Identity, membership: Membership, inbox: RaftInbox, storage: MemberStorage

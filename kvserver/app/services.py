@@ -191,6 +191,7 @@ class Services:
         server_metrics.register_promotions(registry, self._changes)
         server_metrics.register_unused(registry)
         storage_metrics.register_disk(registry, storage, self._snapshot_receiver)
+        storage_metrics.register_repairs(registry, core.recovered.record)
         storage_metrics.register_store(registry, member, storage)
         storage_metrics.register_maintenance(registry, member)
         storage_metrics.register_watches(registry, member)

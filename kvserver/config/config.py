@@ -33,6 +33,7 @@ class Config(NamedTuple):
     max_wals: int
     author_log_bytes: int
     author_log_retention: float
+    self_repair: bool
     quota_backend_bytes: int
     backend_bbolt_freelist_type: str
     backend_batch_interval: float

@@ -106,6 +106,8 @@ _group(
     ("author-log-bytes", UINT, "67108864",
      "Size of the records of who wrote each revision, which kvctl blame reads; 0 keeps none."),
     ("author-log-retention", DURATION, "0s", "Their maximum age; 0 means no limit."),
+    ("self-repair", BOOL, "true",
+     "Replace damaged files with the data of the other members, instead of stopping."),
     ("quota-backend-bytes", INT, "0",
      "Database size in bytes above which writes fail; 0 means 2 GiB, a negative value no limit."),
     ("backend-bbolt-freelist-type", STRING, "map", "Freelist type of bbolt. (no effect)"),

@@ -44,7 +44,6 @@ from kvserver.raft.plan import (
     SendAfterPersist,
     SendMessages,
     Step,
-    plan_ready,
 )
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.ready import Ready
@@ -69,7 +68,8 @@ class MemberLoop:
         inbox: RaftInbox,
         network: Network,
         clients: Traffic,
-        plan: Plan = plan_ready,
+        plan: Plan,
+        on_membership: Callable[[], None],
     ) -> None:
         config = runtime.config
         self.loop = runtime.loop
@@ -146,6 +146,7 @@ class MemberLoop:
         self._network = network
         self._clients = clients
         self._plan = plan
+        self._on_membership = on_membership
         self._wakeup = runtime.wakeup
         self._log = runtime.log
         self._election_seconds = runtime.election_seconds
@@ -321,6 +322,7 @@ class MemberLoop:
         self.reads.is_immediate = False  # until the next iteration
         self.is_learner = self.member_id in self.node.conf_state.learners
         self._network.reconcile()
+        self._on_membership()
         if self.membership.is_removed(self.member_id):
             # Not at once: the leader's own removal has to reach the other members first.
             self.loop.call_later(REMOVED_STOP_SECONDS, self.inbox.report_removed)

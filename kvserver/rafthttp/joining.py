@@ -41,8 +41,11 @@ def fetch_members(
     """The cluster ID and the members, as the member at `url` reports them; None if it doesn't
     answer."""
     response = _get(url, "/members", timeout_seconds, tls)
-    if response is None:
-        return None
+    return None if response is None else members_of(response)
+
+
+def members_of(response: PeerResponse) -> tuple[int, tuple[Member, ...]] | None:
+    """The cluster ID and the members in a response to `/members`; None if it is malformed."""
     try:
         members = tuple(map(member_of, JsonObject.parse_list(response.body)))
         return parse_id(response.headers.get("x-etcd-cluster-id", "")), members

@@ -4,6 +4,8 @@
       member/                   0700
         keydeck.lock            held while a server uses the directory; contains its pid
         keydeck.format          the number of the on-disk format, as text
+        keydeck.member          kvserver/storage/member_record.py
+        keydeck.wal-end         kvserver/storage/wal/end_file.py
         snap/  db               the LMDB database (kvserver/storage/backend)
                *.snap *.snap.db kvserver/storage/snap
         wal/   *.wal            kvserver/storage/wal; --wal-dir replaces it
@@ -43,12 +45,15 @@ from kvserver.storage.filesystem import (
     LOST_AND_FOUND,
     FileSystem,
     closing_handle,
-    write_file,
+    replace_file,
 )
+from kvserver.storage.member_record import RECORD_NAME, read_record
+from kvserver.storage.wal.end_file import END_NAME
 
 FORMAT = 2
 LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
+OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, RECORD_NAME, END_NAME})
 KNOWN_NAMES = frozenset({"member", "fixtures", LOST_AND_FOUND})
 BBOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 BBOLT_MAGIC_OFFSET = 16
@@ -103,12 +108,12 @@ class DataDirLock:
     def release(self) -> None:
         """Clean up the data directory, then unlock it.
 
-        If the directory still has etcd's database, `keydeck.lock` and `keydeck.format` are deleted.
+        If the directory still has etcd's database, the files `keydeck.*` are deleted.
         Files that were created as root are given to the directory's owner."""
         fs, layout = self._fs, self._layout
         with suppress(OSError):
             if holds_etcd_database(fs, layout):
-                for name in {FORMAT_NAME, LOCK_NAME} & set(fs.listdir(layout.member)):
+                for name in OWN_NAMES & set(fs.listdir(layout.member)):
                     fs.unlink(os.path.join(layout.member, name))
             for path, _ in _paths_with_modes(fs, layout):
                 # Copy the owner of the parent directory: a symlink may lead to a directory of root.
@@ -171,7 +176,7 @@ def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> N
     try:
         _check_file_names(fs, layout, log)
         if not holds_etcd_database(fs, layout):
-            _check_format(fs, layout)
+            _check_format(fs, layout, log)
         _restrict_permissions(fs, layout, log)
         remove_leftovers(fs, layout, log)
     except BaseException as error:
@@ -217,13 +222,18 @@ def _check_file_names(fs: FileSystem, layout: DataDir, log: Logger) -> None:
             log.warn("found invalid file under data directory", filename=name, data_dir=layout.root)
 
 
-def _check_format(fs: FileSystem, layout: DataDir) -> None:
+def _check_format(fs: FileSystem, layout: DataDir, log: Logger) -> None:
     path = os.path.join(layout.member, FORMAT_NAME)
+    content = fs.read_file(path, FORMAT_FILE_BYTES_MAX) if fs.exists(path) else b""
+    text = content.decode("ascii", "replace").strip()
+    if not text.isdigit() and read_record(fs, layout.member):
+        log.warn("replacing a damaged file", path=path)
+        write_format(fs, layout)
+        return
     if not fs.exists(path):
         _reject_foreign_data(fs, layout)
         write_format(fs, layout)
         return
-    text = fs.read_file(path, FORMAT_FILE_BYTES_MAX).decode("ascii", "replace").strip()
     if not text.isdigit():
         raise DataDirError(f"{path!r} should hold a format number, not {text!r}")
     if int(text) > FORMAT:
@@ -277,11 +287,7 @@ def replacing_database(fs: FileSystem, layout: DataDir) -> Iterator[str]:
 
 def write_format(fs: FileSystem, layout: DataDir) -> None:
     """Write the current format number into the data directory, atomically."""
-    path = os.path.join(layout.member, FORMAT_NAME)
-    partial = path + ".tmp"
-    write_file(fs, partial, f"{FORMAT}\n".encode())
-    fs.rename(partial, path)
-    fs.sync_dir(os.path.dirname(path))
+    replace_file(fs, os.path.join(layout.member, FORMAT_NAME), f"{FORMAT}\n".encode())
 
 
 def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:

@@ -246,6 +246,13 @@ def write_file(fs: FileSystem, path: str, content: bytes) -> None:
         fs.sync(handle)
 
 
+def replace_file(fs: FileSystem, path: str, content: bytes) -> None:
+    """Create or replace a file, atomically and durably."""
+    write_file(fs, path + ".tmp", content)
+    fs.rename(path + ".tmp", path)
+    fs.sync_dir(os.path.dirname(path))
+
+
 def _write_synced(handle: int, data: bytes, offset: int) -> None:
     """Write `data` and sync it to disk with a single system call, so that the thread has to release
     the GIL only once."""

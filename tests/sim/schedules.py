@@ -3,12 +3,15 @@ appeared."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Message, MessageType
+from tests.support.damage import ZEROED_END
 from tests.support.linearizability import check
 from tests.support.sim.calls import StreamPipe
+from tests.support.sim.damage import damage, data_files
 from tests.support.sim.machine import Process
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.watching import WATCH
@@ -277,3 +280,30 @@ def has_received(receiver: Process, what: str = "") -> bool:
     """Whether the receiver has files of an unfinished transfer."""
     directories = receiver.machine.disk.fs.directories.values()
     return any(name.startswith(f"tmp-received-{what}") for d in directories for name in d.live)
+
+
+def election_next_to_a_damaged_member(scripted: Scripted) -> bool:
+    """Check for a lost write. Only the leader and one follower have it. That follower discards its
+    damaged log, and the leader crashes. The other follower must not be elected."""
+    leader, (damaged, behind) = scripted.leader, scripted.followers
+    send, machine = leader.network.send, damaged.machine
+
+    def without_appends(messages: Sequence[Message]) -> None:
+        send([m for m in messages if m.to != behind.member_id or m.type is not MessageType.APPEND])
+
+    leader.network.send = without_appends  # type: ignore[method-assign]
+    value = b"new" * 1000  # several sectors, so that the damage leaves earlier records intact
+    scripted.ask(leader.name, put(value))
+    (segment,) = (path for path in data_files(machine.disk) if path.endswith(".wal"))
+    damage(machine, segment, ZEROED_END, scripted.world.rng("damage"))
+    machine.crash()
+    try:
+        machine.start()
+        scripted.until(lambda: machine.repairs == 1)
+        leader.machine.crash()
+        scripted.run(10.0)
+    except Violation as violation:
+        return "lacks committed" in str(violation) or "was on its disk" in str(violation)
+    leader.machine.start()
+    scripted.until(lambda: not machine.is_damaged)
+    return scripted.ask(machine.name, READ).kvs[0].value != value

@@ -40,8 +40,8 @@ def test_simulator_finds_each_injected_bug_with_its_scripted_scenario(
 ) -> None:
     mutant = MUTANTS[name]
     assert mutant.schedule is not None
-    with closing(Scripted(mutant.cluster_size)) as clean:
+    with closing(Scripted(mutant.cluster_size, **mutant.settings)) as clean:
         assert not mutant.schedule(clean)
     mutant.plant(monkeypatch)
-    with closing(Scripted(mutant.cluster_size)) as scripted:
+    with closing(Scripted(mutant.cluster_size, **mutant.settings)) as scripted:
         assert mutant.schedule(scripted)

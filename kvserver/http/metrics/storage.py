@@ -7,6 +7,7 @@ from kvserver.member.loop import MemberLoop
 from kvserver.observability.histogram import Histogram
 from kvserver.observability.metrics import Registry
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
+from kvserver.storage.member_record import MemberRecord
 
 
 def register_disk(registry: Registry, storage: MemberStorage, received: SnapshotReceiver) -> None:
@@ -37,6 +38,15 @@ def register_disk(registry: Registry, storage: MemberStorage, received: Snapshot
     )
     registry.gauge(
         "etcd_disk_defrag_inflight", "1 during a defragmentation.", lambda: storage.is_defragmenting
+    )
+
+
+def register_repairs(registry: Registry, record: MemberRecord) -> None:
+    registry.labelled(
+        "keydeck_last_repair_timestamp_seconds",
+        "gauge",
+        "When this member last replaced its damaged database or log. Missing if it never did.",
+        lambda: [({"part": last.part}, last.wall_seconds) for last in record.repairs[-1:]],
     )
 
 

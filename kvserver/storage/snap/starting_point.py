@@ -9,6 +9,7 @@ from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft.types import Snapshot
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.wal.end_file import WalEnd
 from kvserver.storage.wal.errors import SnapshotMismatch, SnapshotNotFound, WalFileNotFound
 from kvserver.storage.wal.reader import WalContents
 from kvserver.storage.wal.wal import Wal
@@ -27,18 +28,19 @@ def open_starting_point(
     wal_directory: str,
     snapshotter: Snapshotter,
     *,
+    synced: WalEnd | None = None,
     segment_bytes: int = WAL_SEGMENT_BYTES,
     log: Logger = NULL_LOGGER,
 ) -> StartingPoint:
     """Open the WAL at the newest snapshot file that it records as committed, or at its beginning if
-    there is none (spec/storage.md §1). Raises `WalError`.
+    there is none (spec/storage.md §1). Raises `WalError`, also if the WAL ends before `synced`.
 
     A snapshot file that the WAL doesn't record was left by a crash, and is skipped."""
 
     def opened(at: tuple[int, int]) -> tuple[Wal, WalContents]:
         wal = Wal.open(fs, wal_directory, at, segment_bytes=segment_bytes, log=log)
         try:
-            return wal, wal.read_all()
+            return wal, wal.read_all(synced)
         except BaseException:
             wal.close()
             raise

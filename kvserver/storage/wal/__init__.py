@@ -6,6 +6,7 @@ Directory
     `0.tmp`, `1.tmp`                             the next segment, preallocated, names in turn;
                                                  missing while there is no space for it
     `*.wal.broken`                               copies kept by the repair of a torn tail
+    `*.damaged`                                  files that the member's last repair has set aside
     A log is built in `<directory>.tmp` and renamed, then the parent is synced. The directory is
     0700, files are 0600. A process holds an exclusive lock on every segment it may still need.
 
@@ -46,7 +47,7 @@ State after a crash, and how it is repaired
     - a `.snap` file without its snapshot record: ignored (storage/snap).
     Anything else is corruption and refused: a wrong CRC without a lost sector, damage in an
     earlier segment, a gap in the sequence or the entries, differing metadata, a length that is
-    proven wrong by the records behind it.
+    proven wrong by the records behind it, an end before the position that end_file.py recorded.
 
 The WAL doesn't know when to snapshot or what entries mean.
 """

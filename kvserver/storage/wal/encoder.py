@@ -36,6 +36,8 @@ class AppendBatch(NamedTuple):
     must_sync: bool
     cut: Cut | None = None
     is_snapshot: bool = False
+    hard_state: HardState = _NO_STATE
+    """The WAL's latest hard state after this batch."""
 
 
 class Position(NamedTuple):
@@ -79,8 +81,8 @@ class WalEncoder:
         offset = self._offset
         self._offset = offset + len(data)
         if self._offset < self._segment_bytes:
-            return AppendBatch(data, offset, must_sync)
-        return AppendBatch(data, offset, True, self._cut())
+            return AppendBatch(data, offset, must_sync, None, False, self._hard_state)
+        return AppendBatch(data, offset, True, self._cut(), False, self._hard_state)
 
     def encode_snapshot(self, index: int, term: int, conf_state: ConfState | None) -> AppendBatch:
         """Encode the WAL record for a raft snapshot whose file is already on disk. The returned
@@ -88,7 +90,7 @@ class WalEncoder:
         record = encode_snapshot_record(SnapshotRecord(index, term, conf_state))
         frame, self._crc = encode_record(RecordType.SNAPSHOT, record, self._crc)
         self._last_index = max(self._last_index, index)
-        batch = AppendBatch(frame, self._offset, True, None, is_snapshot=True)
+        batch = AppendBatch(frame, self._offset, True, None, True, self._hard_state)
         self._offset += len(frame)
         return batch
 
@@ -96,6 +98,11 @@ class WalEncoder:
     def last_index(self) -> int:
         """Return the index of the last encoded raft entry, or of a later snapshot."""
         return self._last_index
+
+    @property
+    def end(self) -> tuple[int, int, HardState]:
+        """Return the segment and the offset of the next batch, and the latest hard state."""
+        return self._sequence, self._offset, self._hard_state
 
     def _cut(self) -> Cut:
         self._sequence += 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedLog, FatalError
 
 RECOVERY_ADVICE = (
     "Remove this member from its cluster and add it again with an empty data directory, or restore "
@@ -20,7 +20,11 @@ class WalError(FatalError):
     """The base class of the WAL's errors."""
 
 
-class WalFileNotFound(WalError):
+class WalDamaged(WalError, DamagedLog):
+    """The WAL lacks something that was written to it."""
+
+
+class WalFileNotFound(WalDamaged):
     """A WAL segment that is needed to read the log from the requested index is missing."""
 
     def __init__(self, detail: str) -> None:
@@ -35,7 +39,7 @@ class WalLocked(WalError):
     """Another process has the log open."""
 
 
-class WalCorrupt(WalError):
+class WalCorrupt(WalDamaged):
     """The log contains bytes that can't be the result of a crash (spec/storage.md §2.5)."""
 
     def __init__(self, what: str, path: str, offset: int) -> None:
@@ -44,11 +48,11 @@ class WalCorrupt(WalError):
         self.offset = offset
 
 
-class SnapshotNotFound(WalError):
+class SnapshotNotFound(WalDamaged):
     """The WAL has no record of the raft snapshot from which it should be read."""
 
 
-class SnapshotMismatch(WalError):
+class SnapshotMismatch(WalDamaged):
     """The log's snapshot record for the requested index has a different term."""
 
 

@@ -16,6 +16,9 @@ from kvserver.storage.wal.errors import WalFileNotFound, WalLocked
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 NEXT_NAMES = ("0.tmp", "1.tmp")
 """The two file names that are used in turn for the preallocated next segment."""
+DAMAGED_SUFFIX = ".damaged"
+"""The suffix of the files that a member has set aside to repair itself."""
+KEPT_SUFFIXES = (".wal.broken", DAMAGED_SUFFIX)
 
 
 class SegmentName(NamedTuple):
@@ -42,7 +45,7 @@ def list_segments(fs: FileSystem, directory: str) -> tuple[list[SegmentName], li
         segment = parse_name(name)
         if segment is not None:
             found.append(segment)
-        elif name not in (*NEXT_NAMES, LOST_AND_FOUND) and not name.endswith(".wal.broken"):
+        elif name not in (*NEXT_NAMES, LOST_AND_FOUND) and not name.endswith(KEPT_SUFFIXES):
             foreign.append(name)
     found.sort(key=lambda segment: segment.sequence)
     return found, foreign

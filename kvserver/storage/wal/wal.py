@@ -16,7 +16,15 @@ from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft.types import ConfState, Entry, HardState
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.wal.encoder import AppendBatch, Position, WalEncoder, segment_head
-from kvserver.storage.wal.errors import WalError, WalExists, WalLocked, WalTorn
+from kvserver.storage.wal.end_file import EndFile, WalEnd
+from kvserver.storage.wal.errors import (
+    RESTORE_ADVICE,
+    WalDamaged,
+    WalError,
+    WalExists,
+    WalLocked,
+    WalTorn,
+)
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
 from kvserver.storage.wal.reader import LogReader, WalContents
 from kvserver.storage.wal.repair import clear_tail, repair_tail
@@ -118,18 +126,20 @@ class Wal:
             raise
         return cls(fs, directory, locked, segment_bytes, log, at)
 
-    def read_all(self) -> WalContents:
+    def read_all(self, synced: WalEnd | None = None) -> WalContents:
         """Read the WAL from the snapshot that was passed to `open`. An incomplete last record is
-        cut off.
+        cut off, unless it is before `synced`, a position that is known to have been durable.
 
         Raises `WalError` if the WAL is corrupt, has no record of the snapshot, or lacks entries."""
         try:
             reader, image = self._read()
         except WalTorn as torn:
+            self._check_end(torn.offset, synced)
             self._log.warn("repairing WAL", path=torn.path, position=torn.offset, error=str(torn))
             repair_tail(self._fs, torn.path, self._segments[-1][1], torn.offset)
             self._log.info("repaired WAL", path=torn.path, copy=torn.path + ".broken")
             reader, image = self._read()
+        self._check_end(reader.offset, synced)
         contents = reader.finish()
         name, handle = self._segments[-1]
         clear_tail(self._fs, handle, image, reader.offset, self._segment_bytes)
@@ -148,6 +158,19 @@ class Wal:
             )
         )
         return contents
+
+    def _check_end(self, offset: int, synced: WalEnd | None) -> None:
+        name, _ = self._segments[-1]
+        if synced is not None and (name.sequence, offset) < (synced.sequence, synced.offset):
+            path = os.path.join(self._directory, str(name))
+            raise WalDamaged(
+                f"wal: synced records are missing after position {offset} of {path!r}. "
+                f"{RESTORE_ADVICE}"
+            )
+
+    def record_end_in(self, end_file: EndFile) -> None:
+        """Keep `end_file` up to date until the WAL is closed. Call before there are threads."""
+        self._writer.record_end_in(end_file, self._ready_encoder().end)
 
     def _read(self) -> tuple[LogReader, bytes]:
         reader = LogReader(self._at)

@@ -5,6 +5,7 @@ Invariants:
 - When `write` returns from a batch with `must_sync`, that batch *and everything before it* is
   durable. One call writes and syncs, but it syncs only the bytes it is given; so bytes written
   without a sync are remembered and written again, in front of the next batch that syncs.
+- The end file, if there is one, is written after the sync that it records.
 - After any error nothing is written any more: a sync that failed once proves nothing when it
   succeeds later. Preparing the next segment is no such write: it is repeated at the cut.
 """
@@ -17,8 +18,10 @@ import os
 from kvserver.limits import WAL_UNSYNCED_BYTES_MAX
 from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
+from kvserver.raft.types import HardState
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.wal.encoder import AppendBatch, Cut
+from kvserver.storage.wal.end_file import EndFile
 from kvserver.storage.wal.errors import WalWriteFailed
 from kvserver.storage.wal.segment import NEXT_NAMES, SegmentName, create_segment, releasable
 
@@ -47,6 +50,13 @@ class SegmentWriter:
         self._has_failed = False
         self._next: tuple[str, int] | None = None
         self._next_turn = 0
+        self._end_file: EndFile | None = None
+
+    def record_end_in(self, end_file: EndFile, end: tuple[int, int, HardState]) -> None:
+        """Record the WAL's current `end` in `end_file`, and from now on the end of every sync."""
+        self._fs.sync(self._handle)  # a killed process may have left records in the page cache
+        end_file.record(*end)
+        self._end_file = end_file
 
     def write(self, batch: AppendBatch) -> None:
         """Write one batch and sync it if required. Start the next segment if the batch has a
@@ -68,6 +78,9 @@ class SegmentWriter:
                 self._write_unsynced(data, batch.offset)
             if batch.cut is not None:
                 self._begin_segment(batch.cut, batch.offset + len(batch.data))
+            if batch.must_sync and self._end_file is not None:
+                end = batch.offset + len(batch.data) if batch.cut is None else len(batch.cut.head)
+                self._end_file.record(self._segments[-1][0].sequence, end, batch.hard_state)
         except OSError as error:
             self._has_failed = True
             raise WalWriteFailed(
@@ -141,6 +154,9 @@ class SegmentWriter:
             for _, handle in self._segments:
                 self._fs.close(handle)
             self._segments.clear()
+            if self._end_file is not None:
+                with contextlib.suppress(OSError):  # an earlier end is true as well
+                    self._end_file.close()
             if self._next is not None:
                 path, handle = self._next
                 self._next = None

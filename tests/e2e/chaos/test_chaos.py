@@ -16,6 +16,7 @@ import pytest
 from kvserver.proto import rpc_pb2 as rpc
 from tests.e2e.chaos.scripts import at, play
 from tests.support.chaos.cluster import ChaosMember, chaos_cluster
+from tests.support.chaos.damage import Damage
 from tests.support.chaos.disks import can_mount
 from tests.support.chaos.faults import (
     Compact,
@@ -32,6 +33,7 @@ from tests.support.chaos.load import CallHistory
 from tests.support.chaos.planted import planted
 from tests.support.chaos.replacement import Replace
 from tests.support.chaos.rounds import Rounds
+from tests.support.damage import BIT, ZEROED_END
 from tests.support.linearizability import Operation, check
 from tests.support.missing import missing
 from tests.support.peer_proxy import apart
@@ -75,6 +77,19 @@ def test_five_members_survive_two_failures_and_a_member_replacement(tmp_path: Pa
         assert "m5" in names and len(names) == 5
 
 
+def test_damaged_minority_repairs_itself_under_load_and_other_faults(tmp_path: Path) -> None:
+    plans = [
+        [at(0.2, Damage("minority", "wal/*.wal", ZEROED_END), 0.3), at(0.5, Kill("leader"), 1.0)],
+        [at(0.1, Isolate("follower"), 1.0), at(0.3, Damage("leader", "wal/*.wal", BIT), 0.3)],
+    ]
+    with chaos_cluster(tmp_path, 5) as cluster:
+        rounds = Rounds(cluster, seed=5)
+        for number, plan in enumerate(plans):
+            result = play(rounds, tmp_path, *plan, number=number)
+            assert not result.violations, "\n".join(result.violations)
+        assert len(list(tmp_path.glob("*/data/member/snap/db.damaged"))) >= 2
+
+
 def test_chaos_test_detects_members_with_differing_data_and_lost_watch_events(
     tmp_path: Path,
 ) -> None:
@@ -105,7 +120,8 @@ def test_simulated_power_loss_exposes_acknowledged_writes_that_were_not_synced(
 ) -> None:
     if not can_mount():
         missing("loop devices and ext4", "run `make test` as root")
-    with chaos_cluster(tmp_path, 3, keydeck=planted("early_durability"), has_disks=True) as cluster:
+    members, flags = planted("early_durability"), ("--self-repair=false",)
+    with chaos_cluster(tmp_path, 3, keydeck=members, flags=flags, has_disks=True) as cluster:
         result = Rounds(cluster, seed=1).run([at(0.2, PowerLoss("all"), 0.3)], 0)
     found = "\n".join(result.violations)
     # Whether the members start depends on how far the database was ahead of the log.

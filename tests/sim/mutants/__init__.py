@@ -6,9 +6,14 @@ builds its members.
 
 from __future__ import annotations
 
-from tests.sim.mutants import auth, consensus, services, state, transfers
+from tests.sim.mutants import auth, consensus, repair, services, state, transfers
 from tests.sim.mutants.mutant import Mutant
 
 MUTANTS: dict[str, Mutant] = (
-    consensus.MUTANTS | state.MUTANTS | auth.MUTANTS | transfers.MUTANTS | services.MUTANTS
+    consensus.MUTANTS
+    | state.MUTANTS
+    | auth.MUTANTS
+    | transfers.MUTANTS
+    | services.MUTANTS
+    | repair.MUTANTS
 )

@@ -32,6 +32,8 @@ class Mutant:
     changes: dict[str, Any] = field(default_factory=dict)
     schedule: Callable[[Scripted], bool] | None = None
     cluster_size: int = 5
+    settings: dict[str, Any] = field(default_factory=dict)
+    """The settings of the cluster that runs the `schedule`."""
 
     @property
     def name(self) -> str:

@@ -59,6 +59,8 @@ class ChaosMember(ClusterMember):
     failpoint_port: int = 0
     start_count: int = 0
     is_etcd: bool = False
+    damages: int = 0
+    """How often one of its files was damaged."""
     disk: Disk | None = None
     """The member's separate small file system, if the run uses them."""
     _log_read: int = 0

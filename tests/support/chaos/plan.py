@@ -6,12 +6,14 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from tests.support.chaos.damage import Damage
 from tests.support.chaos.faults import MIXABLE, Fault, FullDisk, Kind
 from tests.support.chaos.replacement import Replace
 
 FAULTS_MAX = 3
 REPLACE_CHANCE = 0.08
 FULL_DISK_CHANCE = 0.06
+DAMAGE_CHANCE = 0.3
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +32,7 @@ def plan_round(
     rng: random.Random, *, has_disks: bool, mixable: Sequence[Kind] = MIXABLE
 ) -> list[Planned]:
     """Choose the faults of a round. A third of the rounds have a single fault, so that its effect
-    can be measured. The others have up to three."""
+    can be measured. The others have up to three, and may also damage files."""
     chance = rng.random()
     if chance < REPLACE_CHANCE:
         return [Planned(Replace("one"), 0.5, 0.5)]
@@ -42,4 +44,8 @@ def plan_round(
     for _, kind, who in rng.choices(mixable, weights, k=count):
         begins = rng.uniform(0.3, 1.5)
         planned.append(Planned(kind(who), begins, begins + rng.uniform(0.3, 2.5)))
+    if count > 1 and rng.random() < DAMAGE_CHANCE:
+        begins = rng.uniform(0.1, 2.5)
+        damage = Damage(rng.choice(("leader", "minority")))
+        planned.append(Planned(damage, begins, begins + rng.uniform(0.0, 1.0)))
     return planned

@@ -14,6 +14,7 @@
     thresholds          sizes above which the server splits work into steps, lowered by some seeds
     users, hashing      clients that log in while permissions change; a cheap password hasher
     faults     the faults and settings of a seed, and the nemesis that injects them
+    damage     damages files, which the members must repair themselves
     invariants          checks after every step of every member
     auth_invariants     the same for users, roles, permission checks and tokens
     transfer_invariants the same for database transfers

@@ -46,12 +46,17 @@ class Admin(Caller):
             pick = self.rng.random()
             if learners and pick < 0.6:
                 await self.ask(target, rpc.MemberPromoteRequest(ID=learners[0].id))
-            elif len(voters) > 3 or (pick < 0.3 and len(voters) > 1):
+            elif self._may_remove(len(voters), pick):
                 await self.ask(target, rpc.MemberRemoveRequest(ID=self.rng.choice(members).id))
             elif self._cluster.names_given < MACHINES_MAX:
                 await self._add(target, is_learner=self.rng.random() < 0.7)
         finally:
             self._is_busy = False
+
+    def _may_remove(self, voters: int, pick: float) -> bool:
+        if self._cluster.profile.settings.has_damage:  # a damaged member needs two other voters
+            return voters - sum(admin._is_busy for admin in self._cluster.admins) >= 3
+        return voters > 3 or (pick < 0.3 and voters > 1)
 
     async def _add(self, target: str, *, is_learner: bool) -> None:
         """Add a member. Its machine is started even after an error, because the change may have

@@ -16,6 +16,7 @@ from tests.support.sim import thresholds
 from tests.support.sim.admin import Admin
 from tests.support.sim.backup import Backup
 from tests.support.sim.clients import Client, ClientContext, History
+from tests.support.sim.damage import Damage
 from tests.support.sim.faults import Nemesis, Profile, profile_of
 from tests.support.sim.invariants import Invariants
 from tests.support.sim.leases import LeaseClient, lease_faults
@@ -34,7 +35,7 @@ LIVENESS_SECONDS = 10 * ELECTION_SECONDS
 QUIET_SECONDS = 5.0
 """The time allowed for the last events to reach all members."""
 REST_SECONDS = 0.3
-"""The cluster counts as idle after this time without a new revision."""
+"""The cluster counts as idle after this time without a new entry."""
 FIRST_SECONDS = 3.0
 """The time allowed for electing the first leader and opening the client ports."""
 
@@ -105,6 +106,7 @@ class Cluster:
             *(watch.name for watch in self.watches),
         ]
         self.nemesis = Nemesis(self, self.profile)
+        self.damage = Damage(self)
         self._healed = 0.0
 
     def _restore(self, bump: int) -> Start:
@@ -154,7 +156,7 @@ class Cluster:
                 self.restart(self.machines.get(name) or self.add_machine(name))
 
     def restart(self, machine: Machine) -> None:
-        if not machine.is_up and not machine.is_removed:
+        if not (machine.is_up or machine.is_removed or machine.repairing):
             machine.start()
 
     def serving_names(self) -> list[str]:
@@ -185,8 +187,9 @@ class Cluster:
     def close(self) -> None:
         """Cancel everything that is still running."""
         failpoints.disarm_all()
-        for process in self.processes():
-            process.loop.kill()
+        for machine in self.machines.values():
+            if (process := machine.process or machine.repairing) is not None:
+                process.loop.kill()
         self.loop.kill()
 
     def _run(self) -> None:
@@ -200,9 +203,12 @@ class Cluster:
         for watch in self.watches:
             world.call_soon(self.loop, watch.open)
         self.nemesis.start()
+        if self.profile.settings.has_damage:
+            self.damage.start()
         end_of_faults = max(self.seconds - LIVENESS_SECONDS - QUIET_SECONDS, FIRST_SECONDS + 1)
         world.run_until(end_of_faults)
         self.nemesis.stop()
+        self.damage.stop()
         for seconds in (0.5, 2.0):
             world.call_later(seconds, self.fabric, self.start_missing)
         for watch in self.watches:
@@ -247,10 +253,10 @@ class Cluster:
         for client in self._callers():
             client.is_stopped = True
         self.world.run_until(self.world.now + QUIET_SECONDS)
-        for _ in range(20):  # a lease may expire at any time and create a revision
-            known = len(self.invariants.events)
+        for _ in range(20):  # a lease may expire at any time
+            known = self.invariants.raft.applied_max
             self.world.run_until(self.world.now + REST_SECONDS + 2 * self.fabric.distance_seconds)
-            if len(self.invariants.events) == known:
+            if self.invariants.raft.applied_max == known:
                 return
 
     def _run_final_checks(self) -> None:

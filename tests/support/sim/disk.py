@@ -10,24 +10,27 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend.api import NO_PAUSE, Job
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from tests.support.memory_backend import Contents, MemoryBackend
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.world import Death, Violation
-from tests.support.sim_fs import Crash, SimFs
+from tests.support.sim_fs import Crash, Directory, SimFs
 
 Latency = Callable[[], float]
 NUMBER_BYTES = 8
+DAMAGED_NUMBER = b"\xff" * NUMBER_BYTES
+"""The content of a database file that fails its checks."""
 
 
 class Disk:
     """The files and databases of one machine. They outlive the processes that use them."""
 
-    def __init__(self, root: str) -> None:
+    def __init__(self, root: str, *, may_be_damaged: bool = False) -> None:
         self.root = root
         self.fs = SimFs()
+        self._records = None if may_be_damaged else SimFs()
         self._databases: dict[int, Contents] = {}
         """The durable contents of each database, by a number that its file stores instead of LMDB
         data. A commit is atomic, but the file's name may be lost like any other."""
@@ -35,10 +38,20 @@ class Disk:
         for part in root.strip("/").split("/"):
             path += f"/{part}"
             self.fs.make_dir(path)
+        if self._records is not None:
+            self._records.directories[f"{root}/data/member"] = Directory()
+
+    @property
+    def records_fs(self) -> SimFs:
+        """The file system of the files that only a repair needs. Without damage it is a separate
+        one, so that their writes don't shift the crash points that tests select by seed."""
+        return self._records or self.fs
 
     def crash(self, rng: random.Random) -> None:
         """Lose unsynced data in a power failure, or nothing if only the process dies."""
-        self.fs = self.fs.crash("all" if rng.random() < 0.3 else rng.getrandbits(32))
+        seed = "all" if rng.random() < 0.3 else rng.getrandbits(32)
+        self.fs = self.fs.crash(seed)
+        self._records = self._records and self._records.crash(seed)
 
     def flip_bit(self, rng: random.Random) -> str:
         """Flip one bit of a log segment or snapshot file; returns the file's name."""
@@ -91,6 +104,8 @@ class Disk:
         return None
 
     def contents_of(self, path: str) -> Contents:
+        if self.fs.read_file(path) == DAMAGED_NUMBER:
+            raise DamagedDatabase(f"{path} is damaged")
         return self._databases[self._number_in(path)]
 
 
@@ -107,7 +122,7 @@ class SimBackend(MemoryBackend):
     def adopt(self, path: str) -> Job:
         fs = self._disk.fs
         if not fs.exists(path):
-            raise FatalError(f"the received database {path} is gone")
+            raise DamagedDatabase(f"the received database {path} is gone")
         contents = self._disk.contents_of(path)
         try:
             fs.rename(path, self._path)

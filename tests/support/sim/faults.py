@@ -68,6 +68,9 @@ DISTANCE_SECONDS = (0.26, 0.3, 0.35)
 LOW_THRESHOLDS_SHARE = 0.5
 CONTENDERS_SHARE = 0.35
 RESTORED_SHARE = 0.25
+DAMAGE_SHARE = 0.5
+DAMAGE_SEED_MIN = 1_000_000
+"""Files are damaged only from this seed on, because tests rely on what lower seeds do."""
 
 
 @dataclass(frozen=True)
@@ -127,6 +130,9 @@ def profile_of(seed: int) -> Profile:
         quota_bytes=extra.choice((0,) * 7 + (30_000,)),
         transfer_limits=LIMITS._replace(transfers_max=1) if tiny else LIMITS,
     )
+    if seed >= DAMAGE_SEED_MIN and random.Random(f"{seed}/damage share").random() < DAMAGE_SHARE:
+        settings = replace(settings, has_damage=True)
+        sudden = [fault for fault in sudden if fault != "bit rot"]
     features = random.Random(f"{seed}/features")
     return Profile(
         size=rng.choice((3, 3, 5)),

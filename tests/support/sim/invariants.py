@@ -194,6 +194,11 @@ class Invariants:
         )
         return WatchedLog(process, found.wal, durable)
 
+    def log_discarded(self, process: Process) -> None:
+        """Expect a member to start with an empty log, in a term in which it hasn't voted."""
+        term = self.durable[process.name].hard_state.term
+        self.durable[process.name] = Durable(HardState(term + 1, 0, 0), 0, 0)
+
     def started(self, process: Process) -> None:
         """Check the state that a process has read from its disk."""
         core = process.core

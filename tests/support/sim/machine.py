@@ -17,6 +17,7 @@ from typing import Any
 
 from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.core import Core, Dependencies, RaftLimits
+from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.config import Config
 from kvserver.config.complete import complete
 from kvserver.errors import FatalError
@@ -51,6 +52,7 @@ from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.rpc.services.watch import WatchService
 from kvserver.storage.datadir import DataDir, prepare
+from kvserver.storage.member_record import MemberRecord, write_record
 from kvserver.transport import HttpRequest, HttpResponse, Method
 from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.traffic import Traffic
@@ -88,6 +90,8 @@ class Settings:
     quota_bytes: int = 0
     """The backend quota. 0 selects etcd's default, which no run reaches."""
     transfer_limits: TransferLimits = LIMITS
+    has_damage: bool = False
+    """Whether files are damaged, which the members must repair themselves (damage.py)."""
 
 
 class Log:
@@ -130,7 +134,7 @@ class Machine:
         self.founders = founders
         self.clock = SimClock(world)
         self.clock.stutter = settings.stutter_seconds
-        self.disk = Disk(f"/{name}")
+        self.disk = Disk(f"/{name}", may_be_damaged=settings.has_damage)
         self.rng = world.rng(name)
         self._latencies = world.rng(f"{name}/disk")
         self.process: Process | None = None
@@ -144,6 +148,14 @@ class Machine:
         """Whether bits of its log or snapshots were flipped."""
         self.is_lost = False
         """Whether the member refuses to start because its disk is damaged."""
+        self.has_served = False
+        self.has_damaged_file = False
+        """Whether a file was damaged after the last successful start."""
+        self.is_damaged = False
+        """Whether a file was damaged, and the member hasn't begun to serve clients again since."""
+        self.repairing: Process | None = None
+        """The process that has found damage and waits for a healthy majority."""
+        self.repairs = 0
         fabric.urls[self.url] = name
 
     @property
@@ -162,13 +174,16 @@ class Machine:
         except Death as death:
             process.on_death(str(death))
         except FatalError as error:
+            if self.is_damaged and isinstance(error, DAMAGE):
+                process.on_failure(error)
+                return
             self.is_lost = self.is_removed = self.has_bit_rot
             is_expected = self.has_bit_rot or isinstance(error, NoMemberToJoin)
             process.exit(f"cannot start: {error}", is_expected=is_expected)
 
     def crash(self, reason: str = "crash") -> None:
-        if self.process is not None:
-            self.process.on_death(reason)
+        if (process := self.process or self.repairing) is not None:
+            process.on_death(reason)
 
     def latency(self) -> float:
         """Seconds that one disk operation takes."""
@@ -224,6 +239,8 @@ class Process:
             self.fabric.processes[self.name] = self
             self.fabric.note_start(self.name)
             self.machine.process = self
+            self.machine.has_damaged_file = False
+            self.core.cluster.published.add_done_callback(self._published)
             self.core.start()
             self.transfers.listen(self._peer_app)
             checks = self.machine.settings.corruption_check_seconds
@@ -231,6 +248,33 @@ class Process:
         finally:
             self.world.running = before
             asyncio._set_running_loop(before if isinstance(before, SimLoop) else None)
+
+    def _published(self, future: asyncio.Future[None]) -> None:
+        self.machine.has_served = True
+        self.machine.is_damaged = self.machine.has_damaged_file
+
+    async def repair(self, damage: FatalError) -> None:
+        """Do what `kvserver.app.command` does after damage has stopped a member."""
+        machine, client = self.machine, SimHttpClient(self)
+        layout, size = DataDir.at(f"{machine.disk.root}/data"), machine.settings.segment_bytes
+        repair = SelfRepair(
+            self._config(), machine.disk.fs, layout, client, self.clock, self.log, size
+        )  # type: ignore[arg-type]
+        try:
+            await repair.run(damage)
+        except FatalError as error:
+            machine.is_removed = True
+            self.loop.call_soon(
+                lambda text=str(error): self.exit(text, is_expected="was removed" in text)
+            )
+            return
+        machine.repairs += 1
+        self.invariants.log_discarded(self)
+        self.loop.call_soon(self._start_again)
+
+    def _start_again(self) -> None:
+        self.on_death("starts again after a repair")
+        self.machine.start()
 
     def _build(self) -> None:
         machine, settings, loop = self.machine, self.machine.settings, self.loop
@@ -246,6 +290,7 @@ class Process:
             self.log,  # type: ignore[arg-type]
             disk.open_backend,
             settings.segment_bytes,
+            disk.records_fs,
         )
         self.member_id = found.member_id
         self.fabric.names[found.member_id] = self.name
@@ -266,6 +311,7 @@ class Process:
             random=self.rng.randint,
             hash_password=lambda password, cost: password.encode(),
             log=self.log,  # type: ignore[arg-type]
+            save_record=self._save_record,
             raft_limits=settings.raft_limits,
             lag_probe_seconds=3600.0,
             plan=self._plan,
@@ -276,6 +322,10 @@ class Process:
         self.transfers.receive_databases(self.core)
         self._build_services(config)
         self.invariants.started(self)
+
+    def _save_record(self, record: MemberRecord) -> None:
+        disk = self.machine.disk
+        write_record(disk.records_fs, f"{disk.root}/data/member", record)
 
     def _config(self) -> Config:
         machine, settings = self.machine, self.machine.settings
@@ -417,7 +467,13 @@ class Process:
 
     def on_failure(self, error: BaseException) -> None:
         """Stop the process, as an unhandled exception stops a real server."""
-        if self.machine.disk_fault_due and isinstance(error, FatalError | OSError):
+        machine = self.machine
+        if machine.is_damaged and isinstance(error, DAMAGE):
+            self.on_death(f"finds damage: {error}")
+            machine.repairing = Process(machine)
+            machine.repairing.loop.create_task(machine.repairing.repair(error))
+            return
+        if machine.disk_fault_due and isinstance(error, FatalError | OSError):
             self.fatal(error)
             return
         raise Violation(f"{self.name}: {type(error).__name__}: {error}") from error
@@ -441,7 +497,7 @@ class Process:
         self.loop.is_dead = True
         if self.fabric.processes.get(self.name) is self:
             del self.fabric.processes[self.name]
-        machine.process = None
+        machine.process = machine.repairing = None
         if hasattr(self, "append"):
             self.append.crash(machine.disk.fs, machine.rng)
             self.flush.crash(machine.rng)

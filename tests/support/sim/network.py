@@ -378,7 +378,8 @@ class SimHttpClient(HttpClient):
         def serve(other: Process) -> None:
             def reply(response: HttpResponse) -> None:
                 assert isinstance(response.body, bytes)
-                answer = PeerResponse(response.status, response.headers, response.body)
+                fields = {key.lower(): value for key, value in response.headers.items()}
+                answer = PeerResponse(response.status, fields, response.body)
                 fabric.answer(inbound, process.loop, settle, answer)
 
             other.serve_http(request, reply)

@@ -22,8 +22,12 @@ class Scripted:
     """A running simulated cluster with a leader and one client, which a test drives step by
     step."""
 
-    def __init__(self, size: int = 3, seed: int = 1, **settings: Any) -> None:
-        profile = Profile(size, (), Settings(**settings), 1, 3, 1.0, False)
+    def __init__(
+        self, size: int = 3, seed: int = 1, *, is_restored: bool = False, **settings: Any
+    ) -> None:
+        profile = Profile(
+            size, (), Settings(**settings), 1, 3, 1.0, False, bump=0 if is_restored else None
+        )
         self.cluster = Cluster(seed, profile=profile, keeps_trace=True)
         self.world = self.cluster.world
         self.fabric = self.cluster.fabric

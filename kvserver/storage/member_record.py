@@ -1,0 +1,70 @@
+"""What a member needs to repair itself: its IDs, its peers and its earlier repairs.
+
+`member/keydeck.member` holds the CRC-32C of a JSON object as 8 hexadecimal digits, then that
+object. It is replaced atomically. If it is damaged, the next start writes it again from the WAL and
+the database; only the list of repairs is lost."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import NamedTuple
+
+from google_crc32c import extend as extend_crc
+
+from kvserver.storage.filesystem import FileSystem, replace_file
+
+RECORD_NAME = "keydeck.member"
+_CRC_DIGITS = 8
+
+
+class Repair(NamedTuple):
+    """The time at which a member set its data aside, and the part that was damaged."""
+
+    wall_seconds: float
+    part: str
+    """Either "database" or "log"."""
+
+
+class MemberRecord(NamedTuple):
+    """The content of the file."""
+
+    member_id: int
+    cluster_id: int
+    peers: tuple[Peer, ...] = ()
+    """All members of the cluster, including this one."""
+    lost_term: int = 0
+    """The raft term in which this member last discarded its log, or 0 (`raft.Config.lost_term`)."""
+    repairs: tuple[Repair, ...] = ()
+    """The latest repairs, oldest first."""
+
+
+class Peer(NamedTuple):
+    """The part of a `Member` that is needed to reach it and to count a quorum."""
+
+    id: int
+    peer_urls: tuple[str, ...]
+    is_learner: bool
+
+
+def read_record(fs: FileSystem, directory: str) -> MemberRecord | None:
+    """Return the record in `directory`, or None if the file is missing or damaged."""
+    path = os.path.join(directory, RECORD_NAME)
+    content = fs.read_file(path) if fs.exists(path) else b""
+    if not content[_CRC_DIGITS:] or content != _with_crc(content[_CRC_DIGITS:]):
+        return None
+    record = MemberRecord(**json.loads(content[_CRC_DIGITS:]))
+    return record._replace(
+        peers=tuple(Peer(id_, tuple(urls), is_learner) for id_, urls, is_learner in record.peers),
+        repairs=tuple(Repair(*repair) for repair in record.repairs),
+    )
+
+
+def write_record(fs: FileSystem, directory: str, record: MemberRecord) -> None:
+    """Create or replace the file in `directory`, atomically and durably."""
+    content = _with_crc(json.dumps(record._asdict()).encode())
+    replace_file(fs, os.path.join(directory, RECORD_NAME), content)
+
+
+def _with_crc(data: bytes) -> bytes:
+    return b"%08x%s" % (extend_crc(0, data), data)

@@ -1,0 +1,81 @@
+"""Records where the WAL ends, outside the WAL, so that a lost end isn't taken for a torn write.
+
+`member/keydeck.wal-end` holds four 8-byte numbers (`WalEnd`) and their CRC-32C, little-endian. That
+is less than a sector, so a write replaces it completely or not at all.
+
+The file is written after each sync of the WAL and before raft learns of that sync. It therefore
+never claims more than the WAL has. It is itself synced only when the term, the vote or the segment
+changes: after a power failure these three are exact, and the offset may be too low."""
+
+from __future__ import annotations
+
+import os
+from struct import Struct
+from typing import NamedTuple
+
+from google_crc32c import extend as extend_crc
+
+from kvserver.raft.types import HardState
+from kvserver.storage.filesystem import FileSystem, replace_file
+
+END_NAME = "keydeck.wal-end"
+_NUMBERS = Struct("<4Q")
+
+
+class WalEnd(NamedTuple):
+    """A position up to which the WAL is durable, and the member's raft term there."""
+
+    sequence: int
+    offset: int
+    term: int
+    lost_term: int
+    """A copy of `MemberRecord.lost_term`, which must survive the loss of any one file."""
+
+    def encode(self) -> bytes:
+        data = _NUMBERS.pack(*self)
+        return data + int(extend_crc(0, data)).to_bytes(4, "little")
+
+
+def read_end(fs: FileSystem, directory: str) -> WalEnd | None:
+    """Return the end that is recorded in `directory`, or None if the file is missing or damaged."""
+    path = os.path.join(directory, END_NAME)
+    content = fs.read_file(path) if fs.exists(path) else b""
+    if len(content) < _NUMBERS.size:
+        return None
+    end = WalEnd(*_NUMBERS.unpack_from(content))
+    return end if end.encode() == content else None
+
+
+def write_end(fs: FileSystem, directory: str, end: WalEnd) -> None:
+    """Create or replace the file in `directory`, atomically and durably."""
+    replace_file(fs, os.path.join(directory, END_NAME), end.encode())
+
+
+class EndFile:
+    """The open file of a running member. Used only by the WAL thread."""
+
+    def __init__(self, fs: FileSystem, directory: str, lost_term: int) -> None:
+        self._fs = fs
+        self._directory = directory
+        self._lost_term = lost_term
+        self._handle: int | None = None
+        self._synced = (0, 0, 0)
+
+    def record(self, sequence: int, offset: int, hard_state: HardState) -> None:
+        """Record that the WAL is durable up to `offset` of the segment `sequence`."""
+        end = WalEnd(sequence, offset, hard_state.term, self._lost_term)
+        synced = sequence, hard_state.term, hard_state.vote
+        if self._handle is None:
+            write_end(self._fs, self._directory, end)
+            self._handle = self._fs.open(os.path.join(self._directory, END_NAME))
+        else:
+            self._fs.write(self._handle, end.encode(), 0, sync=synced != self._synced)
+        self._synced = synced
+
+    def close(self) -> None:
+        if self._handle is not None:
+            handle, self._handle = self._handle, None
+            try:
+                self._fs.sync(handle)
+            finally:
+                self._fs.close(handle)

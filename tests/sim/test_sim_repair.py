@@ -1,0 +1,262 @@
+"""Members with damaged files repair themselves, or change nothing (docs/guides/damage.md)."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from contextlib import closing, suppress
+
+import pytest
+
+from kvserver.app.bootstrap import NewCluster, recover
+from kvserver.app.repair import REPAIRS_DAYS, REPAIRS_MAX, SelfRepair
+from kvserver.errors import FatalError
+from kvserver.observability.logs import NULL_LOGGER
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.member_record import read_record
+from tests.sim.schedules import READ, put
+from tests.support.damage import BIT, DELETION, KINDS, NOISE, ZEROED_END
+from tests.support.sim.cluster import Cluster
+from tests.support.sim.damage import damage, data_files
+from tests.support.sim.faults import DAMAGE_SEED_MIN, profile_of
+from tests.support.sim.machine import Machine, peer_url
+from tests.support.sim.scripted import Scripted
+from tests.support.sim.world import Violation
+from tests.support.sim_fs import Crash
+
+SEEDS = 6
+
+
+def cluster_with_data(size: int) -> Scripted:
+    scripted = Scripted(
+        size, has_damage=True, snapshot_entries=10, catch_up_entries=1, segment_bytes=1024
+    )
+    for number in range(25):
+        scripted.ask(scripted.leader.name, put(b"%d" % number))
+    scripted.run(0.5)
+    return scripted
+
+
+@pytest.fixture
+def scripted() -> Iterator[Scripted]:
+    with closing(cluster_with_data(3)) as scripted:
+        yield scripted
+
+
+def crash_and_damage(machine: Machine, ending: str = ".wal", kind: str = NOISE) -> None:
+    """Damage the newest file whose name has this `ending`."""
+    path = [path for path in data_files(machine.disk) if path.endswith(ending)][-1]
+    damage(machine, path, kind, machine.world.rng("damage"))
+    machine.crash()
+
+
+def start_and_expect_data(scripted: Scripted, machine: Machine, value: bytes = b"24") -> None:
+    scripted.cluster.restart(machine)
+    scripted.until(lambda: not machine.is_damaged)
+    assert machine.process is not None
+    store = machine.process.core.state.store
+    assert store.revision == scripted.cluster.invariants.revision
+    assert scripted.ask(scripted.leader.name, READ).kvs[0].value == value
+    scripted.cluster.invariants.check_hash(machine.process)
+
+
+def forget_log(scripted: Scripted, machine: Machine) -> None:
+    """Allow the member to start with a shorter log, but not in an earlier term."""
+    durable = scripted.cluster.invariants.durable[machine.name]
+    durable.last_index = durable.last_term = 0
+
+
+def contents(machine: Machine) -> dict[str, bytes]:
+    paths = [path for path in data_files(machine.disk) if not path.endswith(".lock")]
+    return {path: machine.disk.fs.read_file(path) for path in paths}
+
+
+def test_random_damage_with_other_faults_violates_no_invariant() -> None:
+    seeds = (s for s in itertools.count(DAMAGE_SEED_MIN) if profile_of(s).settings.has_damage)
+    repairs = 0
+    for seed in itertools.islice(seeds, SEEDS):
+        cluster = Cluster(seed, seconds=35.0)
+        cluster.run()
+        repairs += sum(machine.repairs for machine in cluster.machines.values())
+    assert repairs >= SEEDS
+
+
+@pytest.mark.parametrize("ending", [".wal", ".snap", "/db", ".member", ".wal-end", ".format"])
+def test_member_with_any_damage_to_one_file_returns(ending: str) -> None:
+    for kind in KINDS:
+        with closing(cluster_with_data(3)) as scripted:
+            machine = scripted.leader.machine
+            crash_and_damage(machine, ending, kind)
+            start_and_expect_data(scripted, machine)
+            crash_and_damage(machine, "/db")  # needs the files that the start has written again
+            start_and_expect_data(scripted, machine)
+            assert machine.repairs
+
+
+def test_leader_of_a_restored_cluster_without_its_snapshot_file_still_sends_the_backup() -> None:
+    with closing(Scripted(3, is_restored=True, has_damage=True)) as scripted:
+        sender, receiver = (process.machine for process in scripted.followers)
+        crash_and_damage(sender, ".snap", DELETION)
+        sender.start()
+        scripted.until(lambda: not sender.is_damaged)
+        scripted.leader.core.member.node.transfer_leader(sender.process.member_id)
+        scripted.until(lambda: scripted.cluster.leader() is sender.process)
+        scripted.ask(sender.name, put(b"24"))
+        crash_and_damage(receiver)
+        start_and_expect_data(scripted, receiver)
+        assert scripted.leader is sender.process
+
+
+def test_repair_of_a_follower_keeps_the_leader(scripted: Scripted) -> None:
+    leader, machine = scripted.leader, scripted.followers[0].machine
+    term = leader.core.member.node.term
+    crash_and_damage(machine)
+    machine.start()
+    scripted.until(lambda: leader.core.member.node.term > term)
+    scripted.run(0.1)  # far less than an election timeout
+    assert scripted.leader is leader
+
+
+def test_repair_interrupted_at_any_step_is_completed(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = SelfRepair.run
+
+    async def interrupted(self: SelfRepair, error: FatalError) -> None:
+        monkeypatch.setattr(SelfRepair, "run", run)
+        fs = machine.disk.fs
+        fs.crash_at = fs.calls + step
+        with suppress(Crash):
+            await run(self, error)
+        crashes.append(fs.calls == fs.crash_at)
+        machine.world.call_soon(machine.fabric, machine.crash)
+        await machine.repairing.loop.create_future()
+
+    for step in itertools.count(1):
+        crashes: list[bool] = []
+        with closing(cluster_with_data(3)) as scripted:
+            machine = scripted.followers[0].machine
+            crash_and_damage(machine)
+            damaged = {f"{path}.damaged": data for path, data in contents(machine).items()}
+            monkeypatch.setattr(SelfRepair, "run", interrupted)
+            machine.start()
+            scripted.until(lambda crashes=crashes, m=machine: bool(crashes) and not m.repairing)
+            forget_log(scripted, machine)
+            start_and_expect_data(scripted, machine)
+            kept = {path: data for path, data in contents(machine).items() if path in damaged}
+            assert kept == {p: data for p, data in damaged.items() if "keydeck." not in p}, step
+        if not crashes[0]:
+            break
+    assert step > 20
+
+
+def test_damaged_member_changes_nothing_until_there_is_a_majority(scripted: Scripted) -> None:
+    machine, other = (process.machine for process in scripted.followers)
+    other.crash()
+    crash_and_damage(machine, kind=ZEROED_END)
+    before = contents(machine)
+    machine.start()
+    scripted.run(20.0)
+    assert contents(machine) == before
+    advice = [line for line in scripted.world.lines or () if "waits for a healthy" in line]
+    assert "--force-new-cluster" in advice[0] and "kvutl salvage" in advice[0]
+    other.start()
+    start_and_expect_data(scripted, machine)
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_damaged_member_that_every_majority_needs_stops_with_advice(size: int) -> None:
+    with closing(cluster_with_data(size)) as scripted:
+        machine = scripted.machines[0]
+        crash_and_damage(machine, kind=ZEROED_END)
+        before = contents(machine)
+        machine.start()
+        with pytest.raises(Violation, match=r"restore a backup, or .* `kvutl salvage`"):
+            scripted.run(10.0)
+        assert contents(machine) == before
+
+
+def test_damaged_member_without_its_recorded_term_is_not_repaired(scripted: Scripted) -> None:
+    machine = scripted.followers[0].machine
+    crash_and_damage(machine, "/db")
+    crash_and_damage(machine, ".wal-end", BIT)
+    machine.start()
+    with pytest.raises(Violation, match="db is damaged"):
+        scripted.run(10.0)
+
+
+def test_two_damaged_members_of_five_return() -> None:
+    with closing(cluster_with_data(5)) as scripted:
+        machines = [scripted.leader.machine, scripted.followers[0].machine]
+        for machine in machines:
+            crash_and_damage(machine)
+            machine.start()
+        for machine in machines:
+            start_and_expect_data(scripted, machine)
+
+
+def test_damaged_learner_of_a_single_voter_returns() -> None:
+    with closing(cluster_with_data(1)) as scripted:
+        scripted.ask("m1", rpc.MemberAddRequest(peerURLs=[peer_url("m2")], isLearner=True))
+        learner = scripted.cluster.add_machine("m2")
+        learner.start()
+        scripted.until(lambda: learner.has_served)
+        crash_and_damage(learner)
+        start_and_expect_data(scripted, learner)
+        assert learner.repairs == 1
+
+
+def test_damaged_member_that_was_removed_stops(scripted: Scripted) -> None:
+    follower = scripted.followers[0]
+    scripted.run(6.0)
+    crash_and_damage(follower.machine)
+    scripted.ask(scripted.leader.name, rpc.MemberRemoveRequest(ID=follower.member_id))
+    follower.machine.start()
+    scripted.until(lambda: follower.machine.is_removed)
+    assert not follower.machine.repairs
+
+
+@pytest.mark.parametrize("ending", [".member", ".wal-end"])
+def test_member_without_its_log_remembers_that_despite_another_damaged_file(
+    scripted: Scripted, ending: str
+) -> None:
+    machine = scripted.followers[0].machine
+    crash_and_damage(machine)
+    machine.start()
+    scripted.until(lambda: machine.repairs == 1)
+    crash_and_damage(machine, ending, DELETION)
+    disk, layout = machine.disk, DataDir.at(f"{machine.disk.root}/data")
+    forced = NewCluster(machine.name, (machine.url,), "", is_forced=True)
+    with pytest.raises(FatalError, match="is being repaired and lacks data"):
+        recover(disk.fs, layout.snap, layout.wal, forced, 0, NULL_LOGGER, disk.open_backend)
+    disk.crash(machine.rng)
+    start_and_expect_data(scripted, machine)
+
+
+def test_lost_entries_that_only_the_leader_notices_are_repaired(scripted: Scripted) -> None:
+    """A power failure loses the record of the WAL's end, and the disk loses the last write."""
+    machine = scripted.followers[0].machine
+    earlier = machine.disk.fs.crash("all")
+    scripted.ask(scripted.leader.name, put(b"last"))
+    scripted.run(0.02)
+    machine.crash()
+    machine.disk.fs, machine.is_damaged = earlier, True
+    forget_log(scripted, machine)
+    machine.start()
+    scripted.until(lambda: machine.repairs == 1)
+    start_and_expect_data(scripted, machine, b"last")
+
+
+def test_repeated_damage_stops_the_member_and_keeps_one_set_of_files(scripted: Scripted) -> None:
+    machine = scripted.followers[0].machine
+    for number in range(REPAIRS_MAX + 1):
+        if number == 1:
+            machine.clock.wall_offset += REPAIRS_DAYS * 86_400  # the first repair no longer counts
+        crash_and_damage(machine, "/db")
+        start_and_expect_data(scripted, machine)
+    assert sum(path.endswith(".snap.damaged") for path in contents(machine)) == 1
+    record = read_record(machine.disk.fs, f"{machine.disk.root}/data/member")
+    assert record and [repair.part for repair in record.repairs] == ["database"] * REPAIRS_MAX
+    crash_and_damage(machine)
+    machine.start()
+    with pytest.raises(Violation, match="replace its disk"):
+        scripted.run(10.0)

@@ -1,0 +1,131 @@
+"""Damages the files of a minority, next to the other faults of a run. No admin helps these members.
+
+One file of a member is damaged at a time. Two things that a member can't notice are left out
+(docs/guides/damage.md): a format number that turns into another, and damage to the last moments of
+the WAL if a power failure has also lost the record of its end."""
+
+from __future__ import annotations
+
+import os
+import random
+from typing import TYPE_CHECKING
+
+from kvserver.app.repair import REPAIRS_MAX
+from kvserver.errors import DamagedDatabase
+from kvserver.storage.wal.end_file import END_NAME
+from tests.support.damage import DELETION, KINDS, TRUNCATION, change
+from tests.support.sim.disk import DAMAGED_NUMBER, Disk
+from tests.support.sim.machine import Machine
+from tests.support.sim_fs import SECTOR
+
+if TYPE_CHECKING:
+    from tests.support.sim.cluster import Cluster
+
+PAUSE_SECONDS = 2.5
+"""The mean time between two attempts."""
+
+
+class Damage:
+    """Injects the damage of one run, with separate random numbers."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._world = cluster.world
+        self._rng = cluster.world.rng("damage")
+        self._is_over = False
+
+    def start(self) -> None:
+        seconds = self._rng.expovariate(1 / PAUSE_SECONDS)
+        self._world.call_later(seconds, self._cluster.fabric, self._inject)
+
+    def stop(self) -> None:
+        """Inject no more damage, and restart the members that haven't noticed theirs."""
+        self._is_over = True
+        for machine in self._cluster.machines.values():
+            self._restart(machine)
+
+    def _inject(self) -> None:
+        if self._is_over:
+            return
+        self.start()
+        machine, rng = self._choose_machine(), self._rng
+        if machine is None:
+            return
+        path, kind = self._choose_file(machine), rng.choice(KINDS)
+        if path is not None:
+            damage(machine, path, kind, rng)
+            seconds = rng.choice((0.0, 0.0, 0.05, 1.0, 3.0))
+            self._world.call_later(seconds, self._cluster.fabric, self._notice, machine, path)
+
+    def _choose_machine(self) -> Machine | None:
+        """Choose a member so that a majority stays intact. A member that is still receiving its
+        data may be damaged again."""
+        cluster = self._cluster
+        machines = [m for m in cluster.machines.values() if not m.is_removed]
+        damaged = [machine for machine in machines if machine.is_damaged]
+        minority = 1 if "membership" in cluster.profile.faults else (len(cluster.founders) - 1) // 2
+        fit = [
+            machine
+            for machine in (machines if len(damaged) < minority else damaged)
+            if machine.has_served and not machine.has_damaged_file and machine.repairs < REPAIRS_MAX
+        ]
+        return self._rng.choice(fit) if fit else None
+
+    def _choose_file(self, machine: Machine) -> str | None:
+        """Choose a file, preferring those that the next start reads."""
+        paths = data_files(machine.disk)
+        segments = [path for path in paths if path.endswith(".wal")]
+        snapshots = [path for path in paths if path.endswith(".snap")]
+        databases = [path for path in paths if path.endswith("/db")]
+        path = self._rng.choice(
+            self._rng.choice(
+                [paths, paths, segments[-1:], segments[-1:], snapshots[-1:], databases]
+            )
+            or paths
+        )
+        return None if not machine.is_up and path in segments[-1:] else path
+
+    def _notice(self, machine: Machine, path: str) -> None:
+        """Let the member find a damaged database while it runs, or else at its next start."""
+        process = machine.process
+        if process is not None and machine.has_damaged_file and path.endswith("/db"):
+            process.on_failure(DamagedDatabase(f"{path} is damaged"))
+        self._restart(machine)
+
+    def _restart(self, machine: Machine) -> None:
+        if machine.has_damaged_file:
+            if machine.is_up:
+                machine.crash()
+            self._cluster.restart(machine)
+
+
+def data_files(disk: Disk) -> list[str]:
+    """The files of a member that aren't empty or temporary."""
+    return [
+        f"{path}/{name}"
+        for path, directory in sorted(disk.fs.directories.items())
+        for name, inode in sorted(directory.live.items())
+        if inode.live and "tmp" not in name
+    ]
+
+
+def damage(machine: Machine, path: str, kind: str, rng: random.Random) -> None:
+    """Damage one file durably, whether the member runs or not."""
+    machine.world.trace(machine.name, f"damage: {kind} in {path}")
+    machine.is_damaged = machine.has_damaged_file = True
+    directories, name = machine.disk.fs.directories, os.path.basename(path)
+    end = directories[f"{machine.disk.root}/data/member"].live[END_NAME]
+    end.flush(set(end.dirty))
+    directory = directories[os.path.dirname(path)]
+    inode = directory.live[name]
+    if kind == DELETION:
+        del directory.live[name]
+        directory.disk, directory.pending = dict(directory.live), []
+        return
+    offset, data = change(bytes(inode.live), kind, rng, SECTOR)
+    if name.endswith("db"):
+        offset, data, kind = 0, DAMAGED_NUMBER, ""
+    elif name == "keydeck.format" and data.strip().isdigit():
+        data = b"?"
+    inode.live[offset : len(inode.live) if kind == TRUNCATION else offset + len(data)] = data
+    inode.disk = bytearray(inode.live)
