@@ -15,6 +15,7 @@ import uvloop
 from kvserver import guides
 from kvserver.app.convert import NotConverted
 from kvserver.app.listeners import Listeners
+from kvserver.app.memory_faults import restart_on_damage
 from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
@@ -57,6 +58,7 @@ def main() -> None:
         sys.exit("kvserver: assertions are part of the server; start it without python -O")
     config, log = load(sys.argv[1:], os.environ)
     keep_freed_memory()
+    restart_on_damage(DataDir.at(config.data_dir).database, log)
     sys.setswitchinterval(GIL_SWITCH_SECONDS)
     try:
         config = with_discovered_members(config, log)

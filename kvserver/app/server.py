@@ -24,6 +24,8 @@ from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.disk.worker_thread import WorkerThread
+from kvserver.member.maintenance.auto_defrag import AutoDefrag
+from kvserver.member.maintenance.scrubber import Scrubber
 from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
@@ -202,6 +204,7 @@ class MemberServer:
         freeze_gc()
         self._core.start()
         services.start()
+        self._start_maintenance()
         await self.wait(self._core.cluster.published)
         if self._removed.done():
             return
@@ -212,6 +215,14 @@ class MemberServer:
         await self._listeners.listen_to_clients(services.clients, services.monitoring)
         self._log.info("ready to serve client requests")
         notify_ready(os.environ, self._log)
+
+    def _start_maintenance(self) -> None:
+        """Start the jobs that concern the database's file. They end with the scheduler."""
+        config, storage = self._config, self._core.storage
+        Scrubber(self._scheduler, storage, config.scrub_interval).start()
+        if config.auto_defrag:
+            compactions = self._core.state.store.compactions
+            AutoDefrag(self._scheduler, storage, compactions, self._layout.snap, self._log).start()
 
     async def _serve_failpoints(self) -> None:
         """Open the failpoint endpoint if `GOFAIL_HTTP=host:port` is set. For tests only."""

@@ -31,6 +31,8 @@ class Config(NamedTuple):
     listen_client_http_urls: tuple[str, ...]
     max_snapshots: int
     max_wals: int
+    auto_defrag: bool
+    scrub_interval: float
     author_log_bytes: int
     author_log_retention: float
     self_repair: bool

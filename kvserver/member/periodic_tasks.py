@@ -103,7 +103,7 @@ class PeriodicTasks:
 
     def start(self) -> None:
         self.lag.start()
-        self._every(self._heartbeat_seconds, lambda: self._member.tick(self._clock.monotonic()))
+        self._every(self._heartbeat_seconds, self._tick)
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._collect_expired)
         self._every(PURGE_INTERVAL_SECONDS, self._storage.purge)
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._checkpoint_leases)
@@ -123,6 +123,11 @@ class PeriodicTasks:
             self._handles[task] = self._loop.call_later(seconds, run)
 
         self._handles[task] = self._loop.call_later(seconds, run)
+
+    def _tick(self) -> None:
+        # An error in a reader ends only that reader, but damage must stop the member.
+        self._storage.backend.raise_damage()
+        self._member.tick(self._clock.monotonic())
 
     # -- leases (spec/lease.md §8)
 

@@ -48,7 +48,7 @@ MODULES = {
     "rpc/peers": "lease_forwarder",
     "rpc/services": "kv lease watch",
     "storage": "author_log",
-    "storage/backend": "flush lmdb write_buffer",
+    "storage/backend": "checksums flush lmdb pages write_buffer",
     "storage/mvcc": """
         compaction compare deletion_history event index index_builder key_history key_tree
         long_delete range_cursor range_query range_slices revision store txn validation

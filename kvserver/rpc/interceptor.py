@@ -137,6 +137,8 @@ def error_status(error: BaseException) -> tuple[int, str] | None:
     """Return the gRPC status of a Keydeck error, or None for other exceptions."""
     if isinstance(error, errors.RequestError):
         return error.code, error.message
+    if isinstance(error, errors.DamagedDatabase):  # the member is about to stop
+        return errors.Stopped.code, errors.Stopped.message
     return None
 
 

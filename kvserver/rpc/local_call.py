@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any
 
-from kvserver.errors import Code, RequestError
+from kvserver.errors import Code, DamagedDatabase, RequestError, Stopped
 from kvserver.transport import Method, RpcError, StreamingCall, UnaryCall
 from kvserver.transport.remote import Remote
 
@@ -271,7 +271,7 @@ def code_of(error: BaseException) -> int:
         return int(error.code)
     if isinstance(error, asyncio.CancelledError):
         return int(Code.CANCELLED)
-    return int(Code.INTERNAL)
+    return int(Stopped.code if isinstance(error, DamagedDatabase) else Code.INTERNAL)
 
 
 def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
@@ -279,6 +279,8 @@ def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
     the client gets only a generic message."""
     if isinstance(error, (RequestError, RpcError)):
         return int(error.code), error.message
+    if isinstance(error, DamagedDatabase):
+        return int(Stopped.code), Stopped.message
     log("error", "handler failed", {"method": path, "error": repr(error), "exc": error})
     return int(Code.INTERNAL), "internal error"
 

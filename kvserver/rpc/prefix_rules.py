@@ -118,8 +118,8 @@ class PrefixRules:
             self._rules.pop(key, None)
         for key, revision in found.items():
             if self._revisions.get(key) != revision:
-                self._revisions[key] = revision
                 self._load_rule(key, revision)
+                self._revisions[key] = revision
                 if self._now() > self._member.scheduler.slice_end(now):
                     break
         is_changing = now < self._changing_until
@@ -134,9 +134,10 @@ class PrefixRules:
         members store rules without validating them."""
         from kvserver.rules.rule import parse_rule
 
+        record = self._member.store.record(revision)
         self._rules.pop(key, None)
         try:
-            rule = parse_rule(_name(key), decode_kv(self._member.store.record(revision)).value)
+            rule = parse_rule(_name(key), decode_kv(record).value)
             limits = RuleLimits(rule, self._now())
         except Exception as error:
             self._log.warn("ignoring an invalid rule", rule=_name(key), error=str(error))

@@ -22,8 +22,9 @@ owner.
 
 Format numbers: 1 = everything above, the log and snapshot files in etcd's own formats, LMDB
 tables as in spec/storage.md §4.1. 2 = the database may contain a partial flush, which the start
-rolls back; format 1 only gets the new number. A directory with data but no number was written by
-something else and is refused; a higher number was written by a newer Keydeck and is refused.
+rolls back; format 1 only gets the new number. 3 = the database has checksums, or gets them when it
+is next opened (backend/upgrade.py). A directory with data but no number was written by something
+else and is refused; a higher number was written by a newer Keydeck and is refused.
 
 At start, paths that all users of the machine have access to get these modes. That can fail: a
 volume may belong to another user (Kubernetes' `fsGroup`) or reject chmod, and the server starts
@@ -50,7 +51,7 @@ from kvserver.storage.filesystem import (
 from kvserver.storage.member_record import RECORD_NAME, read_record
 from kvserver.storage.wal.end_file import END_NAME
 
-FORMAT = 2
+FORMAT = 3
 LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
 OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, RECORD_NAME, END_NAME})

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final
 
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.event import Event
@@ -277,10 +277,15 @@ class WatchHub:
         watcher.stream.sink.send(self.header(0) + response.SerializeToString())
 
     def _fail(self, watchers: Iterable[Watcher], error: Exception) -> None:
-        """Cancel watchers whose events can't be read. Their watch IDs stay reserved."""
+        """Cancel watchers whose events can't be read. Their watch IDs stay reserved.
+
+        A damaged database stops the member, so the watchers' streams only fall silent. Clients then
+        resume at another member, which they wouldn't do with a cancelled watch."""
         self._report(error)
         for watcher in watchers:
-            if watcher.phase is not Phase.CANCELED:
+            if isinstance(error, DamagedDatabase):
+                self.close(watcher.stream)
+            elif watcher.phase is not Phase.CANCELED:
                 self._stop(watcher)
                 response = rpc_pb2.WatchResponse(
                     watch_id=watcher.id, canceled=True, cancel_reason=FAILED

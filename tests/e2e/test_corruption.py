@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import grpc
-import lmdb
 import pytest
 
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.storage.backend.file_reader import open_file
 from tests.support.clusters import CALM, Cluster, ClusterMember, cluster_of, retry_during_elections
+from tests.support.database_files import replace_record
 from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 SECONDS_MAX = 120.0
@@ -20,17 +21,17 @@ CORRUPT = (grpc.StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")
 
 
 def corrupt_value(member: ClusterMember, key: bytes) -> None:
-    """Change one byte of the latest value of `key` in the database of a stopped member."""
+    """Change one byte of the latest value of `key` in the database of a stopped member. The
+    checksums stay valid, as if the member had applied something else than the others."""
     path = member.process.data_dir / "member" / "snap" / "db"
-    with lmdb.open(str(path), subdir=False, max_dbs=16, map_size=1 << 30) as environment:
-        table = environment.open_db(b"key", create=False)
-        with environment.begin(write=True) as txn:
-            for record, stored in reversed(list(txn.cursor(table))):
-                pair = kv_pb2.KeyValue.FromString(stored)
-                if pair.key == key:
-                    pair.value = bytes((pair.value[0] ^ 1,)) + pair.value[1:]
-                    txn.put(record, pair.SerializeToString(), db=table)
-                    return
+    with open_file(str(path)) as reader:
+        records = list(reader.descending("key"))
+    for revision, record in records:
+        pair = kv_pb2.KeyValue.FromString(record)
+        if pair.key == key:
+            pair.value = bytes((pair.value[0] ^ 1,)) + pair.value[1:]
+            replace_record(str(path), revision, pair.SerializeToString())
+            return
     raise AssertionError(f"{key!r} is not in the file")
 
 

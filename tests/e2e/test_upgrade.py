@@ -23,6 +23,9 @@ import pytest
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.storage.backend.check import check_file
+from kvserver.storage.datadir import DataDir
+from kvserver.tools.kvutl.main import run as kvutl
 from tests.console.support.serving import ServeProcess
 from tests.fixtures.write_data_directory import LEASE, PASSWORD, describe
 from tests.support.etcd_binaries import REPOSITORY
@@ -73,6 +76,20 @@ def test_server_on_a_data_directory_of_an_earlier_release_returns_the_recorded_k
         services.LeaseStub(channel).LeaseRevoke(revoke, timeout=CALL_SECONDS_MAX)
         left = kv.Range(rpc.RangeRequest(key=b"leased"), timeout=CALL_SECONDS_MAX)
         assert (left.count, left.header.revision) == (0, expected["revision"] + 1)
+
+
+def test_database_of_an_earlier_release_is_readable_and_gets_checksums_at_the_first_start(
+    tmp_path: Path,
+) -> None:
+    old_data = unpack(OUTDATED_CONSOLE, tmp_path)
+    layout = DataDir.at(str(old_data / "member"))
+    assert check_file(layout.database).totals is None
+    assert kvutl(["check", layout.root]) == 0
+    with running(keydeck_server(old_data / "member", name="keydeck")) as member:
+        member.terminate()
+        assert check_file(layout.database).totals is not None
+    assert Path(layout.member, "keydeck.format").read_text() == "3\n"
+    assert kvutl(["check", layout.root]) == 0
 
 
 def test_server_ignores_archive_files_left_by_an_earlier_version(

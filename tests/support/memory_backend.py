@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import (
     AppliedPosition,
@@ -176,7 +176,7 @@ class MemoryBackend:
             return [records[key] for key in revision_keys]
         except KeyError as missing:
             name = missing.args[0].hex()
-            raise FatalError(f"record {name} is in the index but not in the backend") from None
+            raise DamagedDatabase(f"record {name} is in the index but not in the backend") from None
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         records = self._now[KEY]
@@ -268,6 +268,12 @@ class MemoryBackend:
         assert job is self._job
         self._job = None
         return Defragmented(self.size_bytes, self.size_bytes), _IdleJob()
+
+    def prepare(self, path: str) -> None:
+        """Do nothing, because there is only one format."""
+
+    def raise_damage(self) -> None:
+        """Do nothing, because memory isn't damaged."""
 
     def open_snapshot(self) -> Snapshot:
         return MemorySnapshot({table: dict(rows) for table, rows in self._now.items()})

@@ -39,6 +39,12 @@ def register_disk(registry: Registry, storage: MemberStorage, received: Snapshot
     registry.gauge(
         "etcd_disk_defrag_inflight", "1 during a defragmentation.", lambda: storage.is_defragmenting
     )
+    registry.counter(
+        "keydeck_scrub_passes_total", "Scrubs that found no damage.", lambda: stats.scrubs
+    )
+    registry.counter(
+        "keydeck_scrub_rows_total", "Rows that scrubs have verified.", lambda: stats.scrubbed_rows
+    )
 
 
 def register_repairs(registry: Registry, record: MemberRecord) -> None:

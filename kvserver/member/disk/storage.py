@@ -78,6 +78,8 @@ class StorageStats:
         self.wal_bytes = 0
         self.backend_commit = Histogram(DISK_BUCKETS)
         self.defragment = Histogram(exponential(0.1, 2, 13))
+        self.scrubs = 0
+        self.scrubbed_rows = 0
         self.snapshot_marshalling = Histogram(DISK_BUCKETS)
         self.snapshot_save = Histogram(DISK_BUCKETS)
 

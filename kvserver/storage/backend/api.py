@@ -3,7 +3,9 @@ interface, and tests have a second implementation in memory.
 
 Only the event loop calls a `Backend`. Slow work is a `Job`: a `begin_…` method creates the job, the
 flush thread runs it, and a `finish_…` method completes it on the event loop. Only one job runs at a
-time: while one is in progress, `begin_…` returns None."""
+time: while one is in progress, `begin_…` returns None.
+
+Every read verifies checksums, and raises `DamagedDatabase` instead of returning wrong data."""
 
 from __future__ import annotations
 
@@ -97,8 +99,8 @@ class Backend(Protocol):
     def get(self, revision_key: bytes) -> bytes | None: ...
 
     def get_many(self, revision_keys: Sequence[bytes]) -> list[bytes]:
-        """Return the MVCC records for these revision keys, in the same order. Raises FatalError if
-        a record is missing."""
+        """Return the MVCC records for these revision keys, in the same order. Raises
+        `DamagedDatabase` if a record is missing."""
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         """Return at most `limit` records with first <= key < last, in ascending order. The list
@@ -199,6 +201,21 @@ class FileBackend(Backend, Protocol):
     def removed_temporaries(self) -> tuple[str, ...]:
         """The leftover temporary files that were deleted when this database was opened."""
 
+    def prepare(self, path: str) -> None:
+        """Check all of the database file at `path`, and add checksums if it has none. Raises
+        `DamagedDatabase` or another `FatalError`."""
+
     def adopt(self, path: str) -> Job:
         """Replace this database with the database file at `path`, and drop all unflushed changes.
-        Return a job that closes the old file. Must not be called while another job runs."""
+        Return a job that closes the old file. Must not be called while another job runs. The file
+        isn't checked: a backend of this process must have written or prepared it."""
+
+    def raise_damage(self) -> None:
+        """Raise the `DamagedDatabase` that an earlier read has raised, if any."""
+
+    def scrub(self) -> tuple[int, bool]:
+        """Verify the next few rows of the file, in about a millisecond. Return their number, and
+        whether this has completed a pass over all rows. Raises `DamagedDatabase`."""
+
+    def scrub_upcoming(self) -> Span | None:
+        """Return the records that the next `scrub` reads, if they are known."""

@@ -5,6 +5,8 @@ it over the old file. Meanwhile reads use the old file, and writes collect in th
 there is no flush, because jobs run one at a time. Then the event loop swaps the files, and the
 flush thread unmaps the old one, which takes milliseconds if it is large.
 
+The copy keeps all checksums and totals, so damage in the old file is found in the new one.
+
 A crash before the rename leaves the old file and a copy that the next start deletes. A crash after
 it leaves the new file, which has the same content.
 """
@@ -17,7 +19,9 @@ import lmdb
 
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import Pause
+from kvserver.storage.backend.checksums import damaged
 from kvserver.storage.backend.environment import (
+    DAMAGE_ERRORS,
     Environment,
     create_file,
     discard,
@@ -55,12 +59,17 @@ class DefragmentJob:
             self._copy()
         except (lmdb.Error, OSError) as error:
             discard(self._temporary)
+            if isinstance(error, DAMAGE_ERRORS):
+                raise damaged(f"the defragmentation failed ({error})") from error
             self.failure = str(error)
             return
         with lmdb_errors("the defragmentation failed"):
             # A few dozen small calls. They are slow without a pause, but the event loop must not
             # wait for file I/O.
             replacement = Environment(self._temporary, self._map_size_bytes)
+            if replacement.totals != self.environment.totals:
+                replacement.close()
+                raise damaged("the defragmentation found outdated totals")
             with replacement.begin_read() as txn:
                 self.size_in_use_bytes = replacement.in_use_bytes(txn)
             self.size_bytes = replacement.allocated_bytes()

@@ -1,4 +1,4 @@
-"""The LMDB file: opening, checking, sizing, replacing. Only this module accesses the file system.
+"""The LMDB file: opening, sizing, replacing.
 
 `<name>` is the data file, `<name>-lock` LMDB's lock file, `<name>.tmp.<n>` a copy being made by a
 defragmentation. LMDB runs with its default sync: a commit is durable when it returns, and either
@@ -20,20 +20,25 @@ from typing import Final
 
 import lmdb
 
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedDatabase, FatalError
+from kvserver.storage.backend.checksums import TOTALS, damaged, decode_totals, empty_totals
+from kvserver.storage.backend.pages import META_PAGES
 from kvserver.storage.backend.tables import KEY, TABLES
 
 FILE_MODE: Final = 0o600
-META_PAGES: Final = 2
 TEMPORARY: Final = ".tmp."
 LOCK: Final = "-lock"
-PARTIAL_FLUSH: Final = b"partialFlush"
-"""The LMDB key that marks an incomplete flush; its value is the flush's first revision key. Only
-older Keydeck releases, which split a flush into several transactions, wrote this marker."""
-
-RESTORE_HINT = (
-    "Restore this member from a backup, or remove its data directory and add it to the cluster "
-    "again as a new member."
+LMDB_VERSION: Final = 0
+"""py-lmdb also contains LMDB 1, whose pages have another layout than pages.py reads."""
+DAMAGE_ERRORS: Final = (
+    lmdb.BadTxnError,
+    lmdb.CorruptedError,
+    lmdb.CursorFullError,
+    lmdb.InvalidError,
+    lmdb.MapResizedError,
+    lmdb.PageNotFoundError,
+    lmdb.PanicError,
+    lmdb.VersionMismatchError,
 )
 
 
@@ -42,8 +47,11 @@ class Environment:
     it while it runs a job."""
 
     def __init__(self, path: str, map_size_bytes: int) -> None:
-        """Open or create the file. Raises FatalError if it is damaged or not a Keydeck database."""
+        """Create the file, or open one that was just written or checked (check.py). Raises
+        FatalError."""
         self.path = path
+        self.damage: DamagedDatabase | None = None
+        """The damage that a read has found."""
         self.snapshots = 0
         """Number of open snapshots, counted on the event loop."""
         self.is_retired = False
@@ -56,6 +64,7 @@ class Environment:
                 map_size=map_size_bytes,
                 max_dbs=len(TABLES),
                 mode=FILE_MODE,
+                lib_version=LMDB_VERSION,
             )
         try:
             self.lmdb.reader_check()  # frees the pages that a killed process was reading
@@ -68,43 +77,36 @@ class Environment:
 
     def _open_tables(self) -> None:
         with lmdb_errors(f"cannot read the backend {self.path}"):
-            is_short = self._extend_file()
+            self._extend_file()
             with self.lmdb.begin(write=True) as txn:
-                self.tables = {t: self.lmdb.open_db(t.encode(), txn=txn) for t in TABLES}
                 self._main = self.lmdb.open_db(None, txn=txn)
+                if not txn.stat(self._main)["entries"]:
+                    txn.put(TOTALS, empty_totals().encode())
+                self.tables = {t: self.lmdb.open_db(t.encode(), txn=txn) for t in TABLES}
+                self.totals = decode_totals(txn.get(TOTALS) or b"")
+                """The totals of the last finished flush."""
             self.page_bytes: int = self.lmdb.stat()["psize"]
-            if is_short:
-                self._verify_tables()
-            with self.lmdb.begin(write=True) as txn:
-                self._roll_back_partial_flush(txn)
 
-    def _roll_back_partial_flush(self, txn: lmdb.Transaction[bytes]) -> None:
-        """Delete the records of a flush that a crash left incomplete. The WAL still has the raft
-        entries that wrote these records."""
-        marker, records = txn.pop(PARTIAL_FLUSH), txn.cursor(self.tables[KEY])
-        while marker is not None and records.last() and records.key() >= marker:
-            records.delete()
-
-    def _extend_file(self) -> bool:
-        """Extend the file to its last used page. Return whether it was shorter.
+    def _extend_file(self) -> None:
+        """Extend the file to its last used page.
 
         A short file may be valid, because LMDB doesn't write pages that a transaction has allocated
         and freed again. But accessing mapped memory beyond the end of a file would kill the
         process.
         """
         used_bytes = (self.lmdb.info()["last_pgno"] + 1) * self.lmdb.stat()["psize"]
-        if os.path.getsize(self.path) >= used_bytes:
-            return False
-        os.truncate(self.path, used_bytes)
-        return True
+        if os.path.getsize(self.path) < used_bytes:
+            os.truncate(self.path, used_bytes)
 
-    def _verify_tables(self) -> None:
-        """Read every table once, so that a truncated file raises an error now."""
-        with self.lmdb.begin() as txn:
-            for table, handle in self.tables.items():
-                found = sum(1 for _ in txn.cursor(handle))
-                if found != txn.stat(handle)["entries"]:
-                    raise lmdb.CorruptedError(f"table {table} is cut off")
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Convert LMDB's errors like `lmdb_errors`, and remember damage in `damage`."""
+        try:
+            with lmdb_errors("cannot read the backend"):
+                yield
+        except DamagedDatabase as error:
+            self.damage = error
+            raise
 
     def begin_read(self) -> lmdb.Transaction[bytes]:
         """Begin a read transaction whose default table is the key table. Transaction objects are
@@ -146,12 +148,8 @@ def lmdb_errors(context: str) -> Iterator[None]:
             f"{context}: the memory map is full ({error}). Raise --quota-backend-bytes and start "
             "again, then compact and defragment."
         ) from error
-    except (lmdb.InvalidError, lmdb.VersionMismatchError) as error:
-        raise FatalError(
-            f"{context}: the file is damaged or no database of Keydeck ({error}). {RESTORE_HINT}"
-        ) from error
-    except (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.PanicError) as error:
-        raise FatalError(f"{context}: the file is damaged ({error}). {RESTORE_HINT}") from error
+    except DAMAGE_ERRORS as error:
+        raise damaged(f"{context} ({error})") from error
     except (lmdb.Error, OSError) as error:
         raise FatalError(f"{context}: {error}. Check the disk's space and health.") from error
 

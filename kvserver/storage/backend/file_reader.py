@@ -13,13 +13,15 @@ import lmdb
 
 from kvserver.errors import FatalError
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.backend.environment import LOCK, PARTIAL_FLUSH, lmdb_errors
+from kvserver.storage.backend.check import check_file, open_pages
+from kvserver.storage.backend.checksums import CHECKSUMS, TOTALS, checked_table, decode_totals
+from kvserver.storage.backend.environment import LOCK, lmdb_errors
 from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
+from kvserver.storage.backend.pages import MAGIC
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.backend.write_buffer import slices
 
 PIECE_PAIRS = 1000
-MAGIC = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
 MAGIC_OFFSET = 16
 
 
@@ -31,6 +33,9 @@ class FileReader:
         self._txn = txn
         self.page_bytes: int = environment.stat()["psize"]
         self.size_bytes = _used_bytes(environment)
+        totals = txn.get(TOTALS)
+        self._totals = None if totals is None else decode_totals(totals)
+        """None for a file from before format 3, which has no checksums."""
         self._handles = {
             name: environment.open_db(name.encode(), txn=txn, create=False)
             for name in sorted(TABLES)
@@ -47,24 +52,21 @@ class FileReader:
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         """Yield the rows of a table in ascending order, a list of rows at a time."""
-        pieces = slices(self._pairs(table), PIECE_PAIRS)
+        pieces = slices(self._cursor(table).iternext(), PIECE_PAIRS)
+        if self._totals is not None:
+            pieces = checked_table(pieces, table, self._totals)
         return full_names(pieces) if table in NAMED_TABLES else pieces
 
-    def _pairs(self, table: str) -> Iterator[Pair]:
-        """Yield the rows of a table, and fail if there are fewer than LMDB's statistics say. LMDB
-        itself stops at a zeroed page without an error."""
-        count = 0
-        for pair in self._cursor(table).iternext():
-            count += 1
-            yield pair
-        if count != self.stat(table)["entries"]:
-            raise lmdb.CorruptedError(f"table {table} is cut off")
-
     def descending(self, table: str) -> Iterator[Pair]:
-        return self._cursor(table).iterprev()
+        for key, stored in self._cursor(table).iterprev():
+            yield key, self._value(table, key, stored)
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        return self._cursor(table).get(key)
+        stored = self._cursor(table).get(key)
+        return None if stored is None else self._value(table, key, stored)
+
+    def _value(self, table: str, key: bytes, stored: bytes) -> bytes:
+        return stored if self._totals is None else CHECKSUMS[table].value(key, stored)
 
     def stat(self, table: str) -> Mapping[str, Any]:
         """Return LMDB's statistics of a table: `entries`, `depth`, `branch_pages`, `leaf_pages` and
@@ -78,8 +80,9 @@ class FileReader:
 
 @contextmanager
 def open_file(path: str) -> Iterator[FileReader]:
-    """Open a backend file for reading. Raises `FatalError` if it is damaged or not a backend."""
-    with lmdb_errors(f"cannot read {path}"):
+    """Check all of a backend file, and open it for reading. Raises `DamagedDatabase` or another
+    `FatalError`."""
+    with lmdb_errors(f"cannot read {path}"), open_pages(path):  # checks the meta pages
         environment = lmdb.open(
             path,
             subdir=False,
@@ -89,15 +92,9 @@ def open_file(path: str) -> Iterator[FileReader]:
             max_dbs=len(TABLES),
         )
         try:
-            if os.path.getsize(path) < (used := _used_bytes(environment)):
-                # Reading beyond the end would kill the process. A valid file may also be this
-                # short.
-                raise FatalError(
-                    f"{path} ends before its last page. Copy it again, or extend it with "
-                    f"`truncate -s {used} {path}`: missing data is then reported"
-                )
+            # The transaction keeps a running member from reusing pages during the check.
             with environment.begin() as txn:
-                if txn.get(PARTIAL_FLUSH) is not None:
+                if check_file(path).partial_flush is not None:
                     raise FatalError(
                         f"{path} contains an incomplete flush. Start its member once to repair it"
                     )
@@ -108,7 +105,7 @@ def open_file(path: str) -> Iterator[FileReader]:
 
 def is_lmdb_file(path: str) -> bool:
     with open(path, "rb") as file:
-        return file.read(MAGIC_OFFSET + len(MAGIC))[MAGIC_OFFSET:] == MAGIC
+        return file.read(MAGIC_OFFSET + 4)[MAGIC_OFFSET:] == MAGIC.to_bytes(4, sys.byteorder)
 
 
 def _used_bytes(environment: lmdb.Environment) -> int:

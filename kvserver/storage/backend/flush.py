@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import lmdb
 
-from kvserver.errors import FatalError
 from kvserver.limits import (
     FLUSH_SLICE_BYTES,
     FLUSH_SLICE_RECORDS,
@@ -17,10 +16,14 @@ from kvserver.limits import (
     FLUSH_SLICE_TOMBSTONES,
 )
 from kvserver.platform import failpoints
-from kvserver.storage.backend.api import Pause
+from kvserver.storage.backend.api import Pair, Pause
+from kvserver.storage.backend.checksums import CHECKSUMS, TOTALS, crc_of, damaged, number_of
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, slices
+
+Change = tuple[str, bytes, int, int]
+"""A change of a row, as (table, key, change of the number of rows, change of the digest)."""
 
 
 class FlushJob:
@@ -33,6 +36,9 @@ class FlushJob:
         self.environment = environment
         self.reads_ahead = reads_ahead
         self.buffer = buffer
+        self.totals = environment.totals.copy()
+        self.changes: list[Change] = []
+        """All changes except the appended records."""
         self.size_bytes = 0
         self.size_in_use_bytes = 0
         self.is_durable = False
@@ -56,12 +62,23 @@ class FlushJob:
                 piece = next(pieces, None)
                 if piece is None:
                     return
-                _, added = cursor.putmulti(piece, append=True)
+                _, added = cursor.putmulti(self._sealed(piece), append=True)
                 if added != len(piece):
-                    raise FatalError(
-                        "the flush of the backend failed: it already has a record at or above "
-                        f"{piece[0][0].hex()}. Its file and the log do not belong together."
+                    raise damaged(
+                        f"it already has a record at or above {piece[0][0].hex()}, so its file and "
+                        "the log do not belong together"
                     )
+
+    def _sealed(self, records: list[Pair]) -> list[Pair]:
+        """Number the records and add their checksums."""
+        checksum, first = CHECKSUMS[KEY], self.totals.appended + 1
+        sealed = [
+            (pair[0], checksum.seal(pair[0], pair[1], first + at))
+            for at, pair in enumerate(records)
+        ]
+        self.totals.appended += len(sealed)
+        self.totals.tables[KEY].add_rows(sealed)
+        return sealed
 
     def _write_changes(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:
         """Delete compacted records, update all tables but the key table, and measure the size."""
@@ -72,14 +89,29 @@ class FlushJob:
                     txn.get(key, db=tables[KEY])
             with pause:
                 for key in keys:
-                    txn.delete(key, db=tables[KEY])
+                    self._write_row(txn, KEY, key, None)
         for table, rows in self.buffer.tables.items():
             for changes in slices(rows.items(), FLUSH_SLICE_RECORDS):
                 with pause:
                     for key, value in changes:
-                        if value is None:
-                            txn.delete(key, db=tables[table])
-                        else:
-                            txn.put(key, value, db=tables[table])
+                        self._write_row(txn, table, key, value)
         with pause:
+            txn.put(TOTALS, self.totals.encode())
             self.size_in_use_bytes = self.environment.in_use_bytes(txn)
+
+    def _write_row(
+        self, txn: lmdb.Transaction[bytes], table: str, key: bytes, value: bytes | None
+    ) -> None:
+        """Replace a row, or delete it if `value` is None, and update the totals."""
+        handle, checksum = self.environment.tables[table], CHECKSUMS[table]
+        if value is None:
+            old, rows, digest = txn.pop(key, db=handle), 0, 0
+        else:
+            new = checksum.seal(key, value)
+            old, rows, digest = txn.replace(key, new, db=handle), 1, crc_of(new)
+        if old is not None:
+            checksum.value(key, old)
+            rows, digest = rows - 1, digest - crc_of(old)
+            self.totals.removed = max(self.totals.removed, number_of(old))
+        self.totals.tables[table].add(rows, digest)
+        self.changes.append((table, key, rows, digest))

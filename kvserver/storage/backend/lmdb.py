@@ -12,9 +12,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice, takewhile
-from typing import Final
+from typing import Final, cast
 
-from kvserver.errors import FatalError
+import lmdb
+
+from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend import api
 from kvserver.storage.backend.api import (
     AppliedPosition,
@@ -25,9 +27,10 @@ from kvserver.storage.backend.api import (
     Span,
     Upcoming,
 )
+from kvserver.storage.backend.check import check_file, has_content
+from kvserver.storage.backend.checksums import CHECKSUMS, RESTORE_HINT, checked_records, damaged
 from kvserver.storage.backend.defragment import CloseJob, DefragmentJob
 from kvserver.storage.backend.environment import (
-    RESTORE_HINT,
     Environment,
     lmdb_errors,
     remove_temporaries,
@@ -36,8 +39,10 @@ from kvserver.storage.backend.environment import (
 from kvserver.storage.backend.flush import FlushJob
 from kvserver.storage.backend.long_names import NAMED_TABLES, full_names, stored_key
 from kvserver.storage.backend.read_ahead import ReadAheadJob, ResidentRecords
-from kvserver.storage.backend.snapshot import LmdbSnapshot
-from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TERM
+from kvserver.storage.backend.scrub import Scrub
+from kvserver.storage.backend.snapshot import CHECKED_BYTES, CHECKED_ROWS, LmdbSnapshot, stored_rows
+from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, KEY, META, TERM
+from kvserver.storage.backend.upgrade import upgrade
 from kvserver.storage.backend.write_buffer import (
     WriteBuffer,
     bounded_slices,
@@ -48,14 +53,16 @@ from kvserver.storage.backend.write_buffer import (
 BULK_RECORDS: Final = 100
 """The number of records in each list that `scan_all` yields. A list this small stays in the CPU
 cache, which speeds up building the key index."""
+RECORDS: Final = CHECKSUMS[KEY]
 
 
 class LmdbBackend:
     """The `Backend` that stores its tables in LMDB. The methods are documented in `api.Backend`."""
 
     def __init__(self, path: str, map_size_bytes: int) -> None:
-        """Open or create the file. `map_size_bytes` is the quota plus headroom. It reserves address
-        space, not disk space or memory."""
+        """Create the file, or check all of it and open it. Raises `DamagedDatabase` or another
+        `FatalError`. `map_size_bytes` is the quota plus headroom. It reserves address space, not
+        disk space or memory."""
         self._map_size_bytes = map_size_bytes
         self.removed_temporaries = tuple(remove_temporaries(path))
         self._flushing = WriteBuffer()  # empty while no flush is under way
@@ -65,10 +72,17 @@ class LmdbBackend:
         self._defragmentations = 0
         self.reads_ahead = False
         self._resident = ResidentRecords()
+        self._scrub: Scrub | None = None
+        self.prepare(path)
         self._environment = Environment(path, map_size_bytes)
         self._reader = self._environment.begin_read()
         self._stored_get = self._new_getter()
         self._read_state()
+
+    def prepare(self, path: str) -> None:
+        with lmdb_errors(f"cannot open the backend {path}"):
+            if has_content(path) and check_file(path).totals is None:
+                upgrade(path, self._map_size_bytes)
 
     def _read_state(self) -> None:
         """Read the sizes, the applied position and the last revision from the file."""
@@ -105,34 +119,48 @@ class LmdbBackend:
         if record is None:
             record = self._flushing.records.get(revision_key)
             if record is None:
-                record = self._stored_get(revision_key)
+                record = self._stored_record(revision_key)
         return record
+
+    def _stored_record(self, key: bytes) -> bytes | None:
+        try:  # hot: entering `reading` would cost more than the lookup
+            stored = self._stored_get(key)
+            return None if stored is None else RECORDS.value(key, stored)
+        except (lmdb.Error, DamagedDatabase):
+            with self._environment.reading():
+                raise
 
     def get_many(self, revision_keys: Sequence[bytes]) -> list[bytes]:
         # Hot: the body of every Range. map() over bound methods saves a third of a loop of `get`.
-        active, flushing, stored_get = self._records, self._flushing.records, self._stored_get
-        found: list[bytes | None]
+        active, flushing = self._records, self._flushing.records
         if not active and not flushing:
-            found = list(map(stored_get, revision_keys))
-        else:
-            found = list(map(active.get, revision_keys))
-            if None in found:
-                found = [
-                    record or flushing.get(key) or stored_get(key)
-                    for key, record in zip(revision_keys, found, strict=True)
-                ]
-        if None in found:
-            missing = revision_keys[found.index(None)]
-            raise FatalError(f"record {missing.hex()} is in the index but not in the backend")
-        return found  # type: ignore[return-value]  # no None is left
+            return self._stored_records(revision_keys)
+        found = list(map(active.get, revision_keys))
+        if flushing:
+            found = list(map(flushing.get, revision_keys, found))
+        places = [at for at, record in enumerate(found) if record is None]
+        if len(places) == len(found):
+            return self._stored_records(revision_keys)
+        for at, record in enumerate(self._stored_records([revision_keys[at] for at in places])):
+            found[places[at]] = record
+        return cast("list[bytes]", found)
+
+    def _stored_records(self, keys: Sequence[bytes]) -> list[bytes]:
+        try:
+            found = list(map(self._stored_get, keys))
+            if not all(found):
+                missing = next(key for key, stored in zip(keys, found, strict=True) if not stored)
+                raise damaged(f"record {missing.hex()} is in the index but not in the backend")
+            return RECORDS.values(keys, cast("list[bytes]", found))
+        except (lmdb.Error, DamagedDatabase):
+            with self._environment.reading():
+                raise
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         flushing, active = self._flushing.removed, self._active.removed
-        with lmdb_errors("cannot read the backend"):
-            cursor = self._reader.cursor()
-            stored = cursor.iternext() if cursor.set_range(first) else iter(())
+        with self._environment.reading():
             pairs: Iterator[Pair] = chain(
-                takewhile(lambda pair: pair[0] < last, stored),
+                takewhile(lambda pair: pair[0] < last, self._stored_from(first, limit)),
                 self._flushing.range(first, last),
                 self._active.range(first, last),
             )
@@ -142,10 +170,25 @@ class LmdbBackend:
             pairs = islice(pairs, limit)
             return next(bounded_slices(pairs, limit, bytes_max), []) if bytes_max else list(pairs)
 
+    def _stored_from(self, first: bytes, limit: int) -> Iterator[Pair]:
+        """Yield the records in the file from `first` on, verified. The record before them is read
+        too, to check that none is missing in between. About `limit` records will be needed."""
+        cursor = self._reader.cursor()
+        has_previous = cursor.prev() if cursor.set_range(first) else cursor.last()
+        rows = cursor.iternext()
+        before = next(rows) if has_previous else None
+        if before is not None and before[0] >= first:
+            raise damaged(f"the records before {first.hex()} are out of order")
+        pieces = bounded_slices(rows, min(limit, CHECKED_ROWS), CHECKED_BYTES)
+        return chain.from_iterable(checked_records(pieces, before, self._environment.totals))
+
     def scan_all(self) -> Iterator[list[Pair]]:
         layers = (self._flushing, self._active)
-        with lmdb_errors("cannot read the backend"):
-            yield from record_slices(self._reader.cursor().iternext(), layers, BULK_RECORDS)
+        with self._environment.reading():
+            yield from record_slices(self._stored_rows(KEY), layers, BULK_RECORDS)
+
+    def _stored_rows(self, table: str) -> Iterator[Pair]:
+        return stored_rows(self._environment, self._reader, table, self._environment.totals)
 
     def set_reads_ahead(self, value: bool) -> None:
         self.reads_ahead = value
@@ -186,14 +229,14 @@ class LmdbBackend:
             rows = layer.tables[table]
             if key in rows:
                 return rows[key]
-        with lmdb_errors("cannot read the backend"):
-            return self._reader.get(key, db=self._environment.tables[table])
+        with self._environment.reading():
+            stored = self._reader.get(key, db=self._environment.tables[table])
+            return None if stored is None else CHECKSUMS[table].value(key, stored)
 
     def items(self, table: str) -> list[Pair]:
         layers = (self._flushing, self._active)
-        with lmdb_errors("cannot read the backend"):
-            stored = self._reader.cursor(self._environment.tables[table]).iternext()
-            pieces = row_slices(stored, layers, table, BULK_RECORDS)
+        with self._environment.reading():
+            pieces = row_slices(self._stored_rows(table), layers, table, BULK_RECORDS)
             return list(chain(*(full_names(pieces) if table in NAMED_TABLES else pieces)))
 
     # Durability
@@ -226,6 +269,7 @@ class LmdbBackend:
         return self._active.record_bytes + self._flushing.record_bytes
 
     def begin_flush(self) -> Job | None:
+        self.raise_damage()  # an entry may be half applied
         if self._job is not None or self._active.is_empty:
             return None
         self._flushing, self._active = self._active, WriteBuffer()
@@ -235,6 +279,9 @@ class LmdbBackend:
 
     def finish_flush(self, job: Job) -> int:
         assert job is self._job and isinstance(job, FlushJob) and job.is_durable
+        self._environment.totals = job.totals
+        if self._scrub is not None:
+            self._scrub.note(job.changes)
         self._read_from(self._environment)
         index = self._flushing.tables[META].get(CONSISTENT_INDEX)
         if index is not None:
@@ -274,6 +321,7 @@ class LmdbBackend:
         replacement.path = old.path
         self._flushing, self._active = WriteBuffer(), WriteBuffer()
         self._records = self._active.records
+        self._scrub = None
         self._read_from(replacement)
         self._read_state()
         old.is_retired = True
@@ -289,10 +337,27 @@ class LmdbBackend:
         """Replace the read transaction with a new one, which sees the newest commit and no longer
         keeps old pages from being reused."""
         self._reader.abort()
+        environment.damage = self._environment.damage
         self._environment = environment
         with lmdb_errors("cannot read the backend"):
             self._reader = environment.begin_read()
         self._stored_get = self._new_getter()
+
+    # Damage
+
+    def raise_damage(self) -> None:
+        if self._environment.damage is not None:
+            raise self._environment.damage
+
+    def scrub_upcoming(self) -> Span | None:
+        return None if self._scrub is None else self._scrub.upcoming()
+
+    def scrub(self) -> tuple[int, bool]:
+        with self._environment.reading():
+            scrub = self._scrub or Scrub(self._environment, self._reader)
+            rows = scrub.step(self._environment, self._reader)
+        self._scrub = scrub if scrub.tables else None
+        return rows, not scrub.tables
 
     # Views and sizes
 
@@ -301,11 +366,11 @@ class LmdbBackend:
             txn = self._environment.begin_read()
         # If a flush has committed but isn't finished, this transaction already sees its buffer,
         # which must not be added a second time.
-        is_committed = txn.id() != self._reader.id()
-        layers = [] if is_committed else [self._flushing]
-        return LmdbSnapshot(
-            self._environment, txn, [*layers, self._active.copy()], self._applied_position
-        )
+        job, totals = self._job, self._environment.totals
+        layers = [self._flushing, self._active.copy()]
+        if isinstance(job, FlushJob) and txn.id() != self._reader.id():
+            layers, totals = layers[1:], job.totals
+        return LmdbSnapshot(self._environment, txn, totals, layers, self._applied_position)
 
     @property
     def size_bytes(self) -> int:

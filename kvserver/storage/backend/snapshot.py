@@ -6,15 +6,35 @@ grows with every write until the view is closed (spec/storage.md §4.2)."""
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 import lmdb
 
 from kvserver.limits import FLUSH_SLICE_BYTES, FLUSH_SLICE_RECORDS
 from kvserver.storage.backend.api import AppliedPosition, Pair
-from kvserver.storage.backend.environment import Environment, lmdb_errors
+from kvserver.storage.backend.checksums import Totals, checked_table
+from kvserver.storage.backend.environment import Environment
 from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.tables import KEY
-from kvserver.storage.backend.write_buffer import WriteBuffer, record_slices, row_slices
+from kvserver.storage.backend.write_buffer import (
+    WriteBuffer,
+    bounded_slices,
+    record_slices,
+    row_slices,
+)
+
+CHECKED_ROWS = 100
+CHECKED_BYTES = 128 * 1024
+"""The number and size of the rows that are verified together. They stay in the CPU cache."""
+
+
+def stored_rows(
+    environment: Environment, txn: lmdb.Transaction[bytes], table: str, totals: Totals
+) -> Iterator[Pair]:
+    """Yield all rows of a table in the file, verified. Raises `DamagedDatabase`."""
+    rows = txn.cursor(environment.tables[table]).iternext()
+    pieces = bounded_slices(rows, CHECKED_ROWS, CHECKED_BYTES)
+    return chain.from_iterable(checked_table(pieces, table, totals))
 
 
 class LmdbSnapshot:
@@ -25,6 +45,7 @@ class LmdbSnapshot:
         self,
         environment: Environment,
         txn: lmdb.Transaction[bytes],
+        totals: Totals,
         layers: Sequence[WriteBuffer],
         applied_position: AppliedPosition,
     ) -> None:
@@ -32,13 +53,14 @@ class LmdbSnapshot:
         self._environment = environment
         self._layers = layers
         self._txn = txn
+        self._totals = totals
         self._is_open = True
         environment.snapshots += 1
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         assert self._is_open, "the snapshot is closed"
-        with lmdb_errors("cannot read the backend"):
-            stored = self._txn.cursor(self._environment.tables[table]).iternext()
+        with self._environment.reading():
+            stored = stored_rows(self._environment, self._txn, table, self._totals)
             if table == KEY:
                 size, bytes_max = FLUSH_SLICE_RECORDS, FLUSH_SLICE_BYTES
                 yield from record_slices(stored, self._layers, size, bytes_max)

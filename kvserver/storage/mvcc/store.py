@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from kvserver.errors import Compacted, FatalError, FutureRev, KeyNotFound, LeaseNotFound
+from kvserver.errors import Compacted, FutureRev, KeyNotFound, LeaseNotFound
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.mvcc.compaction import NEVER_COMPACTED, CompactionJob, Compactions
@@ -331,12 +331,8 @@ class Store:
     def record(self, revision: RevisionKey) -> bytes:
         """Return the stored record for a revision key that was taken from the key index."""
         record = self.backend.get(revision)
-        if record is None:
-            raise FatalError(
-                f"record {revision.hex()} is in the index but not in the backend; restore this "
-                "member from its peers or a snapshot"
-            )
-        return record
+        # `get_many` reports a missing record as damage.
+        return self.backend.get_many([revision])[0] if record is None else record
 
     def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
         """Return up to `limit` past watch events, oldest first (spec/watch.md V3). They start at

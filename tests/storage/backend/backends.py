@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from kvserver.storage.backend.api import NO_PAUSE, Backend
+from kvserver.storage.backend.api import NO_PAUSE, Backend, Defragmented
 from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.support.memory_backend import MemoryBackend
 
@@ -59,3 +62,23 @@ def fill(backend: Backend, first: int, last: int, size_bytes: int = 100) -> None
     for main in range(first, last + 1):
         backend.append(revision_key(main), main.to_bytes(8) + bytes(size_bytes))
         backend.set_applied_position(main, 1, b"")
+
+
+@contextmanager
+def file_size_limit(size_bytes: int) -> Iterator[None]:
+    """Simulate a full disk: writes beyond `size_bytes` fail."""
+    old = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, old[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, old)
+
+
+def defragment(backend: LmdbBackend) -> Defragmented:
+    job = backend.begin_defragment()
+    assert job is not None
+    job.run(NO_PAUSE)
+    result, close_old = backend.finish_defragment(job)
+    close_old.run(NO_PAUSE)
+    return result

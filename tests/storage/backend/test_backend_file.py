@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import resource
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,29 +16,16 @@ from kvserver.storage.backend.flush import FlushJob
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, slices
-from tests.storage.backend.backends import MAP_SIZE_BYTES, fill, flush, revision_key
+from tests.storage.backend.backends import (
+    MAP_SIZE_BYTES,
+    defragment,
+    file_size_limit,
+    fill,
+    flush,
+    revision_key,
+)
 
 Open = Callable[..., LmdbBackend]
-
-
-@contextmanager
-def file_size_limit(size_bytes: int) -> Iterator[None]:
-    """Simulate a full disk: writes beyond `size_bytes` fail."""
-    old = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, old[1]))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, old)
-
-
-def defragment(backend: LmdbBackend) -> Defragmented:
-    job = backend.begin_defragment()
-    assert job is not None
-    job.run(NO_PAUSE)
-    result, close_old = backend.finish_defragment(job)
-    close_old.run(NO_PAUSE)
-    return result
 
 
 def test_database_file_is_accessible_to_its_owner_only(open_lmdb: Open, tmp_path: Path) -> None:
@@ -284,7 +270,7 @@ def test_database_file_contains_every_table(open_lmdb: Open, tmp_path: Path) -> 
     with environment.begin_read() as txn:
         names = {key.decode() for key, _ in txn.cursor(environment.lmdb.open_db(None, txn=txn))}
     environment.close()
-    assert names == set(TABLES)
+    assert names == {*TABLES, "totals"}
     assert {"key", "meta", "lease", "alarm", "auth", "authUsers", "authRoles"} < names
     assert {"members", "members_removed", "cluster"} < names
 

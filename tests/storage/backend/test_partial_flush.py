@@ -13,6 +13,7 @@ from kvserver.errors import FatalError
 from kvserver.storage.backend.file_reader import open_file
 from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.storage.backend.backends import MAP_SIZE_BYTES, fill, flush, revision_key
+from tests.support.database_files import remove_checksums
 
 PARTIAL = [
     (revision_key(4), b"put"),
@@ -26,6 +27,7 @@ def write_crashed_database(path: str, last_revision: int) -> None:
         fill(backend, 2, last_revision)
         backend.set_applied_position(last_revision, 1, b"")
         flush(backend)
+    remove_checksums(path)
     with lmdb.open(path, subdir=False, max_dbs=1) as file, file.begin(write=True) as txn:
         txn.cursor(file.open_db(b"key", txn=txn)).putmulti(PARTIAL, append=True)
         txn.put(b"partialFlush", PARTIAL[0][0])

@@ -1,0 +1,42 @@
+"""Reads the whole database regularly, to find damage in data that no client reads."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvserver.member.disk.storage import MemberStorage
+from kvserver.platform.scheduler import Job, Scheduler
+
+PAUSE_SECONDS: Final = 0.05
+"""The pause after a step of up to 500 rows or 1 MB, which takes about a millisecond."""
+
+
+class Scrubber:
+    """Paces the backend's scrub. Damage raises `DamagedDatabase` on the event loop, which stops the
+    member. Used only on the event loop."""
+
+    def __init__(
+        self, scheduler: Scheduler, storage: MemberStorage, interval_seconds: float
+    ) -> None:
+        """`interval_seconds` is the time before each pass; 0 disables the scrub."""
+        self._steps = Job(scheduler.maintenance, self._step)
+        self._storage = storage
+        self._interval_seconds = interval_seconds
+        self._is_read_ahead = False
+
+    def start(self) -> None:
+        if self._interval_seconds > 0:
+            self._steps.wake(self._interval_seconds)
+
+    def _step(self) -> bool:
+        storage = self._storage
+        if storage.read_ahead.is_active and not self._is_read_ahead:
+            self._is_read_ahead = True
+            if storage.read_ahead.begin(storage.backend.scrub_upcoming(), self._steps.wake):
+                return False
+        self._is_read_ahead = False
+        rows, is_complete = storage.backend.scrub()
+        storage.stats.scrubbed_rows += rows
+        storage.stats.scrubs += is_complete
+        self._steps.wake(self._interval_seconds if is_complete else PAUSE_SECONDS if rows else 0.0)
+        return False

@@ -1,0 +1,189 @@
+"""The checksums of the database, which reveal changed, lost and outdated rows.
+
+Every value in every table is stored with a trailer:
+
+    value | number (6 bytes) | CRC-32C (4 bytes), both little-endian
+
+The CRC covers the table's name, the key, the value and the number. The records of the key table are
+numbered in the order in which they were appended; other rows have the number 0.
+
+Every transaction also stores the `Totals`: each table's number of rows and the sum of their CRCs. A
+read of a whole table compares them. A read of a part of the key table checks the numbers instead.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from operator import lt
+from typing import Final
+
+from google_crc32c import extend as extend_crc
+
+from kvserver.errors import DamagedDatabase
+from kvserver.storage.backend.api import Pair
+from kvserver.storage.backend.tables import KEY, TABLES
+
+TOTALS: Final = b"totals"
+"""The key of the `Totals` in LMDB's main table. Files before format 3 don't have it."""
+NUMBER_BYTES: Final = 6
+CRC_BYTES: Final = 4
+TRAILER_BYTES: Final = NUMBER_BYTES + CRC_BYTES
+JOINED_BYTES_MAX: Final = 2000
+"""Rows up to this size are verified together: copying them costs less than a call for each."""
+
+RESTORE_HINT: Final = (
+    "Restore this member from a backup, or remove its data directory and add it to the cluster "
+    "again as a new member. If it has the only copy, `kvutl salvage` saves what is intact."
+)
+
+
+def damaged(reason: str) -> DamagedDatabase:
+    return DamagedDatabase(f"the database is damaged: {reason}. {RESTORE_HINT}")
+
+
+class Checksum:
+    """Adds and verifies the trailers of one table.
+
+    The seed is chosen so that the CRC of a key and its stored value is the seed again. The same
+    then holds for any number of rows in a row, so one call verifies them all."""
+
+    def __init__(self, table: str) -> None:
+        self._table = table
+        self._mask: int = extend_crc(0, table.encode())
+        self._seed: int = extend_crc(0, self._mask.to_bytes(CRC_BYTES, "little"))
+
+    def seal(self, key: bytes, value: bytes, number: int = 0) -> bytes:
+        """Return `value` with its trailer."""
+        body = value + number.to_bytes(NUMBER_BYTES, "little")
+        crc: int = extend_crc(extend_crc(self._seed, key), body)
+        return body + (crc ^ self._mask).to_bytes(CRC_BYTES, "little")
+
+    def is_intact(self, key: bytes, stored: bytes) -> bool:
+        crc: int = extend_crc(extend_crc(self._seed, key), stored)
+        return crc == self._seed
+
+    def value(self, key: bytes, stored: bytes) -> bytes:
+        """Return a stored value without its trailer. Raises `DamagedDatabase`."""
+        if not self.is_intact(key, stored):
+            raise damaged(f"row {key[:32].hex()} of table {self._table} has a wrong checksum")
+        return stored[: len(stored) - TRAILER_BYTES]
+
+    def values(self, keys: Sequence[bytes], stored: list[bytes]) -> list[bytes]:
+        """Like `value`, for many rows."""
+        if stored and len(stored[0]) <= JOINED_BYTES_MAX:
+            parts = stored * 2
+            parts[::2], parts[1::2] = keys, stored
+            if extend_crc(self._seed, b"".join(parts)) == self._seed:
+                return [row[: len(row) - TRAILER_BYTES] for row in stored]
+        return [self.value(keys[at], row) for at, row in enumerate(stored)]
+
+    def pairs(self, stored: list[Pair], after: bytes) -> list[Pair]:
+        """Like `values`. Also checks that the keys ascend, and are above the key `after`."""
+        keys = [pair[0] for pair in stored]
+        values = self.values(keys, [pair[1] for pair in stored])
+        if not all(map(lt, [after, *keys], keys)):
+            raise damaged(f"the rows of table {self._table} are out of order")
+        return list(zip(keys, values, strict=True))
+
+
+CHECKSUMS: Final = {table: Checksum(table) for table in TABLES}
+_TOTALS_CHECKSUM: Final = Checksum("")
+
+
+def number_of(stored: bytes) -> int:
+    return int.from_bytes(stored[-TRAILER_BYTES:-CRC_BYTES], "little")
+
+
+def crc_of(stored: bytes) -> int:
+    return stored[-4] | stored[-3] << 8 | stored[-2] << 16 | stored[-1] << 24
+
+
+@dataclass
+class Tally:
+    """A number of rows, and the sum of their CRCs."""
+
+    rows: int = 0
+    digest: int = 0
+
+    def add(self, rows: int, digest: int) -> None:
+        self.rows += rows
+        self.digest += digest
+
+    def add_rows(self, stored: list[Pair]) -> None:
+        self.add(len(stored), sum([crc_of(pair[1]) for pair in stored]))
+
+    def expect(self, written: Tally, table: str) -> None:
+        """Raise `DamagedDatabase` unless the rows are the `written` ones."""
+        if self.rows != written.rows:
+            raise damaged(f"table {table} has {self.rows} rows instead of {written.rows}")
+        if self.digest != written.digest:
+            raise damaged(f"table {table} has outdated rows")
+
+
+@dataclass
+class Totals:
+    """What a database must contain. A flush changes a copy, so that threads can share one."""
+
+    tables: dict[str, Tally]
+    appended: int = 0
+    """The number of the last record that was appended to the key table."""
+    removed: int = 0
+    """The highest number of a removed record. All records above it exist."""
+
+    def copy(self) -> Totals:
+        tables = {name: Tally(tally.rows, tally.digest) for name, tally in self.tables.items()}
+        return Totals(tables, self.appended, self.removed)
+
+    def encode(self) -> bytes:
+        tables = {name: (tally.rows, tally.digest) for name, tally in self.tables.items()}
+        text = json.dumps([tables, self.appended, self.removed], separators=(",", ":"))
+        return _TOTALS_CHECKSUM.seal(TOTALS, text.encode())
+
+
+def empty_totals() -> Totals:
+    return Totals({table: Tally() for table in TABLES})
+
+
+def decode_totals(stored: bytes) -> Totals:
+    """Raises `DamagedDatabase`."""
+    if not _TOTALS_CHECKSUM.is_intact(TOTALS, stored):
+        raise damaged("its totals have a wrong checksum")
+    tables, appended, removed = json.loads(stored[:-TRAILER_BYTES])
+    return Totals({name: Tally(*tally) for name, tally in tables.items()}, appended, removed)
+
+
+def checked_table(pieces: Iterable[list[Pair]], table: str, totals: Totals) -> Iterator[list[Pair]]:
+    """Verify all stored rows of a table, and yield them without their trailers. Raises
+    `DamagedDatabase`; for lost and outdated rows only after the last piece."""
+    found, after = Tally(), b""
+    for piece in pieces:
+        rows = CHECKSUMS[table].pairs(piece, after)
+        found.add_rows(piece)
+        after = piece[-1][0]
+        yield rows
+    found.expect(totals.tables[table], table)
+
+
+def checked_records(
+    pieces: Iterable[list[Pair]], before: Pair | None, totals: Totals
+) -> Iterator[list[Pair]]:
+    """Verify the stored records that follow the record `before` (None: all records), and yield them
+    without their trailers. Raises `DamagedDatabase`, also instead of skipping a record that is
+    newer than the last compaction."""
+    after, number = b"", totals.removed
+    if before is not None:
+        CHECKSUMS[KEY].value(before[0], before[1])
+        after, number = before[0], max(number, number_of(before[1]))
+    for piece in pieces:
+        records, last = CHECKSUMS[KEY].pairs(piece, after), number_of(piece[-1][1])
+        if last > number:
+            first = len(piece) - (last - number)
+            if first < 0 or number_of(piece[first][1]) != number + 1:
+                raise damaged(f"records after {after.hex()} are missing")
+            number = last
+        after = piece[-1][0]
+        yield records
+    if number != totals.appended:
+        raise damaged(f"the records after {after.hex()} are missing")

@@ -1,0 +1,241 @@
+"""Reads the pages of an LMDB file without LMDB, and checks their structure.
+
+LMDB trusts its file: a damaged page ends in an assertion or a signal. This reader uses `pread` and
+checks every offset. Unlike `lmdb.verify`, it yields the rows, checks the keys of branch pages
+against their children, and can continue after damage.
+
+The layout is that of LMDB 0.9 on 64-bit machines. Pages 0 and 1 describe the last two transactions.
+Each names two B+ trees: the free list, and the main table, which holds the roots of all others.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from collections.abc import Iterator
+from itertools import chain
+from operator import lt
+from struct import Struct, unpack_from
+from typing import Final, NamedTuple
+
+from kvserver.errors import DamagedDatabase
+from kvserver.storage.backend.api import Pair
+from kvserver.storage.backend.checksums import RESTORE_HINT, damaged
+
+MAGIC: Final = 0xBEEFC0DE
+META_PAGES: Final = 2
+HEADER_BYTES: Final = 16
+NODE_BYTES: Final = 8
+PAGE_SIZES: Final = (4096, 8192, 16384, 32768)
+UNWRITTEN_PAGES_MAX: Final = 1 << 24
+"""LMDB doesn't write pages that a transaction has freed again, so a file may lack its last ones."""
+DEPTH_MAX: Final = 32
+NO_PAGE: Final = (1 << 64) - 1
+# Flags of pages, of nodes and of trees.
+BRANCH: Final = 1
+LEAF: Final = 2
+OVERFLOW: Final = 4
+META: Final = 8
+LARGE_VALUE: Final = 1
+TABLE: Final = 2
+INTEGER_KEYS: Final = 8
+TREE_FLAGS: Final = 0x7E
+
+_HEADER: Final = Struct("=Q2xHHH")  # page number, flags, start and end of the free space
+_OVERFLOW_HEADER: Final = Struct("=Q2xHI")  # page number, flags, pages
+_NODE: Final = Struct("=IHH")  # size of the value or a child's page number, flags, size of the key
+_META: Final = Struct("=Q2xH4xII16x48s48sQQ")
+TREE: Final = Struct("=IHHQQQQQ")
+
+
+class Tree(NamedTuple):
+    """LMDB's description of a B+ tree."""
+
+    page_bytes: int
+    """Only set for the free list."""
+    flags: int
+    depth: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    rows: int
+    root: int
+
+
+class Meta(NamedTuple):
+    """The content of a meta page."""
+
+    transaction: int
+    last_page: int
+    free: Tree
+    main: Tree
+
+
+def read_meta(descriptor: int, number: int) -> Meta | None:
+    """Return meta page 0 or 1, or None if it is invalid."""
+    for size in PAGE_SIZES:
+        data = _read(descriptor, _META.size, number * size).ljust(_META.size, b"\0")
+        found, flags, magic, version, free, main, last_page, transaction = _META.unpack(data)
+        meta = Meta(transaction, last_page, Tree(*TREE.unpack(free)), Tree(*TREE.unpack(main)))
+        if (found, flags, magic, version, meta.free.page_bytes) == (number, META, MAGIC, 1, size):
+            pages_max = os.fstat(descriptor).st_size // size + UNWRITTEN_PAGES_MAX
+            return meta if 0 < last_page < pages_max else None
+    return None
+
+
+def newest_meta(descriptor: int) -> Meta:
+    """Return the meta page that LMDB uses. Raises `DamagedDatabase` unless both are valid."""
+    even, odd = read_meta(descriptor, 0), read_meta(descriptor, 1)
+    if even is None or odd is None:
+        raise DamagedDatabase(f"the file is damaged or no database of Keydeck. {RESTORE_HINT}")
+    are_consecutive = abs(even.transaction - odd.transaction) == 1 and not even.transaction % 2
+    if not are_consecutive and (even.transaction or odd.transaction):
+        raise damaged("its two meta pages don't belong together")
+    return odd if odd.transaction > even.transaction else even
+
+
+def _read(descriptor: int, size: int, offset: int) -> bytes:
+    """Read from the file. An unreadable sector gives no bytes, like the end of the file."""
+    try:
+        return os.pread(descriptor, size, offset)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return b""
+
+
+class Pages:
+    """Reads the trees of one transaction, each of them once.
+
+    Damage raises `DamagedDatabase`. With `skips_damage`, it is added to `problems` instead."""
+
+    def __init__(self, descriptor: int, meta: Meta, *, skips_damage: bool = False) -> None:
+        self.meta = meta
+        self.problems: list[str] = []
+        self._descriptor = descriptor
+        self._skips_damage = skips_damage
+        self._page_bytes = meta.free.page_bytes
+        self._is_seen = bytearray(meta.last_page + 1)
+        self._is_seen[0] = self._is_seen[1] = 1
+        self._seen = 0
+        self._tree = meta.main
+
+    def leaves(self, tree: Tree) -> Iterator[list[Pair]]:
+        """Yield the rows of a tree, a page at a time."""
+        self._tree, seen, rows = tree, self._seen, 0
+        flags = tree.flags & TREE_FLAGS if tree is self.meta.free else tree.flags
+        if flags != (INTEGER_KEYS if tree is self.meta.free else 0) or tree.depth > DEPTH_MAX:
+            self._report("a tree has an invalid description")
+        if tree.root != NO_PAGE or tree.depth:
+            for leaf in self._walk(tree.root, min(tree.depth, DEPTH_MAX), b"", None):
+                rows += len(leaf)
+                yield leaf
+        pages = tree.branch_pages + tree.leaf_pages + tree.overflow_pages
+        if (rows, self._seen - seen) != (tree.rows, pages):
+            self._report(f"the tree at page {tree.root} has lost or gained rows or pages")
+
+    def check_free_list(self) -> None:
+        """Check that no page is both free and in use. Call this after reading all other trees."""
+        for _, value in list(chain(*self.leaves(self.meta.free))):
+            words = unpack_from(f"={len(value) // 8}Q", value)
+            pages = words[1:]
+            if len(value) % 8 or words[:1] != (len(pages),) or not all(map(lt, pages[1:], pages)):
+                self._report("the free list is invalid")
+            for page in pages:
+                self._claim(page, 1)
+        if not self._is_seen[-1]:
+            self._report("the last page is neither used nor free")
+
+    def orphans(self) -> Iterator[list[Pair]]:
+        """Yield the rows of leaves that are neither free nor were reached, because a branch above
+        them is damaged. Requires `skips_damage`; call this after `check_free_list`."""
+        for number in range(META_PAGES, self.meta.last_page + 1):
+            if not self._is_seen[number]:
+                yield from self._walk(number, 1, b"", None)
+
+    def _report(self, problem: str) -> None:
+        if not self._skips_damage:
+            raise damaged(problem)
+        self.problems.append(problem)
+
+    def _claim(self, first: int, count: int) -> bool:
+        """Mark pages as seen. Return False if they don't exist or were seen before."""
+        if first + count > len(self._is_seen) or any(self._is_seen[first : first + count]):
+            self._report(f"page {first} is used twice or doesn't exist")
+            return False
+        self._is_seen[first : first + count] = b"\1" * count
+        self._seen += count
+        return True
+
+    def _walk(
+        self, number: int, depth: int, low: bytes, high: bytes | None
+    ) -> Iterator[list[Pair]]:
+        """Yield the leaves below a page, whose keys must be in [low, high)."""
+        nodes = self._nodes(number, BRANCH if depth > 1 else LEAF)
+        keys = [node[0] for node in nodes]
+        if self._tree is self.meta.free and sys.byteorder == "little":
+            keys = [key[::-1] for key in keys]
+        if not keys:
+            return
+        if depth > 1:
+            keys[0] = low  # LMDB ignores the first key of a branch
+        is_inside = low <= keys[0] and (high is None or keys[-1] < high)
+        if not is_inside or not all(map(lt, keys, keys[1:])):
+            self._report(f"the keys of page {number} are out of order")
+        if depth <= 1:
+            yield nodes
+            return
+        for at, node in enumerate(nodes):
+            end = keys[at + 1] if at + 1 < len(keys) else high
+            yield from self._walk(int.from_bytes(node[1]), depth - 1, keys[at], end)
+
+    def _nodes(self, number: int, kind: int) -> list[Pair]:
+        """Return the keys and values of a leaf, or the keys and page numbers of a branch."""
+        size = self._page_bytes
+        page = _read(self._descriptor, size, number * size) if number < len(self._is_seen) else b""
+        found, flags, lower, upper = _HEADER.unpack_from(page.ljust(HEADER_BYTES, b"\0"))
+        is_valid = HEADER_BYTES < lower <= upper <= size == len(page) and not lower % 2
+        if not is_valid or (found, flags) != (number, kind):
+            self._report(f"page {number} is missing or invalid")
+            return []
+        if not self._claim(number, 1):
+            return []
+        offsets = unpack_from(f"={(lower - HEADER_BYTES) // 2}H", page, HEADER_BYTES)
+        nodes: list[Pair] = []
+        used = sum([self._add_node(page, offset, kind, nodes) for offset in offsets])
+        if (len(nodes), used, min(offsets)) != (len(offsets), size - upper, upper):
+            self._report(f"page {number} has invalid rows")
+        return nodes
+
+    def _add_node(self, page: bytes, offset: int, kind: int, nodes: list[Pair]) -> int:
+        """Add the node at `offset` to `nodes` if it is valid. Return its size in the page."""
+        start = offset + NODE_BYTES
+        if start > len(page):
+            return 0
+        fields: tuple[int, int, int] = _NODE.unpack_from(page, offset)
+        size, flags, key_bytes = fields
+        middle = start + key_bytes
+        end = middle + (0 if kind == BRANCH else 8 if flags == LARGE_VALUE else size)
+        if end > len(page):
+            return 0
+        if kind == BRANCH:
+            nodes.append((page[start:middle], (flags << 32 | size).to_bytes(8, "big")))
+        elif flags == LARGE_VALUE:
+            nodes.append((page[start:middle], self._large_value(page[middle:end], size)))
+        elif flags == (TABLE if self._tree is self.meta.main and size == TREE.size else 0):
+            nodes.append((page[start:middle], page[middle:end]))
+        return (end - offset + 1) & ~1
+
+    def _large_value(self, reference: bytes, size: int) -> bytes:
+        number, page_bytes = int.from_bytes(reference, sys.byteorder), self._page_bytes
+        data = b""
+        if number * page_bytes + size < len(self._is_seen) * page_bytes:
+            data = _read(self._descriptor, HEADER_BYTES + size, number * page_bytes)
+        found, flags, count = _OVERFLOW_HEADER.unpack_from(data.ljust(HEADER_BYTES, b"\0"))
+        is_whole = HEADER_BYTES + size == len(data) <= count * page_bytes
+        if is_whole and (found, flags) == (number, OVERFLOW):
+            self._claim(number, count)
+        else:
+            self._report(f"page {number} is missing or invalid")
+        return data[HEADER_BYTES:]

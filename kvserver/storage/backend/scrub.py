@@ -1,0 +1,66 @@
+"""One pass over all rows of the database, in short steps, while flushes continue.
+
+A pass holds no transaction between its steps, because that would keep LMDB from reusing pages. So
+it starts with the totals of that moment, and adjusts them for each change to a row that it hasn't
+read yet. Records that are appended meanwhile are left to the next pass."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import takewhile
+from typing import Final
+
+import lmdb
+
+from kvserver.storage.backend.api import Span
+from kvserver.storage.backend.checksums import CHECKSUMS, Tally
+from kvserver.storage.backend.environment import Environment
+from kvserver.storage.backend.flush import Change
+from kvserver.storage.backend.tables import KEY, TABLES
+from kvserver.storage.backend.write_buffer import bounded_slices
+
+STEP_ROWS: Final = 500
+STEP_BYTES: Final = 1024 * 1024
+
+
+class Scrub:
+    """The position of a pass. Used only on the event loop."""
+
+    def __init__(self, environment: Environment, txn: lmdb.Transaction[bytes]) -> None:
+        self.tables = list(TABLES)
+        """The tables that aren't finished. The first one is being read."""
+        self._expected = environment.totals.copy().tables
+        self._found = Tally()
+        self._after = b""
+        cursor = txn.cursor(environment.tables[KEY])
+        self._last_record = cursor.key() if cursor.last() else b""
+
+    def upcoming(self) -> Span | None:
+        """Return the records that the next step reads, if it reads the key table."""
+        return Span(self._after, self._last_record, STEP_ROWS) if self.tables[0] == KEY else None
+
+    def step(self, environment: Environment, txn: lmdb.Transaction[bytes]) -> int:
+        """Verify the next rows, and return their number. Raises `DamagedDatabase`."""
+        table = self.tables[0]
+        cursor = txn.cursor(environment.tables[table])
+        has_rows = cursor.set_range(self._after) and (cursor.key() != self._after or cursor.next())
+        rows = cursor.iternext() if has_rows else iter(())
+        if table == KEY:
+            rows = takewhile(lambda row: row[0] <= self._last_record, rows)
+        piece = next(bounded_slices(rows, STEP_ROWS, STEP_BYTES), [])
+        if piece:
+            CHECKSUMS[table].pairs(piece, self._after)
+            self._found.add_rows(piece)
+            self._after = piece[-1][0]
+        else:
+            self._found.expect(self._expected[table], table)
+            self.tables.pop(0)
+            self._found, self._after = Tally(), b""
+        return len(piece)
+
+    def note(self, changes: Iterable[Change]) -> None:
+        """Account for the changes of a flush, when the next step sees them."""
+        for table, key, rows, digest in changes:
+            is_read = table == self.tables[0] and key <= self._after
+            if not is_read and (table != KEY or key <= self._last_record):
+                self._expected[table].add(rows, digest)
