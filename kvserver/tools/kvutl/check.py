@@ -34,7 +34,8 @@ PROBLEMS_MAX = 20
 GUIDE = "recovery#a-member-doesnt-start"
 REPLACE = (
     "Replace the member: kvctl member remove ID, then add it again with an empty data directory. A "
-    "cluster of one member is restored from a backup: kvutl snapshot restore"
+    "cluster of one member is restored from a backup (kvutl snapshot restore), or else salvaged "
+    "(kvutl salvage)"
 )
 
 

@@ -15,7 +15,7 @@ from kvserver.tools.cli.arguments import (
     version_command,
 )
 from kvserver.tools.cli.arguments import run as run_command
-from kvserver.tools.kvutl import buckets, check, dump, kubernetes, maintenance, snapshot
+from kvserver.tools.kvutl import buckets, check, dump, kubernetes, maintenance, salvage, snapshot
 from kvserver.tools.kvutl.options import OPTIONS, UtlSettings
 
 GUIDES = {"snapshot": "backup", "migrate": "migration#move-back-to-etcd"}
@@ -23,7 +23,7 @@ GUIDES = {"snapshot": "backup", "migrate": "migration#move-back-to-etcd"}
 
 
 class RootGroup(Group):
-    additions = frozenset({"check", "compact", "dump-db", "dump-logs", "stats"})
+    additions = frozenset({"check", "compact", "dump-db", "dump-logs", "salvage", "stats"})
     global_options = OPTIONS
 
 
@@ -37,6 +37,7 @@ for _command in (
     maintenance.hashkv,
     maintenance.migrate,
     check.check,
+    salvage.salvage,
     dump.dump_db,
     dump.dump_logs,
     buckets.buckets,

@@ -1,0 +1,141 @@
+"""Reads the intact part of a write-ahead log, and applies it to a database without a member."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import NamedTuple
+
+from kvserver.apply.alarms import Alarms
+from kvserver.apply.applier import Applier
+from kvserver.apply.auth import AuthApplier
+from kvserver.apply.command import decode_command
+from kvserver.auth.checker import Checker
+from kvserver.auth.passwords import COST_DEFAULT, hash_password
+from kvserver.auth.store import AuthStore
+from kvserver.auth.tokens import NoTokens
+from kvserver.errors import RequestError
+from kvserver.lease.lessor import Lessor, ttl_seconds_min
+from kvserver.limits import ELECTION_SECONDS, HEARTBEAT_SECONDS
+from kvserver.member.applying.conf_changes import change_membership
+from kvserver.member.state_machines import StateMachines
+from kvserver.membership import Membership
+from kvserver.raft.codec import decode_conf_change
+from kvserver.raft.types import ConfChange, Entry, EntryType
+from kvserver.storage.backend.api import Backend
+from kvserver.storage.bbolt.importer import Importer
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.mvcc.store import Store
+from kvserver.storage.wal.end_file import read_end
+from kvserver.storage.wal.errors import WalError, WalTorn
+from kvserver.storage.wal.payload import SnapshotRecord
+from kvserver.storage.wal.reader import LogReader
+from kvserver.storage.wal.segment import list_segments, select_from
+
+LEARNERS_MAX = 1000
+
+
+class IntactLog(NamedTuple):
+    """The entries after some index, up to the log's end or its first damage."""
+
+    entries: list[Entry]
+    commit: int
+    problem: str
+    """Why further entries may be missing; empty if the log is intact."""
+    has_all_writes: bool
+    """Whether the cluster had no data before these entries."""
+
+
+class _AnyStartReader(LogReader):
+    def _snapshot(self, record: SnapshotRecord) -> None:
+        self.contents.snapshots.append(record)
+
+
+def read_intact_log(fs: FileSystem, layout: DataDir, after: int) -> IntactLog:
+    """Read the entries after the index `after`, without changing or locking a file."""
+    reader, problem = _AnyStartReader((after, 0)), ""
+    try:
+        reached, end = _read_segments(fs, layout, reader, after), read_end(fs, layout.member)
+        if end is not None and reached < (end.sequence, end.offset):
+            problem = "the log has lost its end"
+    except (WalError, OSError) as error:
+        problem = str(error).split(". ")[0]  # without the advice
+    contents = reader.contents
+    known = max([contents.hard_state.commit, *(record.index for record in contents.snapshots)])
+    if not problem and known > after + len(contents.entries):
+        problem = f"the log lacks the entries up to {known}"
+    # A restore writes a snapshot record right after the entries that add the members.
+    first = next((e.index for e in contents.entries if e.type == EntryType.NORMAL), None)
+    is_restored = first is None or any(0 < s.index < first for s in contents.snapshots)
+    has_all_writes = not after and not is_restored
+    return IntactLog(contents.entries, contents.hard_state.commit, problem, has_all_writes)
+
+
+def _read_segments(
+    fs: FileSystem, layout: DataDir, reader: LogReader, after: int
+) -> tuple[int, int]:
+    """Return the position at which the log ends, as (segment, offset)."""
+    segments = select_from(list_segments(fs, layout.wal)[0], after, layout.wal)
+    try:
+        for segment in segments:
+            path = os.path.join(layout.wal, str(segment))
+            reader.read(path, fs.read_file(path), is_last=segment is segments[-1])
+    except WalTorn as torn:
+        return segments[-1].sequence, torn.offset
+    return segments[-1].sequence, reader.offset
+
+
+class Replay:
+    """Applies entries to a backend, as a member with default flags would."""
+
+    def __init__(self, backend: Backend) -> None:
+        membership = Membership(backend, LEARNERS_MAX)
+        ticks = round(ELECTION_SECONDS / HEARTBEAT_SECONDS)
+        lessor = Lessor(ttl_min=ttl_seconds_min(ticks, HEARTBEAT_SECONDS))
+        auth = AuthStore(
+            backend,
+            NoTokens(),
+            lambda password: hash_password(password, COST_DEFAULT),
+            membership.rules_version,
+        )
+        state = StateMachines(Store(backend, lessor), lessor, Alarms(backend), membership, auth)
+        state.restore(backend)
+        self.state = state
+        self._flusher = Importer(backend)
+        self._applier = Applier(
+            store=state.store,
+            lessor=lessor,
+            alarms=state.alarms,
+            membership=membership,
+            auth=AuthApplier(auth, Checker(auth, state.lease_keys)),
+            quota_bytes=-1,
+            on_compaction=lambda job: None,  # `_finish_work` finds it in the store
+        )
+
+    def apply(self, entries: list[Entry]) -> None:
+        """Apply the entries and flush the backend."""
+        for entry in entries:
+            with suppress(RequestError):  # the member has rejected this entry, too
+                self._apply(entry)
+            self._finish_work()
+        self._flusher.flush()
+
+    def _apply(self, entry: Entry) -> None:
+        if entry.type != EntryType.NORMAL:
+            if isinstance(change := decode_conf_change(entry), ConfChange):
+                change_membership(change, entry.index, self.state.membership)
+        elif entry.data:
+            kind, request, identity = decode_command(entry.data, entry.index)
+            self._applier.apply(kind, request, 0.0, identity, entry.index)
+
+    def _finish_work(self) -> None:
+        store = self.state.store
+        store.take_events()
+        store.take_long_delete()
+        while store.index.deletions:
+            store.index.step_deletions()
+        while store.compactions.jobs:
+            store.compactions.jobs[0].step()
+        if self._flusher.is_flush_due:
+            self._flusher.flush()

@@ -1,0 +1,150 @@
+"""`kvutl salvage`: makes a new cluster of what is intact in a damaged data directory.
+
+The intact rows of the database and the log's entries after them go into a temporary database, which
+is then restored like a backup. A log that still begins with the cluster's first entry replaces a
+damaged database entirely."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import click
+from google.protobuf.message import DecodeError
+
+from kvserver.app.bootstrap import map_bytes
+from kvserver.proto import kv_pb2
+from kvserver.storage.backend.api import Backend
+from kvserver.storage.backend.intact_rows import IntactRows, read_intact_rows
+from kvserver.storage.backend.lmdb import LmdbBackend
+from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES
+from kvserver.storage.bbolt.importer import Bump, Importer
+from kvserver.storage.bbolt.restore import refuse_used_target, restore
+from kvserver.storage.datadir import LOCK_NAME, DataDir, holds_etcd_database
+from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle
+from kvserver.storage.mvcc.revision import main_of
+from kvserver.tools.cli.arguments import CommandFailed
+from kvserver.tools.cli.printing import quoted
+from kvserver.tools.kvutl.options import one_file, utl_command
+from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
+from kvserver.tools.kvutl.snapshot import new_cluster
+
+BUMP_REVISIONS = 1_000_000_000
+
+
+@utl_command(
+    "salvage",
+    arguments="<data-dir>",
+    help="Copy what is intact in a stopped member's damaged data directory into a new one, for a "
+    "new cluster of one member, and list what is lost. The damaged directory isn't changed.",
+)
+@click.option("--output", "-o", required=True, help="the new data directory")
+@click.option("--wal-dir", default="", help="the damaged member's log, if outside its directory")
+@click.option("--name", default="default", help="the new member's name")
+@click.option(
+    "--initial-advertise-peer-urls", "urls", default="http://localhost:2380", help="URL,…"
+)
+def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, urls: str) -> None:
+    fs, target = RealFileSystem(), DataDir.at(output)
+    source = DataDir.at(one_file(arguments, "salvage"), wal_dir)
+    members = ",".join(f"{name}={url}" for url in urls.split(","))
+    cluster = new_cluster(name, members, "etcd-cluster", urls)
+    _check_directories(fs, source, target)
+    rows, log = _read(fs, source)
+    with tempfile.TemporaryDirectory(prefix="kvutl-salvage-") as directory:
+        path = os.path.join(directory, "db")
+        size = os.path.getsize(source.database) if rows else 0
+        with closing(LmdbBackend(path, map_bytes(size))) as backend:
+            losses = [*(_copy(rows, backend) if rows else ()), *_replay(log, backend)]
+        bump = Bump(BUMP_REVISIONS) if losses else None
+        restore(fs, path, target, cluster, skip_hash_check=True, bump=bump)
+    for loss in losses:
+        print(f"✗ {loss}")
+    if losses:
+        print(f"The revision was raised by {BUMP_REVISIONS}, so that clients read all keys again.")
+    else:
+        print("Nothing is lost.")
+    print(f"→ Start kvserver with --data-dir {output} --name {name}")
+
+
+def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None:
+    if not fs.is_dir(source.member) or holds_etcd_database(fs, source):
+        raise CommandFailed(f"{source.root!r} isn't the data directory of a Keydeck member")
+    if Path(target.root).resolve().is_relative_to(Path(source.root).resolve()):
+        raise CommandFailed("--output must be outside of the damaged data directory")
+    refuse_used_target(fs, target)
+    lock = os.path.join(source.member, LOCK_NAME)
+    if os.access(lock, os.W_OK):  # else it is missing, or on a read-only copy
+        with closing_handle(fs, fs.open(lock)) as handle:
+            if not fs.lock(handle):
+                raise CommandFailed(f"{source.root!r} is in use by a server: stop it first")
+
+
+def _read(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog]:
+    """Return the rows to start from, if any, and the entries to apply to them."""
+    rows = read_intact_rows(source.database) if fs.exists(source.database) else None
+    position = dict(rows.items(META)).get(CONSISTENT_INDEX) if rows else None
+    applied = int.from_bytes(position or b"")
+    if rows is None or position is None or rows.incomplete_tables():
+        log = read_intact_log(fs, source, 0)
+        reaches_database = len(log.entries) >= applied if position else not log.problem
+        if log.has_all_writes and (rows is None or reaches_database):
+            return None, log._replace(commit=max(log.commit, applied))
+    if rows is None:
+        raise CommandFailed(
+            "the database has no readable tables with checksums, and the log doesn't go back to "
+            "the cluster's first write: restore a backup"
+        )
+    if position is None:
+        return rows, IntactLog([], 0, "the database's position in the log is unknown", False)
+    return rows, read_intact_log(fs, source, applied)
+
+
+def _copy(rows: IntactRows, backend: Backend) -> Iterator[str]:
+    """Copy the intact rows, and yield a sentence for each loss."""
+    flusher = Importer(backend)
+    for revision, record in rows.items(KEY):
+        backend.append(revision, record)
+        if flusher.is_flush_due:
+            flusher.flush()
+    for table in SMALL_TABLES:
+        for key, value in rows.items(table):
+            backend.put(table, key, value)
+    for table in rows.incomplete_tables():
+        found, written = rows.count(table), rows.totals.tables[table].rows
+        lost = f"has lost {written - found} of {written} rows"
+        yield f"The table {table} {lost if found < written else 'has outdated rows'}"
+        if table == AUTH:
+            yield "Authentication may be disabled: check it before clients can connect"
+    for before, after, count in rows.gaps():
+        first = f"revision {main_of(before)}" if before else "the start"
+        last = f"revision {main_of(after)}" if after else "the end"
+        yield f"Changes of keys lost between {first} and {last}: {count}"
+    for table, key, value in rows.unreadable:
+        yield f"Damaged: {_describe(table, key, value)}"
+
+
+def _describe(table: str, key: bytes, value: bytes) -> str:
+    if table != KEY:
+        return f"the row {quoted(key)} of the table {table}"
+    try:
+        name = f"the key {quoted(kv_pb2.KeyValue.FromString(value).key)}"
+    except DecodeError:
+        name = "an unknown key"
+    return f"revision {int.from_bytes(key[:8])} of {name}"
+
+
+def _replay(log: IntactLog, backend: Backend) -> Iterator[str]:
+    """Apply the committed entries, and yield a sentence for each loss."""
+    replay = Replay(backend)
+    replay.apply([entry for entry in log.entries if entry.index <= log.commit])
+    rest = [entry for entry in log.entries if entry.index > log.commit]
+    if sum(not member.is_learner for member in replay.state.membership.members()) <= 1:
+        replay.apply(rest)  # the only voter commits an entry by writing it
+    elif any(entry.data for entry in rest):
+        yield f"The last {len(rest)} entries of the log are left out: they may not be committed"
+    if log.problem:
+        yield f"Writes after revision {replay.state.store.revision} may be lost: {log.problem}"

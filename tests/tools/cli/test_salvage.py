@@ -1,0 +1,149 @@
+"""`kvutl salvage` copies what is intact, lists the rest, and doesn't change its source."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.storage.backend.check import check_file
+from kvserver.tools.kvutl.main import run as kvutl
+from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
+from tests.support.in_process import Member, running
+
+DATABASE = "member/snap/db"
+FLUSHED = {b"k%02d" % number: b"value %02d" % number + bytes(500) for number in range(30)}
+LOGGED = {b"late": b"only in the log", b"last": b"the last write"}
+Capture = pytest.CaptureFixture[str]
+
+
+async def put(member: Member, pairs: dict[bytes, bytes]) -> None:
+    for key, value in pairs.items():
+        await member.kv.Put(rpc.PutRequest(key=key, value=value))
+
+
+async def write_directories(base: Path) -> None:
+    """Make two directories as a crash leaves them, with `LOGGED` only in the log. The log of
+    `whole` has all writes. `restored` began as a backup, so its log has only the last ones."""
+    async with running(base / "first", backend_batch_interval=3600.0) as member:
+        await put(member, {b"deleted": b""})
+        deleted = await member.kv.DeleteRange(rpc.DeleteRangeRequest(key=b"deleted"))
+        await member.kv.Compact(rpc.CompactionRequest(revision=deleted.header.revision))
+        await member.lease.LeaseGrant(rpc.LeaseGrantRequest(ID=7, TTL=10_000))
+        await put(member, FLUSHED)
+        await member.maintenance.Defragment(rpc.DefragmentRequest())  # flushes everything
+        shutil.copy(base / "first" / DATABASE, base / "backup")
+        await put(member, LOGGED)
+        copy_directory(base / "first", base / "whole")
+    restore = ["snapshot", "restore", str(base / "backup"), "--skip-hash-check"]
+    assert kvutl([*restore, f"--data-dir={base / 'second'}"]) == 0
+    async with running(base / "second", backend_batch_interval=3600.0) as member:
+        await put(member, LOGGED)
+        copy_directory(base / "second", base / "restored")
+
+
+def copy_directory(source: Path, target: Path) -> None:
+    """Copy a data directory without the preallocated part of its log."""
+
+    def copy(old: str, new: str) -> None:
+        with open(old, "rb") as file:
+            Path(new).write_bytes(file.read(256 * 1024))
+
+    shutil.copytree(source, target, copy_function=copy)
+
+
+@pytest.fixture(scope="module")
+def originals(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    base = tmp_path_factory.mktemp("originals")
+    asyncio.run(write_directories(base))
+    return base
+
+
+def files(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+async def salvaged(source: Path, capsys: Capture) -> tuple[str, dict[bytes, bytes], int]:
+    """Return the command's output, and the keys and the revision that a member then serves."""
+    before, output = files(source), source.with_name("new")
+    assert kvutl(["salvage", str(source), f"--output={output}"]) == 0
+    assert files(source) == before
+    async with running(output) as member:
+        found = await member.kv.Range(rpc.RangeRequest(key=b"\0", range_end=b"\0"))
+        assert (await member.lease.LeaseTimeToLive(rpc.LeaseTimeToLiveRequest(ID=7))).TTL > 0
+    return capsys.readouterr().out, {kv.key: kv.value for kv in found.kvs}, found.header.revision
+
+
+def zero_branch(path: Path) -> None:
+    overwrite(path, check_file(str(path)).trees["key"].root * PAGE_BYTES, bytes(PAGE_BYTES))
+
+
+@pytest.mark.parametrize(
+    ("origin", "damage"),
+    [
+        ("whole", lambda path: flip_bit(path, b"value 07")),
+        ("whole", os.unlink),
+        ("restored", zero_branch),
+    ],
+)
+async def test_nothing_is_lost_if_the_log_or_the_leaves_have_everything(
+    originals: Path, tmp_path: Path, capsys: Capture, origin: str, damage: Callable[[Path], None]
+) -> None:
+    source = shutil.copytree(originals / origin, tmp_path / "old")
+    damage(source / DATABASE)
+    out, keys, revision = await salvaged(source, capsys)
+    assert (keys, revision) == (FLUSHED | LOGGED, 35)
+    assert "Nothing is lost" in out
+
+
+async def test_damaged_records_are_listed_and_the_revision_is_raised(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    source = shutil.copytree(originals / "restored", tmp_path / "old")
+    flip_bit(source / DATABASE, b"value 01")
+    zero_page(source / DATABASE, b"value 17")
+    left = (source / DATABASE).read_bytes()
+    intact = {key: value for key, value in FLUSHED.items() if value in left}
+    out, keys, revision = await salvaged(source, capsys)
+    assert keys == intact | LOGGED and revision > 1_000_000_000
+    assert f"The table key has lost {len(FLUSHED) - len(intact)} of" in out
+    assert 'Damaged: revision 5 of the key "k01"' in out
+    assert "lost between revision 4 and revision 6: 1" in out
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+async def test_entries_before_damage_in_the_log_are_applied(
+    originals: Path, tmp_path: Path, capsys: Capture, is_cut_off: bool
+) -> None:
+    source = shutil.copytree(originals / "restored", tmp_path / "old")
+    (segment,) = source.glob("member/wal/*.wal")
+    if is_cut_off:
+        os.truncate(segment, offsets_of(segment, LOGGED[b"last"])[0])
+    else:
+        flip_bit(segment, LOGGED[b"last"])
+    out, keys, _ = await salvaged(source, capsys)
+    assert keys == FLUSHED | {b"late": LOGGED[b"late"]}
+    assert "Writes after revision 34 may be lost" in out
+
+
+async def test_unusable_source_or_output_is_refused_and_nothing_is_created(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    source, new = shutil.copytree(originals / "restored", tmp_path / "old"), tmp_path / "new"
+    os.truncate(source / DATABASE, 100)
+    async with running(tmp_path / "live"):
+        for directory, output, message in (
+            (source, new, "restore a backup"),
+            (source, source / "new", "must be outside"),
+            (source, tmp_path / "live", "not empty"),
+            (tmp_path / "live", new, "stop it first"),
+            (tmp_path / "missing", new, "isn't the data directory"),
+        ):
+            assert kvutl(["salvage", str(directory), f"--output={output}"]) == 1
+            assert message in capsys.readouterr().err
+    assert not new.exists() and not (source / "new").exists()
