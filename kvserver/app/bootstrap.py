@@ -325,8 +325,7 @@ def _resume_repair(
     """Prepare the start of a member that has once discarded its log. Return the members from which
     it gets the log again, unless it has it already."""
     contents = point.contents
-    last = contents.entries[-1] if contents.entries else point.snapshot
-    if last is not None and last.term > record.lost_term:
+    if point.last_term > record.lost_term:
         return ()
     if new_cluster.is_forced:
         raise FatalError(

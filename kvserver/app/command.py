@@ -27,6 +27,7 @@ from kvserver.platform.memory import keep_freed_memory
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.member_record import read_record
 from kvserver.storage.wal.segment import has_segments
 from kvserver.tls.settings import TlsError
 
@@ -89,7 +90,8 @@ def with_discovered_members(config: Config, log: Logger) -> Config:
     member that has data skips discovery (spec/cluster.md §8)."""
     if not (config.discovery_srv or config.discovery_endpoints):
         return config
-    if has_segments(RealFileSystem(), DataDir.at(config.data_dir, config.wal_dir).wal):
+    fs, layout = RealFileSystem(), DataDir.at(config.data_dir, config.wal_dir)
+    if has_segments(fs, layout.wal) or read_record(fs, layout.member):
         log.info("the member has been founded already; discovery is not asked")
         return config
     # Imported late: it loads a gRPC client and a DNS client that only discovery needs.

@@ -54,6 +54,7 @@ from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database,
 from kvserver.storage.filesystem import FileSystem, closing_handle
 from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
 from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
+from kvserver.storage.wal.end_file import read_end
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
 from kvserver.storage.wal.segment import has_segments
 
@@ -140,9 +141,12 @@ def _conversion(
             f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {RECOVERY_ADVICE}"
         )
     snapshotter = Snapshotter(fs, layout.snap, log)
-    point = open_starting_point(fs, layout.wal, snapshotter, log=log)
+    end = read_end(fs, layout.member)
+    point = open_starting_point(fs, layout.wal, snapshotter, synced=end, log=log)
     with closing(point.wal), replacing_database(fs, layout) as new:
         try:
+            if end and end.lost_term and point.last_term <= end.lost_term:
+                raise FatalError("the member is being repaired; start it and let it catch up first")
             yield point, new
         except (FatalError, OSError) as error:
             raise NotConverted(

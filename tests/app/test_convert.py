@@ -19,6 +19,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.in_process import running
 from tests.support.missing import require_root
@@ -97,6 +98,15 @@ async def test_member_starts_on_a_data_directory_written_by_etcd(tmp_path: Path)
     async with running(tmp_path) as member:
         assert await hash_kv(member) == before
         assert member.log.find("converted the data directory of etcd")
+
+
+async def test_member_that_is_being_repaired_is_not_converted(tmp_path: Path) -> None:
+    """etcd would let it vote without the entries that it has lost."""
+    await create_data_dir(tmp_path)
+    write_end(RealFileSystem(), str(tmp_path / "member"), WalEnd(0, 0, 99, lost_term=99))
+    with pytest.raises(FatalError, match="is being repaired"):
+        run_conversion(tmp_path, RealFileSystem())
+    assert not is_in_etcd_format(tmp_path)
 
 
 @pytest.mark.parametrize("is_from_etcd", [False, True])

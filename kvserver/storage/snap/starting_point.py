@@ -22,6 +22,12 @@ class StartingPoint(NamedTuple):
     contents: WalContents
     snapshot: Snapshot | None
 
+    @property
+    def last_term(self) -> int:
+        """The term in which the log ends; 0 if it is empty."""
+        last = self.contents.entries[-1] if self.contents.entries else self.snapshot
+        return last.term if last else 0
+
 
 def open_starting_point(
     fs: FileSystem,

@@ -141,6 +141,10 @@ class Wal:
             reader, image = self._read()
         self._check_end(reader.offset, synced)
         contents = reader.finish()
+        if synced is not None and synced.offset and contents.hard_state.term < synced.term:
+            raise WalDamaged(
+                f"wal: {self._directory!r} holds an old copy of the log. {RESTORE_ADVICE}"
+            )
         name, handle = self._segments[-1]
         clear_tail(self._fs, handle, image, reader.offset, self._segment_bytes)
         for stale in NEXT_NAMES:

@@ -40,7 +40,7 @@ from tests.console.support.pages import select, states
 from tests.support.certificates import Authority
 from tests.support.clusters import CALM, cluster_of, running_cluster
 from tests.support.clusters import Cluster as Servers
-from tests.support.servers import ServerProcess, kinds, program, wait_until
+from tests.support.servers import KEYDECK_COMMAND, ServerProcess, kinds, program, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("kind", kinds())]
 
@@ -200,6 +200,21 @@ def test_failing_members_are_diagnosed(
 
         first.kill()
         tools.expect("no-response", "member-unknown")
+
+
+def test_member_that_has_repaired_itself_is_reported(
+    kind: str, tmp_path: Path, connect: Callable[..., Tools]
+) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, *[program(kind)] * 2) as cluster:
+        servers = processes(cluster)
+        tools = connect(servers, servers)
+        tools.console()  # the console has seen the member before its repair
+        servers[0].kill()
+        next(servers[0].data_dir.rglob("*.wal")).unlink()
+        servers[0].start()
+        for tool in (tools.console, tools.doctor):
+            wait_until(lambda tool=tool: "member-repaired" in tool(), SECONDS_MAX, tool.__name__)
+        assert "The log of m0 was damaged." in tools.page("overview_live").text
 
 
 def test_cluster_with_authentication_is_diagnosed_through_a_tunnel_to_one_member(
