@@ -15,7 +15,7 @@ import uvloop
 from kvserver import guides
 from kvserver.app.convert import NotConverted
 from kvserver.app.listeners import Listeners
-from kvserver.app.memory_faults import restart_on_damage
+from kvserver.app.memory_faults import restart_on_damage, restart_process
 from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
@@ -70,8 +70,7 @@ def main() -> None:
         code = runner.run(serve(config, log))
     log.close()
     if code is None:
-        # A new program under the same process ID holds no memory or files of the damaged member.
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+        restart_process()  # frees all memory and files of the damaged member
     exit_process(code)
 
 

@@ -15,6 +15,7 @@ import ctypes
 import os
 import signal
 import sys
+from typing import NoReturn
 
 from kvserver.errors import DamagedDatabase
 from kvserver.observability.logs import Logger
@@ -41,7 +42,7 @@ def restart_on_damage(database: str, log: Logger) -> None:
         except (DamagedDatabase, FileNotFoundError) as error:
             name = signal.Signals(number).name
             log.error("restarting after a fault in the database", signal=name, error=str(error))
-            _restart()
+            restart_process()
         finally:
             set_handler(number, None)
             signal.raise_signal(number)
@@ -51,7 +52,8 @@ def restart_on_damage(database: str, log: Logger) -> None:
         set_handler(number, _installed[-1])
 
 
-def _restart() -> None:
+def restart_process() -> NoReturn:
+    """Replace this process by a new one with the same ID and arguments."""
     signal.alarm(0)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for name in os.listdir("/proc/self/fd"):  # LMDB lets programs inherit its file

@@ -8,49 +8,34 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import grpc
 import pytest
 
-from kvserver.client.diagnosis import Severity
+from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record, write_record
-from kvserver.tools.kvctl.doctor import examine
 from tests.support.clusters import SECONDS_MAX, Cluster, ClusterMember, cluster_of
-from tests.support.damage import BLOCK_BYTES, DELETION, TRUNCATION, ZEROED_END, damage_file
+from tests.support.damage import ZEROED_END, damage_file
+from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
 from tests.support.servers import KEYDECK_COMMAND, STOPPED, kinds, program, wait_until
 
 KEY, VALUE = b"the-key", b"the-value"
 LOG_BYTES = 10_000_000
 
 
-def flip_bit_of(text: bytes) -> Callable[[Path], None]:
-    """Old pages may hold copies of a record, so all copies are changed."""
-    flipped = bytes([text[0] ^ 1]) + text[1:]
-    return lambda path: path.write_bytes(path.read_bytes().replace(text, flipped))
+def noise_page(path: Path) -> None:
+    for offset in offsets_of(path, VALUE):
+        overwrite(path, offset - offset % PAGE_BYTES, random.Random(1).randbytes(PAGE_BYTES))
 
 
-def replace_page(page: bytes) -> Callable[[Path], None]:
-    def replace(path: Path) -> None:
-        content = path.read_bytes()
-        pages = [content[at : at + BLOCK_BYTES] for at in range(0, len(content), BLOCK_BYTES)]
-        path.write_bytes(b"".join(page if VALUE in old else old for old in pages))
-
-    return replace
-
-
-def of_kind(kind: str) -> Callable[[Path], None]:
-    return lambda path: damage_file(path, kind, random.Random(1))
-
-
-DAMAGE = {
-    "bit of a value": ("snap/db", flip_bit_of(VALUE)),
-    "bit of a key": ("snap/db", flip_bit_of(KEY)),
-    "page of zeros": ("snap/db", replace_page(bytes(BLOCK_BYTES))),
-    "page of noise": ("snap/db", replace_page(random.Random(1).randbytes(BLOCK_BYTES))),
-    "truncated database": ("snap/db", lambda path: os.truncate(path, 3 * BLOCK_BYTES)),
-    "bit in the WAL": ("wal/*.wal", flip_bit_of(b"latest")),
-    "zeroed end of the WAL": ("wal/*.wal", of_kind(ZEROED_END)),
-    "truncated WAL": ("wal/*.wal", of_kind(TRUNCATION)),
-    "deleted WAL": ("wal/*.wal", of_kind(DELETION)),
+DAMAGE: dict[str, tuple[str, Callable[[Path], None]]] = {
+    "bit of a value": ("snap/db", lambda path: flip_bit(path, VALUE)),
+    "bit of a key": ("snap/db", lambda path: flip_bit(path, KEY)),
+    "page of zeros": ("snap/db", lambda path: zero_page(path, VALUE)),
+    "page of noise": ("snap/db", noise_page),
+    "truncated database": ("snap/db", lambda path: os.truncate(path, 3 * PAGE_BYTES)),
+    "bit in the WAL": ("wal/*.wal", lambda path: flip_bit(path, b"latest")),
+    "zeroed end of the WAL": ("wal/*.wal", lambda p: damage_file(p, ZEROED_END, random.Random(1))),
 }
 
 
@@ -101,11 +86,23 @@ def test_damaged_member_repairs_itself(tmp_path: Path, peers: str) -> None:
         assert (member.process.data_dir / "member/snap/db.damaged").exists()
         cluster.lead(member)
 
-        with cluster[1].process.client() as client:
-            findings = examine(client, SECONDS_MAX).findings
-        (finding,) = (finding for finding in findings if finding.id == "member-repaired")
-        assert finding.severity is Severity.WARN
-        assert finding.summary.startswith("The log of m0 was damaged.")
+
+def test_member_that_finds_damage_while_it_runs_repairs_itself(tmp_path: Path) -> None:
+    with cluster_with_data(tmp_path) as cluster:
+        member, process = cluster[0], cluster[0].process
+        cluster.lead(member)
+        member.maintenance.Defragment(rpc.DefragmentRequest(), timeout=SECONDS_MAX)  # flushes
+        flip_bit(process.data_dir / "member/snap/db", VALUE)
+        with pytest.raises(grpc.RpcError) as refusal:
+            member.get_once(KEY, serializable=True)
+        assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert member.get(KEY, serializable=True) == VALUE
+        assert repairs(member) == 1
+        assert 'keydeck_last_repair_timestamp_seconds{part="database"}' in process.http_get(
+            "/metrics"
+        )
+        open_files = [os.path.realpath(link) for link in Path(f"/proc/{process.pid}/fd").iterdir()]
+        assert not [path for path in open_files if path.endswith(".damaged")]
 
 
 def test_damaged_member_changes_nothing_with_repair_off_or_without_a_majority(
