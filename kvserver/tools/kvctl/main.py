@@ -82,7 +82,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
 }
 HINTS = {
     "context deadline exceeded": "No endpoint answered in time. Is the server running at "
-    "--endpoints ({endpoints})? Does it expect https://?",
+    "--endpoints ({endpoints}), and most of its cluster? Find out with: kvctl doctor",
     "etcdserver: user name is empty": "This cluster expects you to sign in: --user NAME",
     "etcdserver: permission denied": "What the user's roles allow: kvctl user get NAME --detail",
     "etcdserver: mvcc: database space exceeded": "To free space: kvctl compaction REVISION, "
@@ -167,6 +167,7 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 
 def main() -> NoReturn:
     prepare_process()
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # it would log each failed TLS handshake
     code = run_kvctl(sys.argv[1:])
     sys.stdout.flush()
     sys.stderr.flush()
