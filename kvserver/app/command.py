@@ -118,7 +118,7 @@ async def serve(config: Config, log: Logger) -> int | None:
     try:
         server = MemberServer(config, log, loop)
         await _until_stopped(_run(server), stopping)
-        log.info("received signal; shutting down")
+        log.info("received signal; shutting down" if received else "shutting down")
     except DAMAGE as error:
         damage = error
     except (KeydeckError, OSError) as error:
