@@ -320,6 +320,21 @@ class SnapshotSchedule(models.Model):
     account_name = models.CharField(max_length=150)
 
 
+class ContinuousBackup(models.Model):
+    """The settings of a cluster's continuous backup."""
+
+    cluster = models.OneToOneField(Cluster, on_delete=models.CASCADE, related_name="+")
+    is_on = models.BooleanField(default=False)
+    keep_days = models.PositiveIntegerField(default=7)
+    changed_at = models.DateTimeField(auto_now=True)
+    error = models.TextField(blank=True, default="")
+    """Why the backup currently fails. The process that runs it writes this."""
+
+    @classmethod
+    def of(cls, cluster: Cluster) -> ContinuousBackup:
+        return cls.objects.filter(cluster=cluster).first() or cls(cluster=cluster)
+
+
 class Snapshot(models.Model):
     """The database record of a saved snapshot file. The record remains after the file is
     deleted."""
@@ -331,8 +346,8 @@ class Snapshot(models.Model):
         REMOVED = "removed", "removed"
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="snapshots")
-    file = models.CharField(max_length=200)
-    """The path of the snapshot file, relative to the snapshot directory."""
+    file = models.CharField(max_length=300)
+    """The path of the snapshot file, relative to the snapshot directory; empty at first."""
     state = models.CharField(max_length=10, choices=State.choices, default=State.WRITING)
     is_scheduled = models.BooleanField(default=False)
     account_name = models.CharField(max_length=150)
@@ -347,6 +362,11 @@ class Snapshot(models.Model):
 
     class Meta:
         ordering: ClassVar = ["-id"]
+
+    @property
+    def name(self) -> str:
+        """The name in pages, in the audit log and of downloads."""
+        return f"{self.cluster.slug}-{self.taken_at:%Y%m%dT%H%M%SZ}-{self.pk}.db"
 
 
 class Sample(models.Model):

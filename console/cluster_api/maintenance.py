@@ -40,6 +40,11 @@ def defragment(writer: Writer, member: Member) -> Sizes | None:
 def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberStatus:
     """Check that `endpoint` still belongs to `member`, and return its status. Raises `ClusterError`
     if another member responds."""
+    return status_of(verified_response(reader, endpoint, member))
+
+
+def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc_pb2.StatusResponse:
+    """Like `verify_member`, but return the whole response."""
     [answer] = reader._client.fan_out(
         [endpoint],
         lambda stubs: stubs.maintenance.Status,
@@ -52,7 +57,7 @@ def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberS
     if answer.response.header.member_id != member.id:
         found = f"member {answer.response.header.member_id:x} answers, not {member.hex_id}"
         raise ClusterError("FAILED_PRECONDITION", found, str(endpoint))
-    return status_of(answer.response)
+    return answer.response
 
 
 def compact(writer: Writer, revision: int, *, is_physical: bool) -> None:

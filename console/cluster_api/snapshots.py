@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from console.cluster_api.errors import cluster_errors
-from console.cluster_api.maintenance import verify_member
+from console.cluster_api.maintenance import verified_response
 from console.cluster_api.reader import Reader
 from kvserver.client import Endpoint
 from kvserver.client.backup import BackupError, BackupStatus, backup_status
@@ -22,7 +22,9 @@ class SnapshotStream(SnapshotDownload):
 
     def __init__(self, reader: Reader, member: Member) -> None:
         endpoint = Endpoint.parse(member.reached_at)
-        self.revision = verify_member(reader, endpoint, member).revision
+        header = verified_response(reader, endpoint, member).header
+        self.cluster_id = header.cluster_id
+        self.revision = header.revision
         """The member's revision just before the download; the snapshot has at least this
         revision."""
         with cluster_errors():

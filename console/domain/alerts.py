@@ -12,6 +12,8 @@ from kvserver.client.diagnosis import Health, Severity
 CHECKS_MIN = 3
 """The number of consecutive checks after which an alert fires or is resolved."""
 BACKUP_GRACE = timedelta(minutes=30)
+LAG_MAX = timedelta(minutes=5)
+"""How far a continuous backup may be behind."""
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 5, 300
 
 BACKUP_FAILED, BACKUP_OVERDUE = "backup-failed", "backup-overdue"
@@ -70,6 +72,19 @@ def backup_problems(failure: str | None, due_at: datetime, now: datetime) -> lis
         )
     if now > due_at + BACKUP_GRACE:
         text = f"The backup that was due on {due_at:%Y-%m-%d at %H:%M} UTC has not been saved."
+        problems.append(
+            Problem(BACKUP_OVERDUE, Severity.DANGER, "Backup overdue", text, "snapshots")
+        )
+    return problems
+
+
+def continuous_backup_problems(error: str, *, is_lagging: bool) -> list[Problem]:
+    problems = []
+    if error:
+        text = f"The continuous backup fails: {error}."
+        problems.append(Problem(BACKUP_FAILED, Severity.WARN, "Backup failed", text, "snapshots"))
+    if is_lagging:
+        text = f"The continuous backup is more than {LAG_MAX.seconds // 60} minutes behind."
         problems.append(
             Problem(BACKUP_OVERDUE, Severity.DANGER, "Backup overdue", text, "snapshots")
         )

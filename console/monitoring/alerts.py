@@ -18,11 +18,22 @@ from console.domain.alerts import (
     Problem,
     backup_problems,
     cluster_problems,
+    continuous_backup_problems,
     stall_problems,
 )
 from console.domain.cluster.verdict import Verdict
-from console.models import Alert, Cluster, Delivery, Job, Silence, Snapshot, SnapshotSchedule
+from console.models import (
+    Alert,
+    Cluster,
+    ContinuousBackup,
+    Delivery,
+    Job,
+    Silence,
+    Snapshot,
+    SnapshotSchedule,
+)
 from console.monitoring.background import exclusive, stalled_tasks
+from console.monitoring.continuous_backup import backup_state
 from console.monitoring.sampler import sampler
 from console.monitoring.ticker import Ticker
 from kvserver.client.diagnosis import Severity
@@ -86,6 +97,9 @@ def _check_health(cluster: Cluster) -> None:
 
 def _check_backups(cluster: Cluster) -> None:
     problems = []
+    if ContinuousBackup.of(cluster).is_on:
+        state = backup_state(cluster)
+        problems += continuous_backup_problems(state.error, is_lagging=state.is_lagging)
     if schedule := SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first():
         ended = (Job.State.DONE, Job.State.STOPPED, Job.State.INTERRUPTED)
         job = cluster.jobs.filter(kind=Job.Kind.SNAPSHOT, state__in=ended).first()
@@ -94,7 +108,8 @@ def _check_backups(cluster: Cluster) -> None:
         due_at = schedule.changed_at
         if saved:
             due_at = max(due_at, saved.taken_at + timedelta(minutes=schedule.every_minutes))
-        problems = backup_problems(failure, due_at, now())
+        problems += backup_problems(failure, due_at, now())
+    problems = list({problem.kind: problem for problem in problems}.values())  # one alert per kind
     _update(cluster, cluster.alerts.filter(kind__in=BACKUP_KINDS), problems)
 
 

@@ -10,6 +10,7 @@ from django.db import OperationalError
 
 from console.cluster_api.client_pool import clients
 from console.jobs import runner
+from console.jobs.backups.continuous import ContinuousBackups
 from console.jobs.scheduler import scheduler
 from console.monitoring.alerts import alert_checks
 from console.monitoring.background import lease, lease_renewal
@@ -67,6 +68,7 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         lease_renewal(),
         runner.heartbeats(),
         scheduler(),
+        ContinuousBackups(),
         recorder(),
         health_polls(),
         alert_checks(),

@@ -56,7 +56,10 @@ AREAS: dict[str, tuple[str, ...]] = {
         "hashes finds members with different data.",
         "Each action first shows what it will do and what can't be undone.",
     ),
-    "backups": ("A snapshot is a copy of all keys in one file.",),
+    "backups": (
+        "A snapshot is a copy of all keys in one file.",
+        "A continuous backup also stores every change, so you can restore keys as of any second.",
+    ),
     "transfer": ("Imports, copies and rewinds show their changes first, then write in batches.",),
     "audit": (
         "Every write made with this console: time, account, cluster, the equivalent etcdctl "

@@ -94,6 +94,10 @@ class Runner:
         if self._thread.is_alive():
             self._thread.join()
 
+    def target_for(self, cluster_id: int) -> Target:
+        """Return the target of a new series. A subclass can give each cluster its own."""
+        return self.target
+
     def _run_in_thread(self) -> None:
         pauses = _backoff()
         while not self.stopping.is_set():
@@ -108,6 +112,7 @@ class Runner:
             periods = read_catalog(self.target).periods
             self.restorable_until = periods[-1].end if periods else 0.0
         first = source.read_sample(self.client)
+        self.target = self.target_for(first.cluster_id)
         source.check_cluster(self.target, first.cluster_id)
         self._errors.clear()
         recording = Recording(first, self.policy.unobserved_seconds_max)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -35,6 +36,9 @@ def ends_at(name: str) -> datetime:
 def expired(directory: Path, now: datetime) -> Iterator[Path]:
     """Yield the expired uploads of all clusters, including incomplete ones."""
     for path in sorted(directory.glob(f"*/{PREFIX}*")):
-        name = path.name.removesuffix(".part")
-        if is_upload(name) and ends_at(name) < now:
+        if is_upload(path.name) and ends_at(path.name) < now:
             yield path
+    for path in directory.glob("*/.keydeck-partial-*"):  # named by `kvserver.backup`
+        with suppress(FileNotFoundError):  # completed meanwhile
+            if path.stat().st_mtime < (now - KEPT).timestamp():
+                yield path

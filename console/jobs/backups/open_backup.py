@@ -14,7 +14,7 @@ from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.backups.backup_index import Entry, build, index_path
 from console.jobs.backups.snapshot_job import archive
 from console.jobs.worker import Step, Stopped, Worker, stage
-from console.models import Cluster, Job
+from console.models import Cluster, Job, Snapshot
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,9 @@ def file_of(cluster: Cluster, name: str) -> Path:
     snapshots: Archive = archive()
     if not name or "/" in name or name.startswith("."):
         raise ArchiveError(f"{name[:80]!r} is not a snapshot of this cluster")
-    path = snapshots.path(f"{cluster.snapshot_directory}/{name}")
+    rows = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
+    saved = (row.file for row in rows if row.name == name)
+    path = snapshots.path(next(saved, f"{cluster.snapshot_directory}/{name}"))
     if not path.is_file():
         raise ArchiveError(f"{name[:80]!r} was not found")
     return path

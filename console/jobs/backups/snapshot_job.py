@@ -1,32 +1,35 @@
-"""The job that downloads and verifies a snapshot, then deletes old ones."""
+"""The job that downloads a snapshot. `kvserver.backup` checks, stores and expires it."""
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any, BinaryIO, Protocol
 
 from django.conf import settings
 from django.utils.timezone import now
 
 from console.audit_log import Outcome, etcdctl_for, note, recorded
 from console.cluster_api import ClusterError, Reader
-from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
+from console.cluster_api.snapshots import BackupError, SnapshotStream, backup_status
 from console.domain.backups import backup_index
-from console.domain.backups.archive import Archive, ArchiveError, SavedSnapshot, to_remove
+from console.domain.backups.archive import Archive, ArchiveError
 from console.jobs.worker import Actor, Step, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
+from kvserver import backup
 from kvserver.client.diagnosis import Health
 from kvserver.client.observation import Member
 
 SCHEDULE = "schedule"
 RETRY_MINUTES = 15
+FAILURES = (ClusterError, ArchiveError, BackupError, backup.BackupError, OSError)
 
 
 class Stream(Protocol):
-    revision: int
+    cluster_id: int
     total_bytes: int
 
     @property
@@ -42,7 +45,6 @@ class Dependencies:
 
     choose: Callable[[], Member | None]
     stream: Callable[[Member], Stream]
-    inspect: Callable[[str], BackupStatus] = backup_status
 
 
 def dependencies_for(cluster: Cluster) -> Dependencies:
@@ -106,8 +108,8 @@ class SnapshotJob(Worker):
             raise Stopped("No member responds.")
         snapshot = self._row(member)
         try:
-            self._save(snapshot, member, save, verify)
-        except (ClusterError, ArchiveError, BackupError) as error:
+            folder = self._save(snapshot, member, save, verify)
+        except FAILURES as error:
             self._failed(snapshot, _error_text(error))
             raise Stopped(f"The snapshot was not saved: {_error_text(error)}.") from None
         except Stopped as stopped:
@@ -117,65 +119,78 @@ class SnapshotJob(Worker):
             self._failed(snapshot, "internal console error")
             raise
         self.begin(retain)
-        removed = apply_retention(self.job.cluster, Actor.of(self.job))
+        try:
+            removed = apply_retention(self.job.cluster, folder, Actor.of(self.job))
+        except (ArchiveError, backup.BackupError) as error:
+            raise Stopped(f"Older snapshots were not removed: {error}.") from None
         self.finish(retain, f"{removed} removed" if removed else "none")
         return ""
 
     def _row(self, member: Member) -> Snapshot:
-        cluster = self.job.cluster
-        name = f"{cluster.slug}-{now():%Y%m%dT%H%M%SZ}-{self.job.pk}.db"
         return Snapshot.objects.create(
-            cluster=cluster,
-            file=f"{cluster.snapshot_directory}/{name}",
+            cluster=self.job.cluster,
             is_scheduled=self.is_scheduled,
             account_name=self.job.account_name,
             member=member.label,
         )
 
-    def _save(self, snapshot: Snapshot, member: Member, save: Step, verify: Step) -> None:
-        command = etcdctl_for(self.job.cluster).at(member.reached_at)
-        with recorded(
-            Actor.of(self.job),
-            "save snapshot",
-            snapshot.file,
-            command=command.line("snapshot save", snapshot.file.rpartition("/")[2]),
-        ) as row:
+    def _save(self, snapshot: Snapshot, member: Member, save: Step, verify: Step) -> str:
+        """Download and store a snapshot. Return the folder of its target."""
+        cluster = self.job.cluster
+        command = etcdctl_for(cluster).at(member.reached_at).line("snapshot save", snapshot.name)
+        self.archive.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with (
+            recorded(Actor.of(self.job), "save snapshot", snapshot.name, command=command) as row,
+            tempfile.TemporaryFile(dir=self.archive.directory) as file,
+        ):
             row.account_name = self.job.account_name
-            stream = self.dependencies.stream(member)
+            save["detail"] = f"from {member.label}"
             try:
-                self.archive.check_space(stream.total_bytes)
-                save["detail"] = f"from {member.label}"
-                self.begin(save, stream.total_bytes)
-                part = self.archive.write(snapshot.file, self._counted(stream, save))
+                stream = self._download(member, file, save)
             except Stopped as stopped:
                 row.outcome, row.detail = Outcome.FAILED, stopped.detail
                 raise
-            finally:
-                stream.cancel()
-            self.finish(save, save["detail"])
             self.begin(verify)
-            status: BackupStatus = self.dependencies.inspect(str(part))
-            self.archive.rename_part(part, snapshot.file)
-            snapshot.state = Snapshot.State.VERIFIED
-            snapshot.size_bytes = stream.total_bytes
-            snapshot.sha256 = stream.sha256
-            snapshot.revision, snapshot.total_keys = status.revision, status.total_keys
-            snapshot.save()
-            self.finish(verify, f"Checksum verified, {status.total_keys} keys readable")
-            row.revision_after = status.revision
+            folder = self._store(snapshot, stream, file)
+            self.finish(verify, f"Checksum verified, {snapshot.total_keys} keys readable")
+            row.revision_after = snapshot.revision
             row.detail = f"{stream.total_bytes} bytes, sha256 {stream.sha256}"
+        return folder
 
-    def _counted(self, stream: Stream, step: Step) -> Iterator[bytes]:
-        done = 0
-        for chunk in stream:
-            done += len(chunk)
-            self.count(step, done)
-            yield chunk
+    def _download(self, member: Member, file: BinaryIO, step: Step) -> Stream:
+        stream = self.dependencies.stream(member)
+        try:
+            self.archive.check_space(2 * stream.total_bytes)  # the target gets a copy
+            self.begin(step, stream.total_bytes)
+            for chunk in stream:
+                file.write(chunk)
+                self.count(step, file.tell())
+        finally:
+            stream.cancel()
+        self.finish(step, step["detail"])
+        return stream
+
+    def _store(self, snapshot: Snapshot, stream: Stream, file: BinaryIO) -> str:
+        folder = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
+        time = snapshot.taken_at.timestamp()
+        stored = backup.store_snapshot(_target(folder), file, stream.cluster_id, time)
+        snapshot.file = f"{folder}/{stored.name}"
+        status = backup_status(str(self.archive.path(snapshot.file)))
+        snapshot.state = Snapshot.State.VERIFIED
+        snapshot.size_bytes, snapshot.sha256 = stored.size_bytes, stream.sha256
+        snapshot.revision, snapshot.total_keys = status.revision, status.total_keys
+        snapshot.save()
+        return folder
 
     def _failed(self, snapshot: Snapshot, reason: str) -> None:
-        self.archive.discard(snapshot.file)
         snapshot.state, snapshot.detail = Snapshot.State.FAILED, reason
         snapshot.save()
+        if snapshot.file:  # retention would count it as a good one
+            self.archive.remove(snapshot.file)
+
+
+def _target(folder: str) -> backup.Target:
+    return backup.open_target(str(archive().path(folder)))
 
 
 def _error_text(error: Exception) -> str:
@@ -190,40 +205,37 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
     rows = Snapshot.objects.filter(state=Snapshot.State.WRITING)
     saving = Job.objects.filter(lane=Job.Lane.SNAPSHOT, state=Job.State.RUNNING).values("cluster")
     for row in rows.filter(cluster=cluster) if cluster else rows.exclude(cluster__in=saving):
-        archive().discard(row.file)
         row.state, row.detail = Snapshot.State.FAILED, "the console stopped while saving it"
         row.save()
         if row.is_scheduled:
             retry_sooner(row.cluster)
 
 
-def apply_retention(cluster: Cluster, actor: Any) -> int:
-    """Delete the snapshots that the cluster's schedule no longer keeps, and return their number."""
+def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
+    """Apply the schedule's retention to the target in `folder`, and return the number of deleted
+    snapshots. Those outside it are deleted as soon as a newer one is."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
-    if schedule is None:
-        return 0
-    verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
-    kept = [SavedSnapshot(row.pk, row.taken_at) for row in verified]
-    removed = 0
-    for pk in to_remove(kept, schedule.keep_count, schedule.keep_days, now()):
-        row = Snapshot.objects.get(pk=pk)
+    count, days = (schedule.keep_count, schedule.keep_days) if schedule else (0, 0)
+    retention = backup.Retention(seconds=days * 86400.0, snapshots=count)
+    deleted = backup.apply_retention(_target(folder), retention, now().timestamp())
+    verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
+    newest = verified.filter(file__in=[f"{folder}/{old.name}" for old in deleted]).first()
+    rows = list(verified.filter(pk__lte=newest.pk)) if newest else []
+    detail = f"by retention: keep {count}" + (f", {days} days" if days else "")
+    for row in rows:
         backup_index.drop(archive().path(row.file))
-        existed = archive().remove(row.file)
-        row.state, row.removed_at = Snapshot.State.REMOVED, now()
-        row.detail = "by retention" if existed else "the file was already missing"
+        archive().remove(row.file)
+        row.state, row.removed_at, row.detail = Snapshot.State.REMOVED, now(), "by retention"
         row.save()
-        detail = f"by retention: keep {schedule.keep_count}"
-        detail += f", {schedule.keep_days} days" if schedule.keep_days else ""
         note(
             actor,
             "remove snapshot",
-            row.file,
+            row.name,
             cluster=cluster,
             detail=detail,
             account_name=SCHEDULE,
         )
-        removed += 1
-    return removed
+    return len(rows)
 
 
 def retry_sooner(cluster: Cluster) -> None:

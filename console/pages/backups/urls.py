@@ -13,6 +13,11 @@ pages = [
         name="schedule_snapshots",
     ),
     path(
+        "/maintenance/snapshots/continuous",
+        views_snapshots.continuous_backup,
+        name="continuous_backup",
+    ),
+    path(
         "/maintenance/snapshots/download",
         views_snapshots.download_snapshot,
         name="download_snapshot",

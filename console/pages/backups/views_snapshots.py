@@ -22,7 +22,8 @@ from console.domain.roles import Role
 from console.jobs import worker
 from console.jobs.backups import snapshot_job
 from console.jobs.scheduler import start_snapshot
-from console.models import Job, Snapshot, SnapshotSchedule
+from console.models import ContinuousBackup, Job, Snapshot, SnapshotSchedule
+from console.monitoring.continuous_backup import backup_state
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
@@ -38,12 +39,14 @@ COUNT_MAX = 10_000
 
 @allow(Role.OPERATOR, all_keys=True)
 def snapshots(request: ConsoleRequest) -> HttpResponse:
-    return _page(request, _fields(_schedule(request)), {})
+    return _page(request, {}, {})
 
 
 def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str]) -> HttpResponse:
+    """Render the page. `fields` are the values of a rejected form."""
+    continuous, schedule = backup_state(request.cluster), _schedule(request)
     health = sampler.snapshot(request.cluster).health
-    rows = Snapshot.objects.filter(cluster=request.cluster)[:SNAPSHOTS_SHOWN]
+    rows = request.cluster.snapshots.all()[:SNAPSHOTS_SHOWN]
     running = Job.objects.filter(
         cluster=request.cluster, kind=Job.Kind.SNAPSHOT, state=Job.State.RUNNING
     ).first()
@@ -51,13 +54,11 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
     member = snapshot_job.source(health)
     etcdctl = etcdctl_for(request.cluster)
     context = page_context("snapshots") | {
-        "rows": [
-            (row, LEVELS.get(row.state, ""), _file_exists(row), row.file.rpartition("/")[2])
-            for row in rows
-        ],
+        "rows": [(row, LEVELS.get(row.state, ""), _file_exists(row), row.name) for row in rows],
         "running": running,
-        "schedule": _schedule(request),
-        "fields": fields,
+        "schedule": schedule,
+        "continuous": continuous,
+        "fields": _fields(schedule, continuous.setting) | fields,
         "errors": errors,
         "units": list(UNITS),
         "found": _other_files(request, {row.file.rpartition("/")[2] for row in rows}),
@@ -111,7 +112,7 @@ def _schedule(request: ConsoleRequest) -> SnapshotSchedule:
     return schedule or SnapshotSchedule(cluster=request.cluster)
 
 
-def _fields(schedule: SnapshotSchedule) -> dict[str, Any]:
+def _fields(schedule: SnapshotSchedule, continuous: ContinuousBackup) -> dict[str, Any]:
     every = schedule.every_minutes
     unit = next(u for u in ("days", "hours", "minutes") if every % UNITS[u] == 0)
     return {
@@ -120,6 +121,8 @@ def _fields(schedule: SnapshotSchedule) -> dict[str, Any]:
         "unit": unit,
         "keep_count": schedule.keep_count,
         "keep_days": schedule.keep_days,
+        "is_continuous": continuous.is_on,
+        "days": continuous.keep_days,
     }
 
 
@@ -154,6 +157,24 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
         request,
         f"Snapshots scheduled: {detail}." if schedule.is_on else "Scheduled snapshots are off.",
     )
+    return redirect("snapshots", request.cluster.slug)
+
+
+@allow(Role.OPERATOR, "POST", all_keys=True)
+def continuous_backup(request: ConsoleRequest) -> HttpResponse:
+    """Save the settings of the continuous backup; jobs/backups/continuous.py follows them."""
+    is_on, text = "is_continuous" in request.POST, request.POST.get("days", "")
+    errors: dict[str, str] = {}
+    days = _number(text, "days", 1, COUNT_MAX, errors)
+    if is_on and not request.cluster.is_monitored:
+        errors["is_continuous"] = "This needs a stored etcd user. Add one to this connection."
+    if errors:
+        return _page(request, {"is_continuous": is_on, "days": text}, errors)
+    values = {"is_on": is_on, "keep_days": days, "error": ""}
+    ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
+    action = "start continuous backup" if is_on else "stop continuous backup"
+    note(request, action, request.cluster.name, detail=f"keep {days} days", cluster=request.cluster)
+    messages.success(request, f"Continuous backup is {'on' if is_on else 'off'}.")
     return redirect("snapshots", request.cluster.slug)
 
 
@@ -216,11 +237,11 @@ def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
     if saved is None or not _file_exists(saved):
         raise Http404("The snapshot or its file was not found.")
     path = snapshot_job.archive().path(saved.file)
-    row = start_row(request, "download saved snapshot", saved.file)
+    row = start_row(request, "download saved snapshot", saved.name)
 
     def on_finish(failure: str) -> None:
         row.outcome, row.detail = (Outcome.FAILED, failure) if failure else (Outcome.DONE, "")
         row.save()
 
     chunks: Iterator[bytes] = read_file(path)
-    return FileDownload(chunks, path.stat().st_size, path.name, on_finish)
+    return FileDownload(chunks, path.stat().st_size, saved.name, on_finish)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from typing import BinaryIO, cast
+
 from django.conf import settings
 from django.contrib import messages
-from django.core.files import File
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 from django.utils.timezone import now
 
 from console.audit_log import note
 from console.domain.backups import backup_index, uploads
-from console.domain.backups.archive import READ_BYTES, ArchiveError
+from console.domain.backups.archive import ArchiveError
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.backups import open_backup
@@ -22,6 +23,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import page_url
 from console.web.layout import page_context
+from kvserver.backup import TargetError, open_target
 
 NO_FILE = "No backup was uploaded"
 NOT_STORED = "The backup couldn't be saved"
@@ -42,8 +44,10 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
         return plain(request, NO_FILE, f"The file is larger than {limit_mib} MiB.", 413)
     name = uploads.name_for(upload.name or "", now())
     try:
-        _store(request, name, upload, size_bytes)
-    except ArchiveError as error:
+        archive().check_space(size_bytes)
+        directory = archive().path(request.cluster.snapshot_directory)
+        open_target(str(directory)).write(name, cast(BinaryIO, upload))
+    except (ArchiveError, TargetError) as error:
         return plain(request, NOT_STORED, f"{error}.", 507)
     detail = f"{size_bytes} bytes, kept until {uploads.ends_at(name):%Y-%m-%d}"
     note(request, "upload backup", name, detail=detail, cluster=request.cluster)
@@ -60,16 +64,6 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
         return redirect(_browse_url(request, name))
     runner.launch(job)
     return redirect("job", request.cluster.slug, job.pk)
-
-
-def _store(request: ConsoleRequest, name: str, upload: File[bytes], size_bytes: int) -> None:
-    storage, file = archive(), f"{request.cluster.snapshot_directory}/{name}"
-    storage.check_space(size_bytes)
-    try:
-        storage.rename_part(storage.write(file, upload.chunks(READ_BYTES)), file)
-    except BaseException:
-        storage.discard(file)
-        raise
 
 
 def _browse_url(request: ConsoleRequest, name: str) -> str:

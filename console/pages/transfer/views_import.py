@@ -7,18 +7,20 @@ writes the changes in batches (write_job.py)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable
 from dataclasses import asdict, replace
 from typing import Any
 
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
+from django.utils.timezone import localtime
 
 from console.audit_log import note
-from console.cluster_api import ClusterError, Reader
+from console.cluster_api import ClusterError, Reader, continuous_backup
 from console.cluster_api.personal_credentials import recall
 from console.domain.backups.archive import ArchiveError
 from console.domain.byte_text import show
+from console.domain.history.times import parse_time
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
@@ -41,6 +43,7 @@ from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, page_url
 from console.web.revision_field import revision_of
 from console.web.visibility import sees_all_results
+from kvserver import backup as backup_library
 from kvserver.client.backup import BackupError
 from kvserver.client.batches import OPS_MAX
 from kvserver.client.key_files import KeyFileError
@@ -261,7 +264,8 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
     params = request.POST if request.method == "POST" else request.GET
     if "comparison" in params:
         return _comparison(request)
-    fields = {name: params.get(name, "") for name in ("source", "prefix", "revision", "target")}
+    fields = {name: params.get(name, "") for name in ("source", "prefix", "revision")}
+    fields["target"] = params.get("target", fields["prefix"])
     page: dict[str, Any] = {
         **keys_context("Compare and copy"),
         "cancel_url": list_url(request.cluster, b""),
@@ -269,6 +273,7 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         "deletes": "deletes" in params,
         "source_clusters": _clusters(request),
         "backups": _backups(request),
+        "has_continuous_backup": _has_continuous_backup(request),
     }
     if request.method != "POST":
         return render(request, "transfer/copy_from.html", page)
@@ -282,6 +287,7 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         BadAddress,
         NoRevisionAtTime,
         BackupError,
+        backup_library.BackupError,
         ArchiveError,
         OSError,
     ) as error:
@@ -302,10 +308,30 @@ def _clusters(request: ConsoleRequest) -> list[Cluster]:
     return sorted(readable, key=lambda cluster: cluster.pk != request.cluster.pk)
 
 
+def _may_read_backups(request: ConsoleRequest) -> bool:
+    """Backups hold all values, so they need the operator role."""
+    return request.role >= Role.OPERATOR and sees_all_results(request.cluster, request.user)
+
+
+def _has_continuous_backup(request: ConsoleRequest) -> bool:
+    return continuous_backup.directory_of(request.cluster).is_dir() and _may_read_backups(request)
+
+
+def _continuous_keys(request: ConsoleRequest, prefix: bytes, when: str) -> tuple[list[Key], str]:
+    """Return the keys of the continuous backup at a time or revision, and their description."""
+    if not _has_continuous_backup(request):
+        raise KeyFileError("this backup is no longer available")
+    time = parse_time(when, localtime())
+    if time is None and not when.strip().isdecimal():
+        raise KeyFileError("enter a revision, or a time such as 18:20 or 10 min ago")
+    moment = continuous_backup.find(request.cluster, time, 0 if time else number_of(when.strip()))
+    at = f" of {backup_library.time_text(time.timestamp())}" if time else ""
+    return continuous_backup.keys_at(moment, prefix), f"backup{at} at revision {moment.revision}"
+
+
 def _backups(request: ConsoleRequest) -> list[Snapshot]:
-    """Return the snapshots that the user may copy from. They hold all values, so this needs the
-    operator role."""
-    if request.role < Role.OPERATOR or not sees_all_results(request.cluster, request.user):
+    """Return the snapshots that the user may copy from."""
+    if not _may_read_backups(request):
         return []
     verified = Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
     return [
@@ -317,19 +343,21 @@ def _backups(request: ConsoleRequest) -> list[Snapshot]:
 
 def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
     """Read the keys that the user wants to copy, and write them to an import file.
-    `fields["source"]` says where they come from: "cluster:SLUG" or "backup:ID"."""
+    `fields["source"]` says where they come from: "cluster:SLUG", "backup:ID" or "continuous"."""
     prefix, target = bytes_of(fields["prefix"]), bytes_of(fields["target"])
     kind, _, name = fields["source"].partition(":")
-    keys: Iterator[Key]
+    keys: Iterable[Key]
     cluster: Cluster | None = request.cluster
-    if kind == "backup":
+    if kind == "continuous":
+        keys, text = _continuous_keys(request, prefix, fields["revision"])
+    elif kind == "backup":
         backup = next(
             (candidate for candidate in _backups(request) if str(candidate.pk) == name), None
         )
         if backup is None:
             raise KeyFileError("this backup is no longer available")
         keys = keys_in_backup(str(snapshot_job.archive().path(backup.file)), prefix)
-        text = f"backup {backup.file.rpartition('/')[2]}"
+        text = f"backup {backup.name}"
     else:
         cluster = next(
             (candidate for candidate in _clusters(request) if candidate.slug == name), None

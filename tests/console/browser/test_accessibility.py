@@ -66,7 +66,7 @@ def objects(
         tab.page.get_by_role("button", name="Open snapshot").click()
         expect_job(tab.page)
         tab.open("/c/local/maintenance/snapshots")
-        saved = next(served.data_dir.glob(f"snapshots/*/{ids['file']}"))
+        saved = next(served.data_dir.glob("snapshots/*/*/snapshots/*.db"))
         tab.page.get_by_label("File").set_input_files(saved)
         tab.page.get_by_role("button", name="Upload and open").click()
         expect_job(tab.page)

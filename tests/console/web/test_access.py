@@ -111,6 +111,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "snapshots": (Role.OPERATOR, False),
     "save_snapshot": (Role.OPERATOR, False),
     "schedule_snapshots": (Role.OPERATOR, False),
+    "continuous_backup": (Role.OPERATOR, False),
     "download_snapshot": (Role.OPERATOR, False),
     "download_saved": (Role.OPERATOR, False),
     "browse_snapshot": (Role.OPERATOR, False),

@@ -56,6 +56,7 @@ DANGER_LEVELS: dict[str, Action] = {
             *("new_account", "account", "reset_password"),
             *("recipients", "test_recipient", "remove_recipient", "silence", "end_silence"),
             *("sizes", "schedule_snapshots", "save_snapshot", "download_snapshot"),
+            "continuous_backup",
             *("download_saved", "browse_snapshot", "upload_snapshot", "remove_upload"),
             *(
                 "abort_job",

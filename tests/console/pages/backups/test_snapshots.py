@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -15,8 +15,8 @@ from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import remember
-from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
-from console.domain.backups.archive import Archive, ArchiveError, SavedSnapshot, to_remove
+from console.cluster_api.snapshots import BackupError, SnapshotStream, backup_status
+from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import scheduler
@@ -31,6 +31,7 @@ from console.models import (
     Snapshot,
     SnapshotSchedule,
 )
+from kvserver.backup import open_target, read_catalog
 from kvserver.client import CallFailed
 from kvserver.client.observation import Member, MemberStatus
 from kvserver.errors import Code
@@ -80,6 +81,8 @@ def test_snapshot_is_saved_verified_and_listed(
     assert hashlib.sha256(data[:-32]).digest() == data[-32:]  # N1
     assert hashlib.sha256(data[:-32]).hexdigest() == row.sha256
     assert backup_status(str(path)).total_keys == row.total_keys
+    [stored] = read_catalog(open_target(str(path.parent.parent))).snapshots
+    assert stored.revision == revision
     assert path.stat().st_mode & 0o777 == 0o600
     assert path.parent.stat().st_mode & 0o777 == 0o700
     audit = AuditRow.objects.get()
@@ -183,7 +186,7 @@ def test_interrupted_snapshot_stream_raises_a_cluster_error() -> None:
 class FakeStream:
     """A fake `SnapshotStream`. Exceptions in `chunks` are raised, and callables are called."""
 
-    revision, sha256 = 9, "ab"
+    cluster_id, sha256 = 0xA, "ab"
 
     def __init__(self, chunks: list, total: int = 132) -> None:
         self.chunks, self.total_bytes, self.is_cancelled = chunks, total, False
@@ -201,16 +204,19 @@ class FakeStream:
         self.is_cancelled = True
 
 
-def valid_status(path: str) -> BackupStatus:
-    return BackupStatus(1, 9, 5, 100, "3.6.0")
+@pytest.fixture
+def valid(cluster) -> FakeStream:
+    """A repeatable stream of a real snapshot."""
+    data = b"".join(SnapshotStream(Reader(cluster), Reader(cluster).health().rows[0].member))
+    return FakeStream([data], len(data))
 
 
-def save(cluster, olga, stream, inspect=valid_status, **options) -> Job:
+def save(cluster, olga, stream, **options) -> Job:
     account = None if options.get("is_scheduled") else olga
     job = jobs.create_for(cluster, account, Job.Kind.SNAPSHOT, snapshot_job.stages())
     if options.get("is_scheduled"):
         Job.objects.filter(pk=job.pk).update(account_name=snapshot_job.SCHEDULE)
-    dependencies = snapshot_job.Dependencies(lambda: member(4), lambda source: stream, inspect)
+    dependencies = snapshot_job.Dependencies(lambda: member(4), lambda source: stream)
     work.execute(job.pk, dependencies)
     job.refresh_from_db()
     return job
@@ -228,11 +234,8 @@ def test_interrupted_snapshot_download_leaves_no_file(cluster, olga, directory) 
 
 
 def test_snapshot_that_fails_verification_is_deleted(cluster, olga, directory) -> None:
-    def corrupt_status(path: str) -> BackupStatus:
-        raise BackupError("corrupt image, page 3: used twice")
-
-    job = save(cluster, olga, FakeStream([b"a" * 132]), corrupt_status)
-    assert "corrupt image, page 3" in job.detail
+    job = save(cluster, olga, FakeStream([b"a" * 132]))
+    assert "the snapshot is invalid" in job.detail
     assert [step["state"] for step in job.steps] == ["done", "failed", "not run"]
     assert files(directory) == []
     assert Snapshot.objects.get().state == "failed"
@@ -253,31 +256,29 @@ def test_snapshot_job_reports_missing_disk_space_before_writing(
 ) -> None:
     monkeypatch.setattr(Archive, "free_bytes", lambda self: 1000)
     job = save(cluster, olga, FakeStream([b"a" * 132]))
-    assert (job.state, numbers(job.detail)) == ("stopped", [132, 1000])
+    assert (job.state, numbers(job.detail)) == ("stopped", [2 * 132, 1000])
     assert files(directory) == []
 
 
 def test_revoking_an_accounts_role_stops_its_manual_snapshot_but_not_a_scheduled_one(
-    cluster, olga, directory
+    cluster, olga, valid, directory
 ) -> None:
     ClusterGrant.objects.update(role=Role.EDITOR)
-    assert save(cluster, olga, FakeStream([b"a" * 132])).state == "stopped"
-    assert save(cluster, olga, FakeStream([b"a" * 132]), is_scheduled=True).state == "done"
+    assert save(cluster, olga, valid).state == "stopped"
+    assert save(cluster, olga, valid, is_scheduled=True).state == "done"
     assert Snapshot.objects.first().is_scheduled
     assert AuditRow.objects.first().account_name == "schedule"
 
 
 def test_restarted_console_marks_unfinished_snapshots_as_failed(cluster, olga, directory) -> None:
-    """The partial file is deleted, and the schedule retries before the next interval."""
+    """The schedule retries before the next interval."""
     schedule = SnapshotSchedule.objects.create(
         cluster=cluster, is_on=True, every_minutes=1440, next_at=now() + timedelta(days=1)
     )
     job = jobs.create_for(cluster, None, Job.Kind.SNAPSHOT, snapshot_job.stages())
     job.steps[0]["state"] = "running"
     job.save()
-    row = Snapshot.objects.create(cluster=cluster, file="one/half.db", is_scheduled=True)
-    (directory / "one").mkdir(parents=True)
-    (directory / "one" / "half.db.part").write_bytes(b"half")
+    row = Snapshot.objects.create(cluster=cluster, is_scheduled=True)
     jobs.mark_interrupted()
     snapshot_job.discard_unfinished()
     job.refresh_from_db()
@@ -286,7 +287,6 @@ def test_restarted_console_marks_unfinished_snapshots_as_failed(cluster, olga, d
     assert job.state == "interrupted"
     assert [step["state"] for step in job.steps] == ["interrupted", "not run", "not run"]
     assert row.state == "failed" and row.detail
-    assert files(directory) == []
     assert schedule.next_at < now() + timedelta(minutes=16)
 
 
@@ -298,36 +298,59 @@ def test_unusable_directory_does_not_stop_the_cleanup(cluster, directory) -> Non
     assert Snapshot.objects.get().state == "failed"
 
 
-DAY = datetime(2026, 1, 31, 12, tzinfo=UTC)
-
-
-def aged(*days: int) -> list[SavedSnapshot]:
-    return [SavedSnapshot(day, DAY - timedelta(days=day)) for day in days]
+def kept(cluster) -> list[bool]:
+    """Whether each snapshot is kept, oldest first. Rows and files must agree."""
+    rows = list(cluster.snapshots.order_by("pk"))
+    found = [snapshot_job.archive().has(row.file) for row in rows]
+    assert found == [row.state == "verified" for row in rows]
+    return found
 
 
 @pytest.mark.parametrize(
-    ("kept", "count", "days", "removed"),
-    [
-        (aged(0, 1, 2, 3), 2, 0, [2, 3]),
-        (aged(3, 1, 2, 0), 2, 0, [2, 3]),
-        (aged(0, 1, 2, 3), 10, 2, [3]),
-        (aged(5, 9), 10, 2, [9]),  # the newest stays whatever its age
-        (aged(5), 0, 1, []),
-        ([], 3, 3, []),
-    ],
+    ("days_later", "expected"), [(1, [True, True]), (3, [False, True])], ids=["young", "old"]
 )
-def test_retention_by_count_and_age_never_deletes_all_snapshots(kept, count, days, removed) -> None:
-    assert to_remove(kept, count, days, DAY) == removed
+def test_retention_by_age_never_deletes_all_snapshots(
+    cluster, olga, valid, monkeypatch, days_later, expected
+) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=10, keep_days=2)
+    monkeypatch.setattr(snapshot_job, "now", lambda: now() + timedelta(days=days_later))
+    for _ in range(2):
+        save(cluster, olga, valid)
+    assert kept(cluster) == expected
 
 
-def test_retention_deletes_files_only_after_a_successful_snapshot(cluster, olga, directory) -> None:
+def test_snapshots_of_earlier_versions_and_cluster_ids_stay_usable_until_they_expire(
+    cluster, olga, valid, directory, synchronous_jobs
+) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=2)
+    old = Snapshot.objects.create(
+        cluster=cluster, file="one/one-20260101T000000Z-7.db", state="verified"
+    )
+    (directory / "one").mkdir(parents=True)
+    (directory / old.file).write_bytes(valid.chunks[0])
+    save(cluster, olga, valid)
+    valid.cluster_id = 0xB
+    assert save(cluster, olga, valid).state == "done"
+    browser, browse = browser_of(olga), reverse("browse_snapshot", args=["one"])
+    for row in cluster.snapshots.all():
+        browser.post(browse, {"file": row.name})
+        assert "as of revision" in browser.get(browse, {"file": row.name}).text
+    for _ in range(2):
+        save(cluster, olga, valid)
+    assert kept(cluster) == [False, False, False, True, True]
+    assert len(files(directory)) == 2
+
+
+def test_retention_deletes_files_only_after_a_successful_snapshot(
+    cluster, olga, valid, directory
+) -> None:
     SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=2)
     for _ in range(3):
-        assert save(cluster, olga, FakeStream([b"a" * 132]), is_scheduled=True).state == "done"
+        assert save(cluster, olga, valid, is_scheduled=True).state == "done"
     assert len(files(directory)) == 2
     assert [row.state for row in Snapshot.objects.all()] == ["verified", "verified", "removed"]
     removed = AuditRow.objects.filter(action="remove snapshot")
-    assert [row.target for row in removed] == [Snapshot.objects.last().file]
+    assert [row.target for row in removed] == [Snapshot.objects.last().name]
     bad = FakeStream([ClusterError("UNAVAILABLE", "gone", "e")])
     save(cluster, olga, bad, is_scheduled=True)
     assert len(files(directory)) == 2
@@ -335,10 +358,12 @@ def test_retention_deletes_files_only_after_a_successful_snapshot(cluster, olga,
     assert cell(text, "State")[0].startswith("Failed")
 
 
-def test_retention_deletes_no_snapshots_while_the_schedule_is_off(cluster, olga, directory) -> None:
+def test_retention_deletes_no_snapshots_while_the_schedule_is_off(
+    cluster, olga, valid, directory
+) -> None:
     SnapshotSchedule.objects.create(cluster=cluster, is_on=False, keep_count=1)
     for _ in range(2):
-        save(cluster, olga, FakeStream([b"a" * 132]))
+        save(cluster, olga, valid)
     assert len(files(directory)) == 2
 
 
@@ -437,9 +462,9 @@ def test_snapshot_archive_rejects_paths_outside_its_directory(tmp_path) -> None:
 
 
 def test_missing_snapshot_file_is_reported_and_cannot_be_downloaded(
-    cluster, olga, directory
+    cluster, olga, valid, directory
 ) -> None:
-    save(cluster, olga, FakeStream([b"a" * 132]))
+    save(cluster, olga, valid)
     row = Snapshot.objects.get()
     browser = browser_of(olga)
     (directory / row.file).unlink()
@@ -472,8 +497,8 @@ def test_recreated_connection_does_not_see_the_old_connections_snapshots(
     assert as_admin.get(browse, {"file": "secret.db"}).status_code == 404
 
 
-def test_snapshot_of_another_cluster_is_not_found(cluster, olga) -> None:
-    save(cluster, olga, FakeStream([b"a" * 132]))
+def test_snapshot_of_another_cluster_is_not_found(cluster, olga, valid) -> None:
+    save(cluster, olga, valid)
     other = Cluster.objects.create(slug="other", name="other", endpoints="http://m1:1")
     ClusterGrant.objects.create(account=olga, cluster=other, role=Role.OPERATOR)
     url = reverse("download_saved", args=["other", Snapshot.objects.get().pk])

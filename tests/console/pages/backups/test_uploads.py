@@ -144,6 +144,14 @@ def test_upload_is_deleted_manually_or_after_some_days(olga, backup, directory: 
     assert list(directory.rglob("*.sqlite3")) == [] and stored_files(directory) == []
 
 
+def test_incomplete_upload_expires(db, directory: Path) -> None:
+    partial = directory / "one" / ".keydeck-partial-1-x"
+    partial.parent.mkdir(parents=True)
+    partial.touch()
+    assert scheduler.remove_expired_uploads() == 0
+    assert scheduler.remove_expired_uploads(now() + 2 * uploads.KEPT) == 1
+
+
 def test_removing_uploads_never_deletes_saved_snapshots(olga, directory: Path) -> None:
     saved = directory / "one" / "one-20260101T000000Z-1.db"
     saved.parent.mkdir(parents=True)

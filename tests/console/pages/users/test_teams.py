@@ -12,6 +12,7 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Reader, auth
+from console.cluster_api.continuous_backup import directory_of
 from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
@@ -178,7 +179,10 @@ def test_stored_user_takes_samples_and_backups_that_only_root_can_open(
     source = f"backup:{snapshot.pk}"
     assert source not in bea.get(url("copy_keys")).text
     assert bea.post(url("copy_keys"), {"source": source}).status_code == 422
+    directory_of(cluster).mkdir()
+    assert 'value="continuous"' not in bea.get(url("copy_keys")).text
     operator = signed_in(cluster, "root", "root's")
+    assert 'value="continuous"' in operator.get(url("copy_keys")).text
     assert operator.get(url("snapshots")).status_code == 200
     assert source in operator.get(url("copy_keys")).text
 

@@ -1,0 +1,61 @@
+"""Runs the continuous backups in the process that holds the background lease."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime
+
+from console.cluster_api.continuous_backup import ConnectionRunner
+from console.encryption import SecretLost
+from console.models import ContinuousBackup
+from console.monitoring.background import lease
+from console.monitoring.ticker import Ticker
+
+TICK_SECONDS = 2.0
+
+Version = tuple[int, datetime, int]
+"""A connection's ID and everything whose change needs a new runner."""
+
+
+class ContinuousBackups(Ticker):
+    """Keeps one runner for each backup that is turned on. It isn't an `exclusive` task, because it
+    must also act when the lease is lost. The ticker's thread owns the runners."""
+
+    def __init__(self) -> None:
+        super().__init__("continuous backups", lambda: TICK_SECONDS, self.update)
+        self._runners: dict[Version, ConnectionRunner] = {}
+
+    def update(self) -> None:
+        """Start and stop runners, and store their errors for the other processes."""
+        turned_on = ContinuousBackup.objects.filter(is_on=True).select_related("cluster")
+        rows = turned_on if lease.is_held else turned_on.none()
+        wanted = {(row.cluster.pk, row.cluster.changed_at, row.keep_days): row for row in rows}
+        self._stop_runners(self._runners.keys() - wanted.keys())
+        for version, row in wanted.items():
+            error = self._keep_running(version, row).replace("\0", "")  # PostgreSQL can't store NUL
+            if error != row.error:
+                turned_on.filter(pk=row.pk).update(error=error)
+
+    def stop(self) -> None:
+        """Store the last changes and end."""
+        super().stop()
+        self._stop_runners(list(self._runners))
+
+    def _keep_running(self, version: Version, row: ContinuousBackup) -> str:
+        """Start a runner unless there is one, and return why the backup fails."""
+        if not row.cluster.is_monitored:
+            return "the connection has no stored etcd user"
+        if version not in self._runners:
+            try:
+                self._runners[version] = ConnectionRunner(row.cluster, row.keep_days)
+            except (SecretLost, ValueError) as error:
+                return f"the connection's settings can't be used: {error}"
+            self._runners[version].start()
+        return self._runners[version].error
+
+    def _stop_runners(self, versions: Collection[Version]) -> None:
+        runners = [self._runners.pop(version) for version in versions]
+        for runner in runners:
+            runner.stopping.set()  # a slow one must not keep the others running
+        for runner in runners:
+            runner.stop()

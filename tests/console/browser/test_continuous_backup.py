@@ -1,0 +1,32 @@
+"""A continuous backup in the console as `manage.py serve` runs it."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.console.support.browser import Visit, expect_facts, expect_success
+
+pytestmark = pytest.mark.processes
+
+
+def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, served_store) -> None:
+    page = tab.page
+    revision = served_store.put(b"/continuous/key", b"v")
+    tab.open("/c/local/maintenance/snapshots")
+    page.get_by_label("Back up continuously").check()
+    page.get_by_role("button", name="Save settings").click()
+    expect_success(page, "Continuous backup is on")
+
+    def is_running() -> bool:
+        page.reload()
+        return bool(page.locator("[data-state=continuous-on]").count())
+
+    served.wait_until(is_running)
+    expect(page.locator("#periods")).to_contain_text("Restorable")
+    tab.assert_accessible_in_all_layouts()
+    served_store.delete(b"/continuous/key")
+    page.get_by_label("Restore keys under").fill("/continuous/")
+    page.get_by_label("As of time or revision").fill(str(revision))
+    page.get_by_role("button", name="Restore keys…").click()
+    expect_facts(page, created=1)

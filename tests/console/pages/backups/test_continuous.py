@@ -1,0 +1,198 @@
+"""Running a continuous backup in the console, and restoring keys from it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
+
+import pytest
+from django.urls import reverse
+from django.utils.timezone import now
+
+from console.cluster_api.continuous_backup import directory_of
+from console.domain.alerts import CHECKS_MIN, LAG_MAX
+from console.domain.byte_text import show
+from console.jobs import runner
+from console.jobs.backups import continuous
+from console.models import Alert, AuditRow, Cluster, ContinuousBackup
+from console.monitoring.alerts import check_clusters
+from console.monitoring.background import Lease
+from console.monitoring.continuous_backup import backup_state
+from tests.console.pages.transfer.test_copy import apply, values
+from tests.console.support.pages import cell, counts, errors, fact, states, text_of
+from tests.support.clusters import running_cluster
+from tests.support.servers import KEYDECK, wait_until
+
+SECONDS_MAX = 120
+PAGE, SETTINGS, COPY = (
+    reverse(name, args=["one"]) for name in ("snapshots", "continuous_backup", "copy_keys")
+)
+
+
+@pytest.fixture(autouse=True)
+def lease(db, settings, tmp_path, monkeypatch) -> Lease:
+    settings.CONSOLE_DIR, settings.SNAPSHOT_DIR = tmp_path, tmp_path / "snapshots"
+    monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
+    monkeypatch.setattr("console.monitoring.background.VALID_SECONDS", 3600.0)
+    monkeypatch.setattr(continuous, "lease", Lease())
+    continuous.lease.renew()
+    return continuous.lease
+
+
+@pytest.fixture
+def backups(cluster) -> Iterator[continuous.ContinuousBackups]:
+    ContinuousBackup.objects.create(cluster=cluster, is_on=True)
+    backups = continuous.ContinuousBackups()
+    yield backups
+    backups.stop()
+
+
+def run_until(backups, condition: Callable[[], object]) -> None:
+    wait_until(lambda: backups.update() or condition(), SECONDS_MAX, "the state of the backup")
+
+
+def restorable_time(backups, cluster: Cluster) -> datetime:
+    """Return a restorable time between the writes before and after this call."""
+    time = now() + timedelta(seconds=1)
+
+    def is_covered() -> bool:
+        nonlocal time
+        spans = backup_state(cluster).spans
+        time = max(time, spans[0].start) if spans else time
+        return bool(spans) and spans[0].end >= time
+
+    run_until(backups, is_covered)
+    return time
+
+
+def restore(browser, prefix: bytes, when: object, **more: str):
+    form = {"source": "continuous", "prefix": show(prefix), "revision": str(when), **more}
+    return browser.post(COPY, form, follow=True)
+
+
+def running() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name == "backup"}
+
+
+def firing() -> set[str]:
+    for _ in range(CHECKS_MIN):
+        check_clusters()
+    return {alert.kind for alert in Alert.objects.firing() if alert.kind.startswith("backup")}
+
+
+@pytest.mark.also_on_etcd
+def test_prefix_is_restored_as_of_a_time(
+    backups, cluster, as_admin, as_editor, store, prefix
+) -> None:
+    store.put(prefix + b"changed", b"in the snapshot")
+    restorable_time(backups, cluster)
+    revision = store.put(prefix + b"changed", b"1")
+    store.put(prefix + b"lost", b"1")
+    before = restorable_time(backups, cluster)
+    store.delete(prefix + b"lost")
+    store.put(prefix + b"changed", b"2")
+    store.put(prefix + b"later", b"2")
+    page = as_admin.get(PAGE)
+    assert "continuous-on" in states(page) and fact(page, "lag")
+    backups.stop()
+    assert errors(restore(as_editor, prefix, before)) == {"source"}
+    assert 'value="continuous"' not in as_editor.get(COPY).text
+    assert counts(restore(as_admin, prefix, revision))["created"] == 0
+    preview = restore(as_admin, prefix, before, deletes="on")
+    assert counts(preview) == {"created": 1, "changed": 1, "deleted": 1, "same": 0}
+    apply(as_admin, preview)
+    assert values(prefix) == {b"lost": b"1", b"changed": b"1"}
+    assert "backup of" in AuditRow.objects.filter(action="compare keys").first().target
+
+
+def test_invalid_time_and_damaged_backup_change_nothing(
+    backups, cluster, as_admin, store, prefix
+) -> None:
+    def refusal(when: object) -> str:
+        return text_of(restore(as_admin, prefix, when), "#source-error")
+
+    store.put(prefix + b"key", b"1")
+    before = restorable_time(backups, cluster)
+    backups.stop()
+    revision = store.put(prefix + b"key", b"2")
+    assert "which begins at" in refusal("2020-01-01 12:00")
+    assert "which ends at" in refusal(now() + timedelta(hours=1))
+    assert all("Enter a revision" in refusal(text) for text in ("", "25:00", "soon"))
+    [snapshot] = directory_of(cluster).glob("*/snapshots/*.db")
+    snapshot.write_bytes(snapshot.read_bytes()[:-1])
+    assert "is damaged" in refusal(before)
+    assert store.revision() == revision
+
+
+def test_connection_to_another_cluster_keeps_the_earlier_period(
+    backups, cluster, as_admin, store, prefix, tmp_path
+) -> None:
+    store.put(prefix + b"key", b"1")
+    before = restorable_time(backups, cluster)
+    with running_cluster(KEYDECK, tmp_path) as [other]:
+        cluster.endpoints = other.client_url
+        cluster.save()
+        run_until(backups, lambda: len(backup_state(cluster).spans) == 3)
+        backups.stop()
+        new, gap, old = backup_state(cluster).spans
+        assert new.period.cluster_id != old.period.cluster_id
+        assert cell(as_admin.get(PAGE).text, "Period") == ["Restorable", "Gap", "Restorable"]
+        refused = restore(as_admin, prefix, gap.start + (gap.end - gap.start) / 2)
+        assert "has a gap from" in text_of(refused, "#source-error")
+        apply(as_admin, restore(as_admin, prefix, before))
+        assert values(prefix) == {b"key": b"1"}
+
+
+@pytest.mark.parametrize(
+    "event", ["lease lost", "turned off", "connection deleted", "days changed"]
+)
+def test_runner_stops(backups, cluster, lease, event: str) -> None:
+    others = running()
+    backups.update()
+    backups.update()
+    [thread] = running() - others
+    {
+        "lease lost": lease.release,
+        "turned off": lambda: ContinuousBackup.objects.update(is_on=False),
+        "connection deleted": cluster.delete,
+        "days changed": lambda: ContinuousBackup.objects.update(keep_days=1),
+    }[event]()
+    backups.update()
+    assert not thread.is_alive()
+    assert len(running() - others) == (event == "days changed")
+
+
+def test_failing_and_lagging_backup_alerts_until_it_works(
+    backups, cluster, as_admin, settings
+) -> None:
+    assert not firing()
+    settings.SNAPSHOT_DIR.write_text("not a directory")
+    run_until(backups, lambda: ContinuousBackup.of(cluster).error)
+    assert "not a directory" in fact(as_admin.get(PAGE), "continuous-failure")
+    assert firing() == {"backup-failed"}
+    ContinuousBackup.objects.update(changed_at=now() - 2 * LAG_MAX)
+    assert firing() == {"backup-failed", "backup-overdue"}
+    assert "continuous-lagging" in states(as_admin.get(PAGE))
+    settings.SNAPSHOT_DIR.unlink()
+    restorable_time(backups, cluster)
+    assert not firing()
+
+
+def test_settings_are_checked_saved_and_audited(cluster, as_admin) -> None:
+    assert errors(as_admin.post(SETTINGS, {"is_continuous": "on", "days": "0"})) == {"days"}
+    assert not ContinuousBackup.objects.exists()
+    page = as_admin.post(SETTINGS, {"is_continuous": "on", "days": "3"}, follow=True)
+    assert "continuous-starting" in states(page)
+    assert ContinuousBackup.of(cluster).keep_days == 3
+    assert "continuous-off" in states(as_admin.post(SETTINGS, {"days": "3"}, follow=True))
+    actions = {row.action for row in AuditRow.objects.all()}
+    assert actions == {"start continuous backup", "stop continuous backup"}
+
+
+def test_backup_needs_a_stored_user(backups, cluster) -> None:
+    others = running()
+    Cluster.objects.update(asks_sign_in=True)
+    backups.update()
+    assert running() == others
+    assert "no stored etcd user" in ContinuousBackup.of(cluster).error
