@@ -13,6 +13,8 @@ from kvserver.backup.format import ChangesFile, Head, Snapshot, time_text
 from kvserver.backup.target import Target
 
 PARALLEL_READS = 8
+CLOCK_SKEW_SECONDS_MAX = 60.0
+"""A period that ends further in the future than this was recorded or is read with a wrong clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +75,18 @@ class Catalog:
         return sorted(found, key=lambda snapshot: (snapshot.time, snapshot.series))
 
     def lag_seconds(self, now: float) -> float | None:
-        """The age of the newest restorable time, or None if there is no backup."""
-        return max(0.0, now - self.periods[-1].end) if self.periods else None
+        """The age of the newest restorable time, or None if there is no backup. A period in the
+        future doesn't hide the age of the others."""
+        ends = [p.end for p in self.periods if p.end <= now + CLOCK_SKEW_SECONDS_MAX]
+        return max(0.0, now - max(ends, default=now)) if self.periods else None
+
+    def check_order(self, now: float) -> None:
+        """Raise `NotRestorable` if a wrong clock makes it unknown which period is the newest."""
+        if len(self.periods) > 1 and (end := self.periods[-1].end) > now + CLOCK_SKEW_SECONDS_MAX:
+            raise NotRestorable(
+                f"the backup's end, {time_text(end)}, is in the future, so its newest state is "
+                "unknown: choose a time"
+            )
 
     def find(self, *, time: float | None = None, revision: int = 0) -> Moment:
         """Return the moment at a Unix time or a revision; by default, the newest one. Raises

@@ -28,7 +28,7 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
-from kvserver.tools.kvctl.revision_at import parse_time
+from kvserver.tools.kvctl.revision_at import AT, parse_time
 
 if TYPE_CHECKING:
     from kvserver.backup import Moment, Period, Runner
@@ -48,9 +48,8 @@ backup = CtlGroup(
 
 def moment_options(command: F) -> F:
     """Add the options that choose a moment of a backup."""
-    at = click.option("--at", default="", help="the state at this time, such as `yesterday 17:03`")
     rev = click.option("--rev", type=INTEGER, default=0, help="the state at this revision")
-    return at(rev(command))
+    return AT(rev(command))
 
 
 def find_moment(url: str, at: str, revision: int) -> Moment:
@@ -60,7 +59,10 @@ def find_moment(url: str, at: str, revision: int) -> Moment:
     if at and revision:
         bad_arguments("choose a time or a revision, not both")
     time = parse_time(at).timestamp() if at else None
-    return read_catalog(open_target(url)).find(time=time, revision=revision)
+    catalog = read_catalog(open_target(url))
+    if not (at or revision):
+        catalog.check_order(SystemClock.wall())
+    return catalog.find(time=time, revision=revision)
 
 
 def keys_in_backup(

@@ -31,7 +31,7 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys, write_guarded
-from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
+from kvserver.tools.kvctl.revision_at import AT, revision_at
 
 KEYS_PER_READ = 100
 """How many keys of an imported file are compared with the cluster in one request."""
@@ -101,7 +101,7 @@ class Folder:
     "--format", "kind", type=click.Choice(FORMATS), default="ndjson", help="default ndjson"
 )
 @click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
-@click.option("--at", default="", help=AT_HELP)
+@AT
 @FROM_BACKUP
 @click.option("--output", "-o", default="-", help="a file instead of standard output")
 def export(

@@ -34,7 +34,7 @@ from kvserver.tools.kvctl.connection import (
     ctl_command,
     parse_id,
 )
-from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
+from kvserver.tools.kvctl.revision_at import AT, revision_at
 
 INTERRUPTIBLE_SECONDS = 2.0
 BOTH_PREFIX_AND_FROM_KEY = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
@@ -139,7 +139,7 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
 @click.option("--rev", type=INTEGER, default=0, help="at this revision instead of now")
-@click.option("--at", default="", help=AT_HELP)
+@AT
 @FROM_BACKUP
 @Switch.option("--keys-only", help="without values")
 @Switch.option("--count-only", help="only the number of keys, with `--write-out=fields`")

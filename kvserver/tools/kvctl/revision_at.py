@@ -2,14 +2,34 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime
+
+import click
 
 from kvserver.proto import changes_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, endpoint_texts
 
-AT_HELP = "as they were at this time, such as `yesterday 17:00` or `2 hours ago`"
 NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: only Keydeck does"
+NEEDS_TIME_OF_DAY = re.compile(r"(yesterday|today|ago)\D*\d|\d.*(yesterday|today)|^\d{1,4}$", re.I)
+"""Texts with a number that must be a time of day. dateparser would ignore the number of `yesterday
+17.03` and use the current time of day, and it would take `12` for a date."""
+
+
+def _refuse_empty(ctx: click.Context, _option: click.Parameter, text: str) -> str:
+    """Refuse `--at "$UNSET"`, which would otherwise mean the newest state."""
+    if not text and ctx.get_parameter_source("at") is click.core.ParameterSource.COMMANDLINE:
+        bad_arguments("--at is empty")
+    return text
+
+
+AT = click.option(
+    "--at",
+    default="",
+    callback=_refuse_empty,
+    help="the state at this time, such as `yesterday 17:00` or `2 hours ago`",
+)
 
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
@@ -58,8 +78,10 @@ def parse_time(text: str) -> datetime:
     import dateparser  # takes a while to import, and few commands need it
 
     settings = {"PREFER_DATES_FROM": "past", "RETURN_AS_TIMEZONE_AWARE": True}
-    found: datetime | None = dateparser.parse(text, languages=["en"], settings=settings)
-    if found is None:
+    settings["RETURN_TIME_AS_PERIOD"] = True
+    parsed = dateparser.DateDataParser(languages=["en"], settings=settings).get_date_data(text)
+    found: datetime | None = parsed.date_obj
+    if found is None or (parsed.period != "time" and NEEDS_TIME_OF_DAY.search(text)):
         bad_arguments(f"{text!r} is not a time, such as `yesterday 17:00` or `2 hours ago`")
     return found
 

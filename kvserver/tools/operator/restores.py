@@ -30,7 +30,7 @@ file=/tmp/backup.db
 if [ -n "$FILE" ]; then
   python -P -m kvserver.tools.operator.transfer fetch -- "$URL" "$FILE" "$file"
 else
-  kvctl backup download --at="$TIME" -- "$URL" "$file" >&2
+  kvctl backup download ${TIME:+--at="$TIME"} -- "$URL" "$file" >&2
 fi
 kvutl snapshot verify "$file"
 rm -rf "$DATA"
