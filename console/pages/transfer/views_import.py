@@ -264,8 +264,9 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
     params = request.POST if request.method == "POST" else request.GET
     if "comparison" in params:
         return _comparison(request)
-    fields = {name: params.get(name, "") for name in ("source", "prefix", "revision")}
-    fields["target"] = params.get("target", fields["prefix"])
+    fields = {name: params.get(name, "") for name in ("source", "prefix", "revision", "target")}
+    if fields["source"] == "continuous":
+        fields["target"] = params.get("target", fields["prefix"])  # restore in place
     page: dict[str, Any] = {
         **keys_context("Compare and copy"),
         "cancel_url": list_url(request.cluster, b""),
