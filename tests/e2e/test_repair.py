@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -124,5 +125,22 @@ def test_damaged_member_changes_nothing_with_repair_off_or_without_a_majority(
         assert not list(process.data_dir.rglob("*.damaged"))
 
         cluster.start()
+        assert member.get(KEY, serializable=True) == VALUE
+        assert repairs(member) == 1
+
+
+def test_member_with_a_separate_wal_directory_is_repaired_from_etcd_3_5_over_tls(
+    tmp_path: Path,
+) -> None:
+    commands = KEYDECK_COMMAND, *[program("etcd-3.5")] * 2
+    flags, wal = ("--peer-auto-tls",), tmp_path / "wal"
+    with cluster_of(tmp_path, *commands, flags=flags, scheme="https", starts=False) as cluster:
+        member = cluster[0]
+        member.process.flags = (*flags, f"--wal-dir={wal}")
+        cluster.start()
+        member.put(KEY, VALUE)
+        member.process.kill()
+        shutil.rmtree(wal)
+        member.process.start()
         assert member.get(KEY, serializable=True) == VALUE
         assert repairs(member) == 1

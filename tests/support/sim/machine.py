@@ -257,9 +257,8 @@ class Process:
         """Do what `kvserver.app.command` does after damage has stopped a member."""
         machine, client = self.machine, SimHttpClient(self)
         layout, size = DataDir.at(f"{machine.disk.root}/data"), machine.settings.segment_bytes
-        repair = SelfRepair(
-            self._config(), machine.disk.fs, layout, client, self.clock, self.log, size
-        )  # type: ignore[arg-type]
+        log: Any = self.log
+        repair = SelfRepair(self._config(), machine.disk.fs, layout, client, self.clock, log, size)
         try:
             await repair.run(damage)
         except FatalError as error:
