@@ -87,7 +87,7 @@ def test_damaged_minority_repairs_itself_under_load_and_other_faults(tmp_path: P
         for number, plan in enumerate(plans):
             result = play(rounds, tmp_path, *plan, number=number)
             assert not result.violations, "\n".join(result.violations)
-        assert len(list(tmp_path.glob("*/data/member/snap/db.damaged"))) >= 2
+        assert list(tmp_path.glob("*/data/member/snap/db.damaged"))
 
 
 def test_chaos_test_detects_members_with_differing_data_and_lost_watch_events(

@@ -25,25 +25,30 @@ class Damage(Kill):
 
     def inject(self, context: FaultContext) -> None:
         for member in self.targets:
-            if member.process.running() and not member.is_etcd and member.damages < REPAIRS_MAX:
+            if not member.is_etcd and member.damages < REPAIRS_MAX:
                 member.damages += 1
                 self._damage(context, member)
 
     def _damage(self, context: FaultContext, member: ChaosMember) -> None:
+        """A power loss must not hide damage to the WAL's end ("Limits" in docs/guides/damage.md).
+        So the record of that end is synced, and a member that is down keeps its WAL."""
         rng, directory = context.rng, member.process.data_dir / "member"
+        patterns = ["**/*", "wal/*.wal", "snap/db"] if member.process.running() else ["snap/*"]
+        if member.disk is not None:
+            member.disk.restore_power()
         with (directory / "keydeck.wal-end").open("rb") as end:
             if rng.random() < 0.5:
                 member.kill()
-            pattern = self._pattern or rng.choice(("**/*", "**/*", "wal/*.wal", "snap/db"))
-            path = rng.choice(sorted(filter(_is_lasting, directory.glob(pattern))))
+            paths = directory.glob(self._pattern or rng.choice(patterns))
+            path = rng.choice(sorted(filter(_is_lasting, paths)))
             kind = self._kind or rng.choice(KINDS)
             context.note(f"  {kind} in {path.relative_to(directory)} of {member.label}")
             damage_file(path, kind, rng)
             context.wait(rng.choice((0.0, 0.3)))
             member.kill()
-            # A later power loss must not hide the damage (see "Limits" in docs/guides/damage.md).
             os.fsync(end.fileno())
 
 
 def _is_lasting(path: Path) -> bool:
-    return path.is_file() and "tmp" not in path.name and not path.name.endswith(".snap.db")
+    is_in_use = "tmp" not in path.name and not path.name.endswith((".snap.db", ".damaged"))
+    return is_in_use and path.is_file()
