@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from operator import lt
+from operator import itemgetter, lt
 from typing import Final
 
 from google_crc32c import extend as extend_crc
@@ -32,6 +32,7 @@ CRC_BYTES: Final = 4
 TRAILER_BYTES: Final = NUMBER_BYTES + CRC_BYTES
 JOINED_BYTES_MAX: Final = 2000
 """Rows up to this size are verified together: copying them costs less than a call for each."""
+_WITHOUT_TRAILER: Final = itemgetter(slice(-TRAILER_BYTES))
 
 RESTORE_HINT: Final = (
     "Restore this member from a backup, or remove its data directory and add it to the cluster "
@@ -66,9 +67,9 @@ class Checksum:
 
     def value(self, key: bytes, stored: bytes) -> bytes:
         """Return a stored value without its trailer. Raises `DamagedDatabase`."""
-        if not self.is_intact(key, stored):
+        if extend_crc(extend_crc(self._seed, key), stored) != self._seed:  # hot: every get
             raise damaged(f"row {key[:32].hex()} of table {self._table} has a wrong checksum")
-        return stored[: len(stored) - TRAILER_BYTES]
+        return stored[:-TRAILER_BYTES]
 
     def values(self, keys: Sequence[bytes], stored: list[bytes]) -> list[bytes]:
         """Like `value`, for many rows."""
@@ -76,7 +77,7 @@ class Checksum:
             parts = stored * 2
             parts[::2], parts[1::2] = keys, stored
             if extend_crc(self._seed, b"".join(parts)) == self._seed:
-                return [row[: len(row) - TRAILER_BYTES] for row in stored]
+                return list(map(_WITHOUT_TRAILER, stored))
         return [self.value(keys[at], row) for at, row in enumerate(stored)]
 
     def pairs(self, stored: list[Pair], after: bytes) -> list[Pair]:

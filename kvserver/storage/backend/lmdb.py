@@ -146,12 +146,16 @@ class LmdbBackend:
         return cast("list[bytes]", found)
 
     def _stored_records(self, keys: Sequence[bytes]) -> list[bytes]:
+        records: list[bytes] = []
         try:
-            found = list(map(self._stored_get, keys))
-            if not all(found):
-                missing = next(key for key, stored in zip(keys, found, strict=True) if not stored)
-                raise damaged(f"record {missing.hex()} is in the index but not in the backend")
-            return RECORDS.values(keys, cast("list[bytes]", found))
+            for first in range(0, len(keys), CHECKED_ROWS):
+                some = keys[first : first + CHECKED_ROWS]
+                found = list(map(self._stored_get, some))
+                if not all(found):
+                    missing = some[list(map(bool, found)).index(False)]
+                    raise damaged(f"record {missing.hex()} is in the index but not in the backend")
+                records += RECORDS.values(some, cast("list[bytes]", found))
+            return records
         except (lmdb.Error, DamagedDatabase):
             with self._environment.reading():
                 raise

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
+from typing import Final
 
 import lmdb
 
@@ -23,8 +24,8 @@ from kvserver.storage.backend.write_buffer import (
     row_slices,
 )
 
-CHECKED_ROWS = 100
-CHECKED_BYTES = 128 * 1024
+CHECKED_ROWS: Final = 100
+CHECKED_BYTES: Final = 128 * 1024
 """The number and size of the rows that are verified together. They stay in the CPU cache."""
 
 
