@@ -34,8 +34,6 @@ from tests.support.database_files import (
 )
 
 Contents = dict[str, list[Pair]]
-ROUNDS = int(os.environ.get("DAMAGE_ROUNDS", "1"))
-"""Multiplies the number of random cases."""
 
 
 def contents(backend: LmdbBackend) -> Contents:
@@ -78,7 +76,7 @@ def damages(files: list[bytes], chance: random.Random) -> Iterator[tuple[str, by
         yield f"truncated at {page}", file[: page + chance.choice((1, 512, PAGE_BYTES))]
         for old in {old[page : page + PAGE_BYTES] for old in files}:
             yield f"lost write at {page}", replaced(page, old)
-        for span in (16, 16, 60, 160, 160, PAGE_BYTES, PAGE_BYTES, PAGE_BYTES) * ROUNDS:
+        for span in (16, 16, 60, 160, 160, PAGE_BYTES, PAGE_BYTES, PAGE_BYTES):
             at, bit = page + chance.randrange(span), 1 << chance.randrange(8)
             yield f"bit {bit} at {at}", replaced(at, bytes([file[at] ^ bit]))
 
@@ -117,7 +115,7 @@ def test_intact_database_is_never_reported_as_damaged(tmp_path: Path) -> None:
     chance, path = random.Random(2), str(tmp_path / "db")
     with closing(LmdbBackend(path, 16 * MAP_SIZE_BYTES)) as backend:
         views = []
-        for _ in range(40 * ROUNDS):
+        for _ in range(40):
             change(backend, chance, chance.choice((1, 5, 200)))
             if chance.random() < 0.2:
                 views.append(backend.open_snapshot())
