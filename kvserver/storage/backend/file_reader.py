@@ -12,6 +12,7 @@ from typing import Any
 import lmdb
 
 from kvserver.errors import FatalError
+from kvserver.limits import BACKEND_HEADROOM_BYTES
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.check import check_file, open_pages
 from kvserver.storage.backend.checksums import CHECKSUMS, TOTALS, checked_table, decode_totals
@@ -87,6 +88,7 @@ def open_file(path: str) -> Iterator[FileReader]:
             path,
             subdir=False,
             readonly=True,
+            map_size=os.path.getsize(path) + BACKEND_HEADROOM_BYTES,  # its member may extend it
             # Without a lock file no member has it open.
             lock=os.path.exists(path + LOCK),
             max_dbs=len(TABLES),
