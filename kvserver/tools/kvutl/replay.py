@@ -20,6 +20,7 @@ from kvserver.limits import ELECTION_SECONDS, HEARTBEAT_SECONDS
 from kvserver.member.applying.conf_changes import change_membership
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Membership
+from kvserver.proto import raft_pb2
 from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.types import ConfChange, Entry, EntryType
 from kvserver.storage.backend.api import Backend
@@ -30,7 +31,7 @@ from kvserver.storage.mvcc.store import Store
 from kvserver.storage.wal.end_file import read_end
 from kvserver.storage.wal.errors import WalError, WalTorn
 from kvserver.storage.wal.payload import SnapshotRecord
-from kvserver.storage.wal.reader import LogReader
+from kvserver.storage.wal.reader import LogReader, SegmentReader
 from kvserver.storage.wal.segment import list_segments, select_from
 
 LEARNERS_MAX = 1000
@@ -48,7 +49,15 @@ class IntactLog(NamedTuple):
 
 
 class _AnyStartReader(LogReader):
+    last_term = 0
+    """The highest term of any entry or snapshot, also of those before the start."""
+
+    def _entry(self, data: bytes, segment: SegmentReader) -> None:
+        super()._entry(data, segment)
+        self.last_term = max(self.last_term, raft_pb2.Entry.FromString(data).Term)
+
     def _snapshot(self, record: SnapshotRecord) -> None:
+        self.last_term = max(self.last_term, record.term)
         self.contents.snapshots.append(record)
 
 
@@ -59,6 +68,8 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int) -> IntactLog:
         reached, end = _read_segments(fs, layout, reader, after), read_end(fs, layout.member)
         if end is not None and reached < (end.sequence, end.offset):
             problem = "the log has lost its end"
+        elif end is not None and end.lost_term and reader.last_term <= end.lost_term:
+            problem = "the member hasn't finished its repair; its earlier files are *.damaged"
     except (WalError, OSError) as error:
         problem = str(error).split(". ")[0]  # without the advice
     contents = reader.contents

@@ -12,6 +12,8 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.check import check_file
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
 from tests.support.in_process import Member, running
@@ -129,6 +131,15 @@ async def test_entries_before_damage_in_the_log_are_applied(
     out, keys, _ = await salvaged(source, capsys)
     assert keys == FLUSHED | {b"late": LOGGED[b"late"]}
     assert "Writes after revision 34 may be lost" in out
+
+
+async def test_member_whose_repair_is_unfinished_is_reported_as_incomplete(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    source = shutil.copytree(originals / "whole", tmp_path / "old")
+    write_end(RealFileSystem(), str(source / "member"), WalEnd(0, 0, 100, lost_term=99))
+    out, _, revision = await salvaged(source, capsys)
+    assert "hasn't finished its repair" in out and revision > 1_000_000_000
 
 
 async def test_unusable_source_or_output_is_refused_and_nothing_is_created(
