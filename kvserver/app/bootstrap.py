@@ -144,6 +144,7 @@ def recover(
         found = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
     # Only now is the WAL known to be intact, and its term to be this member's latest.
     found.wal.record_end_in(EndFile(records_fs, directory, lost_term))
+    found.record = found.record._replace(wal_dir=os.path.relpath(wal_dir, directory))
     if found.record != stored:
         write_record(records_fs, directory, found.record)
     return found
@@ -235,6 +236,11 @@ def _reopen(
 ) -> Recovered:
     point = _despite_lost_snapshot_files(point)
     metadata = decode_metadata(point.contents.metadata)
+    if record.member_id not in (0, metadata.node_id):
+        raise FatalError(
+            f"the log belongs to member {metadata.node_id:x}, but the data directory to member "
+            f"{record.member_id:x}. Is --wal-dir right?"
+        )
     record = record._replace(member_id=metadata.node_id, cluster_id=metadata.cluster_id)
     if record.lost_term:
         known = _resume_repair(point, record, new_cluster, log)

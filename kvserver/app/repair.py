@@ -66,14 +66,24 @@ class SelfRepair:
         end = read_end(self.fs, self.layout.member)
         if not self.config.self_repair or self.config.force_new_cluster or not (record and end):
             raise damage
+        reason = str(damage).split(". ")[0]  # without the advice for a repair by hand
+        self._refuse_other_wal_directory(record, reason)
         if end.sequence != DISCARDING:
-            reason = str(damage).split(". ")[0]  # without the advice for a repair by hand
             self._refuse_repeated_damage(record, reason)
             members = await self._wait_for_majority(record, damage, reason)
             self.log.error("repairing this member from the others", damage=reason)
             part = "database" if isinstance(damage, DamagedDatabase) else "log"
             end = self._begin(with_members(record, members), end, part)
         self._replace_files(record, end)
+
+    def _refuse_other_wal_directory(self, record: MemberRecord, reason: str) -> None:
+        """A wrong --wal-dir looks like a lost log, and may hold the log of another member."""
+        earlier = os.path.abspath(os.path.join(self.layout.member, record.wal_dir))
+        if earlier != os.path.abspath(self.layout.wal):
+            raise FatalError(
+                f"{reason}. When this member last ran, its log was in {earlier!r}: start it with "
+                "that --wal-dir. Nothing was changed"
+            )
 
     def _refuse_repeated_damage(self, record: MemberRecord, reason: str) -> None:
         since = self.clock.wall() - REPAIRS_DAYS * 86_400

@@ -133,8 +133,13 @@ class MemberServer:
         self._services = Services(self._core, deps, self._layout)
 
     def _save_record(self, record: MemberRecord) -> None:
-        directory = self._layout.member
-        self._wal_thread.submit(lambda: write_record(self._fs, directory, record), lambda _: None)
+        def write() -> None:
+            try:
+                write_record(self._fs, self._layout.member, record)
+            except OSError as error:  # only a repair needs the list; the next start tries again
+                self._log.warn("failed to store the member list", error=str(error))
+
+        self._wal_thread.submit(write, lambda _: None)
 
     def _make_network(
         self, identity: Identity, membership: Membership, inbox: RaftInbox, storage: MemberStorage

@@ -176,7 +176,11 @@ def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
 def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:
     try:
         _check_file_names(fs, layout, log)
-        if not holds_etcd_database(fs, layout):
+        if holds_etcd_database(fs, layout):
+            # An interrupted conversion may have left these, and etcd doesn't update them.
+            for name in {RECORD_NAME, END_NAME} & set(fs.listdir(layout.member)):
+                fs.unlink(os.path.join(layout.member, name))
+        else:
             _check_format(fs, layout, log)
         _restrict_permissions(fs, layout, log)
         remove_leftovers(fs, layout, log)

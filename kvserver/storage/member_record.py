@@ -37,6 +37,8 @@ class MemberRecord(NamedTuple):
     """The raft term in which this member last discarded its log, or 0 (`raft.Config.lost_term`)."""
     repairs: tuple[Repair, ...] = ()
     """The latest repairs, oldest first."""
+    wal_dir: str = "wal"
+    """The WAL's directory at the last start, relative to the directory of this file."""
 
 
 class Peer(NamedTuple):

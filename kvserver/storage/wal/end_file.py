@@ -59,17 +59,17 @@ class EndFile:
         self._directory = directory
         self._lost_term = lost_term
         self._handle: int | None = None
-        self._synced = (0, 0, 0)
+        self._synced: tuple[int, int, int] | None = None
 
     def record(self, sequence: int, offset: int, hard_state: HardState) -> None:
         """Record that the WAL is durable up to `offset` of the segment `sequence`."""
         end = WalEnd(sequence, offset, hard_state.term, self._lost_term)
         synced = sequence, hard_state.term, hard_state.vote
         if self._handle is None:
-            write_end(self._fs, self._directory, end)
+            if read_end(self._fs, self._directory) is None:  # a full disk has no room for a new one
+                write_end(self._fs, self._directory, end)
             self._handle = self._fs.open(os.path.join(self._directory, END_NAME))
-        else:
-            self._fs.write(self._handle, end.encode(), 0, sync=synced != self._synced)
+        self._fs.write(self._handle, end.encode(), 0, sync=synced != self._synced)
         self._synced = synced
 
     def close(self) -> None:
