@@ -14,6 +14,7 @@ from kvserver.observability.logs import Level, Logger
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.member_record import RECORD_NAME
 from kvserver.storage.wal.end_file import END_NAME
+from kvserver.tools.kvutl import check
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.in_process import Lines, config, running
 
@@ -62,3 +63,17 @@ async def test_member_runs_if_it_cannot_create_its_small_files(tmp_path: Path) -
         await member.cluster.MemberAdd(learner, timeout=SECONDS_MAX)
         await member.kv.Put(rpc.PutRequest(key=b"k"), timeout=SECONDS_MAX)
         assert member.log.find("failed to store the member list")
+
+
+def test_check_accepts_writes_between_its_reads_of_log_and_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_database = check.open_database
+
+    def open_after_a_write(path: str) -> object:
+        asyncio.run(write(tmp_path, 1))
+        return open_database(path)
+
+    asyncio.run(write(tmp_path, 1))
+    monkeypatch.setattr(check, "open_database", open_after_a_write)
+    assert kvutl(["check", str(tmp_path)]) == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 
 import click
 from google.protobuf.message import DecodeError
@@ -65,10 +66,10 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
 
 def _problems(path: str, wal_dir: str) -> Iterator[str]:
     """Yield a message for each inconsistency in a member's database, log and snapshots."""
-    log = None
+    log, fs, layout = None, RealFileSystem(), DataDir.at(path, wal_dir)
     if os.path.isdir(path):
         try:
-            log = read_log(RealFileSystem(), DataDir.at(path, wal_dir))
+            log = read_log(fs, layout)
         except KeydeckError as error:
             yield f"The write-ahead log can't be read: {error}"
         else:
@@ -80,6 +81,9 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
                 database.image.check()
             yield from check_records(database, prints_summary=True)
             if log is not None:
+                if _number(database, META, CONSISTENT_INDEX) > log.last_index:
+                    # A running member has appended to the log since it was read.
+                    log = replace(log, last_index=read_log(fs, layout).last_index)
                 yield from check_log(database, log)
     except (KeydeckError, ImageError) as error:
         yield f"The database can't be read: {error}"
