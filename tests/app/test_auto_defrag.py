@@ -21,9 +21,12 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def churn(member: Member, kept: int, freed: int) -> None:
-    """Write values, and compact `freed` of them away."""
-    for key in [b"%d" % number for number in range(kept)] + [b"freed"] * freed:
+    """Write values, and compact `freed` of them away once they are in the file."""
+    for key in [b"freed"] * freed + [b"%d" % number for number in range(kept)]:
         await member.kv.Put(rpc.PutRequest(key=key, value=bytes(VALUE_BYTES)))
+    written = (kept + freed) * VALUE_BYTES
+    while (await member.maintenance.Status(rpc.StatusRequest())).dbSizeInUse < written:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
     deleted = await member.kv.DeleteRange(rpc.DeleteRangeRequest(key=b"freed"))
     await member.kv.Compact(rpc.CompactionRequest(revision=deleted.header.revision, physical=True))
 

@@ -19,7 +19,7 @@ from console.models import Alert, AuditRow, Cluster, ContinuousBackup
 from console.monitoring.alerts import check_clusters
 from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
-from tests.console.pages.transfer.test_copy import apply, values
+from tests.console.support.comparisons import apply, values
 from tests.console.support.pages import cell, counts, errors, fact, states, text_of
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, wait_until

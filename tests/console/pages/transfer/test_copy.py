@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 from django.urls import reverse
 
-from console.cluster_api import Reader
 from console.domain.byte_text import show
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Snapshot
 from console.pages.transfer import comparison, views_import
-from kvserver.client.key_ranges import prefix_range
-from tests.console.support.pages import counts, errors, fact, hidden, links, select, texts
+from tests.console.support.comparisons import apply, submit, values
+from tests.console.support.pages import counts, errors, fact, links, texts
 from tests.console.support.store import Store
 
 
@@ -29,23 +28,6 @@ def synchronous_jobs(monkeypatch) -> None:
 def compare(browser, prefix: bytes, target: bytes, **more: str):
     form = {"source": "cluster:one", "prefix": show(prefix), "target": show(target), **more}
     return browser.post(reverse("copy_keys", args=["one"]), form, follow=True)
-
-
-def submit(browser, page, route: str = "copy_keys", **fields):
-    """Send the form of a comparison with its checkboxes as they are, unless `fields` has others."""
-    checked = [box["value"] for box in select(page, "[name=difference][checked]")]
-    form = {**hidden(page.text), "difference": checked, **fields}
-    return browser.post(reverse(route, args=["one"]), form, follow=True)
-
-
-def apply(browser, page, status: int = 200, **fields) -> None:
-    assert submit(browser, page, "import_keys", step="start", **fields).status_code == status
-
-
-def values(prefix: bytes) -> dict[bytes, bytes | None]:
-    reader = Reader(Cluster.objects.get(slug="one"))
-    part = reader.part(prefix_range(prefix), 100, has_values=True)
-    return {key.key.removeprefix(prefix): key.value for key in part.keys}
 
 
 def test_copy_with_the_delete_option_makes_the_target_prefix_equal_to_the_source(
