@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
@@ -34,6 +35,10 @@ DAMAGE = (DamagedDatabase, DamagedLog)
 REPAIRS_MAX = 3
 REPAIRS_DAYS = 7
 """A member repairs itself at most `REPAIRS_MAX` times in this many days."""
+DATA_FILE = re.compile(
+    r"(db(\.tmp\.\d+)?|[0-9a-f]{16}(-[0-9a-f]{16})?\.(snap|snap\.db|wal))(\.broken)?(\.damaged)?"
+)
+"""The names of a member's own files. Others, such as an operator's `db.bak`, are left alone."""
 RETRY_SECONDS = 0.5
 REQUEST_SECONDS = 3.0
 ATTEMPTS_PER_MESSAGE = 60
@@ -165,7 +170,9 @@ class SelfRepair:
                 fs.rename(path, path + DAMAGED_SUFFIX)
         self._sync_directories()
         metadata = encode_metadata(WalMetadata(record.member_id, record.cluster_id))
-        Wal.create(fs, self.layout.wal, metadata, segment_bytes=self.segment_bytes).close()
+        Wal.create(
+            fs, self.layout.wal, metadata, segment_bytes=self.segment_bytes, allows_other_files=True
+        ).close()
         write_end(fs, self.layout.member, marker._replace(sequence=0))
         self.log.warn(
             "kept the damaged member's files until the next repair",
@@ -177,7 +184,7 @@ class SelfRepair:
             os.path.join(directory, name)
             for directory in self._directories()
             for name in self.fs.listdir(directory)
-            if {"db", "snap", "wal"} & set(name.split("."))
+            if DATA_FILE.fullmatch(name)
         ]
 
     def _directories(self) -> list[str]:

@@ -88,6 +88,19 @@ def test_damaged_member_repairs_itself(tmp_path: Path, peers: str) -> None:
         cluster.lead(member)
 
 
+def test_repair_leaves_the_operators_files_alone(tmp_path: Path) -> None:
+    with cluster_with_data(tmp_path) as cluster:
+        member = cluster[0]
+        stop_and_damage(member, "bit of a value")
+        names = ("snap/db.bak", "snap/before-upgrade.db", "wal/notes.txt")
+        paths = [member.process.data_dir / "member" / name for name in names]
+        for path in paths:
+            path.write_text("mine")
+        member.process.start()
+        assert member.get(KEY, serializable=True) == VALUE
+        assert [path.read_text() for path in paths] == ["mine"] * 3
+
+
 def test_member_that_finds_damage_while_it_runs_repairs_itself(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         member, process = cluster[0], cluster[0].process

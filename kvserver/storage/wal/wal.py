@@ -73,13 +73,14 @@ class Wal:
         *,
         segment_bytes: int = WAL_SEGMENT_BYTES,
         log: Logger = NULL_LOGGER,
+        allows_other_files: bool = False,
     ) -> Wal:
         """Create a WAL in `directory`. The first segment is written under a temporary name and then
         renamed (spec/storage.md §1). The directory isn't renamed, because it may be a mount
         point."""
         if has_segments(fs, directory):
             raise WalExists(f"wal: {directory!r} already holds a log")
-        _make_empty_directory(fs, directory)
+        _make_empty_directory(fs, directory, allows_other_files)
         name, building = SegmentName(0, 0), os.path.join(directory, NEXT_NAMES[0])
         handle = create_segment(fs, building, segment_bytes)
         head, crc = segment_head(0, metadata)
@@ -243,10 +244,10 @@ class Wal:
         self._writer.close()
 
 
-def _make_empty_directory(fs: FileSystem, directory: str) -> None:
+def _make_empty_directory(fs: FileSystem, directory: str, allows_other_files: bool) -> None:
     if not fs.exists(directory):
         fs.make_dir(directory)
-    if names := list_segments(fs, directory)[1]:
+    if not allows_other_files and (names := list_segments(fs, directory)[1]):
         raise WalExists(f"wal: {directory!r} holds no log but other files, e.g. {names[0]!r}")
     for name in set(NEXT_NAMES) & set(fs.listdir(directory)):
         fs.unlink(os.path.join(directory, name))
