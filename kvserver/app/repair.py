@@ -24,7 +24,7 @@ from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.joining import members_of
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import FileSystem
-from kvserver.storage.member_record import MemberRecord, Repair, read_record, write_record
+from kvserver.storage.member_record import MemberRecord, Peer, Repair, read_record, write_record
 from kvserver.storage.wal.end_file import WalEnd, read_end, write_end
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX
@@ -105,8 +105,13 @@ class SelfRepair:
         self, record: MemberRecord, damage: FatalError, reason: str
     ) -> tuple[Member, ...]:
         """Return the member list as soon as a peer proves that there is a quorum."""
-        others = [peer for peer in record.peers if peer.id != record.member_id]
-        voters = sum(not peer.is_learner for peer in record.peers)
+        # The list is empty if it was lost during an earlier repair, when the database had none.
+        peers = record.peers or [
+            Peer(record.member_id if name == self.config.name else 0, urls, False)
+            for name, urls in self.config.initial_cluster.items()
+        ]
+        others = [peer for peer in peers if peer.id != record.member_id]
+        voters = sum(not peer.is_learner for peer in peers)
         attempts = count()
         while True:
             for url in [url for peer in others for url in peer.peer_urls]:
