@@ -172,8 +172,11 @@ class SnapshotJob(Worker):
 
     def _store(self, snapshot: Snapshot, stream: Stream, file: BinaryIO) -> str:
         folder = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
-        time = snapshot.taken_at.timestamp()
-        stored = backup.store_snapshot(_target(folder), file, stream.cluster_id, time)
+        target = _target(folder)
+        # Retention sorts by time, so this one must be the last, also after the clock was set back.
+        earlier = backup.read_catalog(target).snapshots
+        time = max([snapshot.taken_at.timestamp(), *(old.time + 1 for old in earlier)])
+        stored = backup.store_snapshot(target, file, stream.cluster_id, time)
         snapshot.file = f"{folder}/{stored.name}"
         status = backup_status(str(self.archive.path(snapshot.file)))
         snapshot.state = Snapshot.State.VERIFIED

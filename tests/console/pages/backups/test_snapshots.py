@@ -319,6 +319,18 @@ def test_retention_by_age_never_deletes_all_snapshots(
     assert kept(cluster) == expected
 
 
+def test_retention_keeps_the_last_snapshots_after_the_clock_was_set_back(
+    cluster, olga, valid, monkeypatch
+) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=2)
+    with monkeypatch.context() as patch:
+        patch.setattr("django.utils.timezone.now", lambda: now() + timedelta(days=1))
+        for _ in range(2):
+            save(cluster, olga, valid)
+    assert save(cluster, olga, valid).state == "done"
+    assert kept(cluster) == [False, True, True]
+
+
 def test_snapshots_of_earlier_versions_and_cluster_ids_stay_usable_until_they_expire(
     cluster, olga, valid, directory, synchronous_jobs
 ) -> None:
