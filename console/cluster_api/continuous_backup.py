@@ -10,6 +10,7 @@ from datetime import datetime
 from pathlib import Path
 
 from django.conf import settings
+from django.utils.timezone import now
 
 from console.cluster_api import conversion
 from console.cluster_api.client_pool import clients
@@ -55,6 +56,7 @@ def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Momen
         raise backup.NotRestorable("the continuous backup has stored nothing yet")
     if time is None:
         target = _target(directory_of(cluster), known[-1].cluster_id)
+        backup.Catalog(target, tuple(known)).check_order(now().timestamp())
         return backup.read_catalog(target).find(revision=revision)
     at = time.timestamp()
     period = next((p for p in reversed(known) if p.start <= at <= p.end), known[-1])

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from django.utils.timezone import now
 
 from console.cluster_api import continuous_backup
 from console.domain.alerts import LAG_MAX
 from console.models import Cluster, ContinuousBackup
-from kvserver.backup import BackupError, Period
+from kvserver.backup import CLOCK_SKEW_SECONDS_MAX, BackupError, Period
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,8 @@ class BackupState:
 
     @property
     def restorable_until(self) -> datetime | None:
-        return max((span.end for span in self.spans), default=None)
+        """A period that ends in the future is ignored, because it would hide the lag."""
+        return _latest_past(span.end for span in self.spans)
 
     @property
     def lag_seconds(self) -> float | None:
@@ -41,8 +43,8 @@ class BackupState:
     @property
     def is_lagging(self) -> bool:
         """A backup that has just been turned on gets time for its first snapshot."""
-        since = max(filter(None, (self.setting.changed_at, self.restorable_until)), default=now())
-        return self.setting.is_on and now() - since > LAG_MAX
+        since = _latest_past((self.setting.changed_at, self.restorable_until))
+        return self.setting.is_on and (since is None or now() - since > LAG_MAX)
 
 
 def backup_state(cluster: Cluster) -> BackupState:
@@ -51,6 +53,11 @@ def backup_state(cluster: Cluster) -> BackupState:
         return BackupState(setting, _spans(continuous_backup.periods(cluster)), setting.error)
     except (BackupError, OSError) as error:
         return BackupState(setting, [], str(error))
+
+
+def _latest_past(times: Iterable[datetime | None]) -> datetime | None:
+    limit = now() + timedelta(seconds=CLOCK_SKEW_SECONDS_MAX)
+    return max((time for time in times if time and time <= limit), default=None)
 
 
 def _spans(periods: list[Period]) -> list[Span]:

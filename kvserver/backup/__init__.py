@@ -17,7 +17,7 @@ from the cluster, and `OSError` from temporary files. `format.py` describes the 
 docs/guides/continuous-backup.md what is guaranteed.
 """
 
-from kvserver.backup.catalog import Catalog, Moment, Period, read_catalog
+from kvserver.backup.catalog import CLOCK_SKEW_SECONDS_MAX, Catalog, Moment, Period, read_catalog
 from kvserver.backup.errors import BackupError, Damaged, ForeignBackup, NotRestorable, TargetError
 from kvserver.backup.format import Snapshot, time_text
 from kvserver.backup.restore import read_keys, snapshot_file, write_snapshot
@@ -28,6 +28,7 @@ from kvserver.backup.target import Target, open_target
 from kvserver.backup.verification import find_problems, verify
 
 __all__ = [
+    "CLOCK_SKEW_SECONDS_MAX",
     "BackupError",
     "Catalog",
     "Damaged",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
+from io import BytesIO
 
 import pytest
 from django.urls import reverse
@@ -19,6 +20,7 @@ from console.models import Alert, AuditRow, Cluster, ContinuousBackup
 from console.monitoring.alerts import check_clusters
 from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
+from kvserver.backup import format, open_target
 from tests.console.support.comparisons import apply, values
 from tests.console.support.pages import cell, counts, errors, fact, states, text_of
 from tests.support.clusters import running_cluster
@@ -177,6 +179,32 @@ def test_failing_and_lagging_backup_alerts_until_it_works(
     settings.SNAPSHOT_DIR.unlink()
     restorable_time(backups, cluster)
     assert not firing()
+
+
+def store_period(cluster: Cluster, cluster_id: int, time: datetime) -> None:
+    """Add a period that the catalog lists. Its snapshot is empty."""
+    series = format.new_series(cluster_id, time.timestamp())
+    snapshot = format.Snapshot(series, int(time.timestamp()), 0, 5, "0" * 16, 0)
+    open_target(str(directory_of(cluster) / f"{cluster_id:x}")).write(snapshot.name, BytesIO())
+
+
+@pytest.mark.parametrize("turned_on_days", [-1, 1])
+def test_period_in_the_future_does_not_hide_the_lag(cluster, as_admin, turned_on_days) -> None:
+    ContinuousBackup.objects.create(cluster=cluster, is_on=True)
+    ContinuousBackup.objects.update(changed_at=now() + timedelta(days=turned_on_days))
+    store_period(cluster, 0xA, now() + timedelta(days=1))
+    assert firing() == {"backup-overdue"}
+    store_period(cluster, 0xA, now() - timedelta(hours=1))
+    assert backup_state(cluster).lag_seconds >= 3600
+    assert "continuous-lagging" in states(as_admin.get(PAGE))
+    store_period(cluster, 0xA, now())
+    assert not firing()
+
+
+def test_revision_is_refused_if_the_most_recent_cluster_is_unknown(cluster, as_admin) -> None:
+    store_period(cluster, 0xA, now() + timedelta(days=1))
+    store_period(cluster, 0xB, now())
+    assert "choose a time" in text_of(restore(as_admin, b"/", 5), "#source-error")
 
 
 def test_settings_are_checked_saved_and_audited(cluster, as_admin) -> None:
