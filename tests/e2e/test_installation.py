@@ -34,6 +34,9 @@ def test_make_run_installs_what_serving_and_compiling_need_and_no_test_tools(
     assert "[test," in run("make", "--dry-run", "check", directory=checkout)
     assert not (checkout / ".venv/bin/pytest").exists()
 
+    # At the lowest priority, the compilation would wait for the other tests to end.
+    supervisor = checkout / "console/serving/supervisor.py"
+    supervisor.write_text(supervisor.read_text().replace("os.nice(19)", "os.nice(0)"))
     served = ServeProcess(
         tmp_path / "data",
         environment={"KEYDECK_COMPILED": "", "XDG_CACHE_HOME": str(tmp_path)},
