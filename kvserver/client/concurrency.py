@@ -192,10 +192,10 @@ class ConcurrencyCalls(KeyCalls):
             in_thread(lambda: run(lease._keep_alive(self)))
             yield lease
         finally:
-            lease._end()
             # In a thread, so that it continues if the task is cancelled. If it fails, the lease has
-            # expired or will. While the interpreter exits, starting a thread would hang.
+            # expired or will. While the interpreter exits, using threads would hang.
             if not sys.is_finalizing():
+                lease._end()
                 with suppress(CallFailed):
                     await result_of(in_thread(lambda: run(self.revoke_lease(lease.id))))
 

@@ -6,6 +6,7 @@ is tried last for some seconds."""
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
@@ -65,6 +66,8 @@ class Transport:
         self._sign_in: Future[str | None] | None = None
 
     def close(self) -> None:
+        if sys.is_finalizing():  # gRPC's threads are frozen, and may hold its locks
+            return
         with self._lock:
             self.is_closed = True
             stubs, self._stubs = list(self._stubs.values()), {}
@@ -305,15 +308,20 @@ class Transport:
     async def _metadata(self, *, signs_in: bool = True) -> Metadata:
         token = self.config.token or self._token
         if not token and self.config.user and signs_in:
-            token = self._token = await result_of(self._shared_sign_in())
+            token = await result_of(self._shared_sign_in())
         return (("token", token),) if token else ()
 
     def _shared_sign_in(self) -> Future[str | None]:
         """Start a sign-in, unless one is running. A member checks only a few passwords per second,
         so concurrent calls would time out if each of them signed in."""
+
+        def sign_in() -> str | None:
+            token = self._token = run(self._authenticate())
+            return token
+
         with self._lock:
-            if self._sign_in is None or self._sign_in.done():
-                self._sign_in = in_thread(lambda: run(self._authenticate()))
+            if self._sign_in is None or (self._sign_in.done() and not self._token):
+                self._sign_in = in_thread(sign_in)
             return self._sign_in
 
     async def with_token(self, send: Callable[[Metadata], Awaitable[Any]]) -> Any:
@@ -325,8 +333,9 @@ class Transport:
         except CallFailed as error:
             if not self.config.user or not is_token_expired(error):
                 raise
-        if metadata == await self._metadata(signs_in=False):  # no other call has replaced it
-            self.forget_token()
+        with self._lock:
+            if metadata == (("token", self._token),):  # no other call has replaced it
+                self._token = self._sign_in = None
         return await send(await self._metadata())
 
     async def _authenticate(self) -> str | None:

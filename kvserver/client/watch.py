@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import weakref
 from collections import deque
@@ -62,7 +63,8 @@ class Watch:
     def close(self) -> None:
         """End the watch. Any thread may call this."""
         self._is_closed = True
-        if self._reader:
+        # While the interpreter exits, its other threads are frozen and may hold locks.
+        if self._reader and not sys.is_finalizing():
             self._reader.close()
 
     async def _start(self) -> _Reader:
