@@ -36,7 +36,7 @@ PURE = f"{NAME}-py3-none-any.whl"
 COMPILED = f"{NAME}-cp3*-manylinux*.whl"
 UV = Path(sys.executable).with_name("uv")
 PYPROJECT = REPOSITORY / "pyproject.toml"
-EXTRAS = ("operator", "postgres", "tracing")
+EXTRAS = ("backup", "operator", "postgres", "tracing")
 PINNED = (f"--constraints={REPOSITORY}/constraints.txt",)
 # For uv, a wheel's dependencies are not direct ones.
 LOWEST = ("--resolution=lowest-direct", f"-r{PYPROJECT}", *(f"--extra={name}" for name in EXTRAS))
@@ -241,6 +241,8 @@ def test_every_lower_bound_can_be_installed(programs: Path) -> None:
     project = tomllib.loads(PYPROJECT.read_text())["project"]
     extras = (text for name in EXTRAS for text in project["optional-dependencies"][name])
     for requirement in map(Requirement, (*project["dependencies"], *extras)):
+        if requirement.name == "keydeck":  # one extra includes another
+            continue
         [lowest] = (bound.version for bound in requirement.specifier if bound.operator == ">=")
         assert installed[canonicalize_name(requirement.name)] == Version(lowest), requirement
     assert "Run" in run(programs / "python", "-m", "kvserver.tools.operator", "--help")

@@ -116,7 +116,8 @@ def calls(monkeypatch) -> Iterator[list[str]]:
         return real_write(self, endpoint, pick, request, *rest, **named)
 
     def begin(self, endpoint, pick, request, *rest):
-        recorded.append(type(request).__name__)
+        if len(rest) > 1:  # probes and sign-ins have no metadata, and aren't counted
+            recorded.append(type(request).__name__)
         return real_begin(self, endpoint, pick, request, *rest)
 
     def stream(self, *rest, **named):
