@@ -107,8 +107,9 @@ lock: $(STAMP) ## Update the pinned versions in constraints.txt
 compile: $(RUN_STAMP) ## Compile the server's busiest modules
 	$(PY) -m kvserver.tools.compile
 
+# Takes about 20 minutes. For example, ARGS="--only tls --rounds 3"
 bench: $(STAMP) compile ## Compare Keydeck's speed with etcd's
-	$(PY) -m bench $(if $(QUICK),--quick) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
+	$(PY) -m bench $(ARGS)
 
 # For example, ARGS="--keys 100000 --etcd"
 bench-console: $(STAMP) ## Measure the console's processor time with a million keys

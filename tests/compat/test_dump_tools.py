@@ -16,7 +16,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run
 from tests.compat.driver import MAINTENANCE, Driver
 from tests.compat.members import StartMember
-from tests.support.etcd_binaries import dump_tool, etcd_release
+from tests.support.etcd_binaries import etcd_release, source_tool
 from tests.support.servers import ServerProcess, etcd_server, running
 from tests.support.snapshots import fill
 
@@ -55,7 +55,7 @@ def tool() -> Callable[..., str]:
     """A function that runs etcd-dump-db or etcd-dump-logs and returns its output."""
 
     def call(name: str, *arguments: object) -> str:
-        program = dump_tool(name)
+        program = source_tool(name)
         done = subprocess.run(
             [program, *map(str, arguments)], capture_output=True, check=True, timeout=SECONDS_MAX
         )

@@ -3,7 +3,7 @@
 import sys
 from functools import partial
 
-from tests.support.etcd_binaries import DUMP_TOOLS, VERSIONS, dump_tool, etcd_release
+from tests.support.etcd_binaries import SOURCE_TOOLS, VERSIONS, etcd_release, source_tool
 from tests.support.tools import (
     coredns_programs,
     kubernetes_programs,
@@ -13,7 +13,7 @@ from tests.support.tools import (
 
 for install in (
     *(partial(etcd_release, name) for name in VERSIONS),
-    *(partial(dump_tool, name) for name in DUMP_TOOLS),
+    *(partial(source_tool, name) for name in SOURCE_TOOLS),
     kubernetes_programs,
     coredns_programs,
     seaweedfs_programs,

@@ -25,8 +25,9 @@ PROGRAMS = {
     "etcdctl": "go.etcd.io/etcd/etcdctl/v3",
     "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
 }
-DUMP_TOOLS = {"etcd-dump-db": "3.7.1", "etcd-dump-logs": "3.6.4"}
-"""Versions of etcd's dump tools. etcd-dump-logs 3.7 exits with an error, so 3.6 is used."""
+SOURCE_TOOLS = {"benchmark": "3.7.1", "etcd-dump-db": "3.7.1", "etcd-dump-logs": "3.6.4"}
+"""Versions of the programs in etcd's `tools` directory. etcd-dump-logs 3.7 exits with an error, so
+3.6 is used."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +69,8 @@ def release_at(etcd: Path) -> EtcdRelease:
     return EtcdRelease(found.group(1), etcd, etcd.with_name("etcdctl"))
 
 
-def dump_tool(name: str) -> Path:
-    """Return the path of a tool in `DUMP_TOOLS`. Builds it on first use."""
-    version = DUMP_TOOLS[name]
+def source_tool(name: str) -> Path:
+    """Return the path of a tool in `SOURCE_TOOLS`. Builds it on first use."""
+    version = SOURCE_TOOLS[name]
     programs = {name: f"go.etcd.io/etcd/v3/tools/{name}"}
     return from_go(f"{name}-{version}", [f"go.etcd.io/etcd/v3@v{version}"], programs) / name

@@ -1,0 +1,156 @@
+"""The main table: throughput and p99 latency as etcd's `benchmark` program measures them.
+
+Each round starts new clusters of both servers, with mutual TLS and a watch that receives every
+change. Each load then runs on one cluster directly after the other.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from bench.clusters import RUN_SECONDS_MAX, Cluster, WrongResult, running_cluster
+from bench.ratios import Rounds, in_turn, table
+from tests.support.etcd_binaries import etcd_release
+from tests.support.servers import ETCD, KEYDECK, wait_until
+
+READ_KEY = "read"
+VALUE_BYTES = 256
+MARKER_KEY = "the-watch-has-caught-up"
+CALLS_MIN = 100
+"""With fewer calls, `benchmark` prints no 99th percentile."""
+
+
+@dataclass(frozen=True)
+class Load:
+    """One row of the table."""
+
+    name: str
+    command: str
+    clients: int
+    connections: int
+    """The number of clients' connections to each member."""
+    calls: int
+    value_bytes: int = VALUE_BYTES
+
+    def arguments(self, calls: int) -> list[str]:
+        shape = [f"--clients={self.clients}", f"--conns={self.connections}", f"--total={calls}"]
+        keys = ["--key-size=32", "--key-space-size=100000", f"--val-size={self.value_bytes}"]
+        return [*self.command.split(), *shape, *(keys if self.writes else ())]
+
+    @property
+    def writes(self) -> bool:
+        return not self.command.startswith("range")
+
+
+LOADS = (
+    Load("put, one client", "put", 1, 1, 1_500),
+    Load("get, one client", f"range {READ_KEY}", 1, 1, 3_000),
+    Load("put, 1000 clients", "put", 1000, 100, 20_000),
+    Load("get, 1000 clients", f"range {READ_KEY}", 1000, 100, 30_000),
+    Load("transaction of 16 puts, 32 clients", "txn-put --txn-ops=16", 32, 4, 2_000),
+    Load("put of 8 kB, 32 clients", "put", 32, 4, 4_000, 8_000),
+    Load("put of 200 kB, 4 clients", "put", 4, 4, 300, 200_000),
+)
+
+
+@dataclass
+class Row:
+    per_second: Rounds = field(default_factory=Rounds)
+    p99_seconds: Rounds = field(default_factory=Rounds)
+    member_cpu_seconds: Rounds = field(default_factory=Rounds)
+    """For each call, of all members together."""
+    client_cpu_seconds: Rounds = field(default_factory=Rounds)
+
+
+def compare(
+    rounds: int, scale: float, *, has_user: bool, size: int = 3, loads: Sequence[Load] = LOADS
+) -> str:
+    """Measure `loads` with `scale` times their number of calls, and return the table."""
+    rows: defaultdict[str, Row] = defaultdict(Row)
+    for number in range(rounds):
+        with ExitStack() as stack:
+            watched = {
+                kind: stack.enter_context(watched_cluster(kind, size, has_user))
+                for kind in in_turn(number)
+            }
+            for load in loads:
+                for watch in watched.values():
+                    measure(watch, load, max(round(load.calls * scale), CALLS_MIN), rows[load.name])
+    headings = ["load", "etcd, calls/s", "Keydeck, calls/s", "throughput ratio ↑"]
+    headings += ["etcd, p99", "Keydeck, p99", "p99 ratio ↓", "µs per call: etcd, Keydeck, client"]
+    return table(headings, ([name, *cells(row)] for name, row in rows.items()))
+
+
+def cells(row: Row) -> list[str]:
+    cpu = [*map(row.member_cpu_seconds.median, (ETCD, KEYDECK))]
+    cpu.append(row.client_cpu_seconds.median(KEYDECK))
+    return [
+        *(f"{row.per_second.median(kind):,.0f}" for kind in (ETCD, KEYDECK)),
+        row.per_second.ratio(),
+        *(f"{row.p99_seconds.median(kind) * 1e3:.1f} ms" for kind in (ETCD, KEYDECK)),
+        row.p99_seconds.ratio(),
+        ", ".join(f"{seconds * 1e6:.0f}" for seconds in cpu),
+    ]
+
+
+def measure(watch: Watch, load: Load, calls: int, row: Row) -> None:
+    """Run `load` once, check its effect and add the result to `row`."""
+    cluster = watch.cluster
+    revision, cpu_seconds = watch.catch_up(), cluster.cpu_seconds()
+    report = cluster.benchmark(*load.arguments(calls))
+    written = watch.catch_up() - revision - 1
+    if written != calls * load.writes:
+        raise WrongResult(f"{load.name}: {calls} calls made {written} revisions in {cluster.kind}")
+    row.per_second.add(cluster.kind, report.per_second)
+    row.p99_seconds.add(cluster.kind, report.p99_seconds)
+    row.member_cpu_seconds.add(cluster.kind, (cluster.cpu_seconds() - cpu_seconds) / calls)
+    row.client_cpu_seconds.add(cluster.kind, report.client_cpu_seconds / calls)
+
+
+@dataclass
+class Watch:
+    """An etcdctl that watches all keys of a cluster."""
+
+    cluster: Cluster
+    markers: Path
+    """A file with one line for each change of `MARKER_KEY` that the watch has received."""
+    markers_put: int = 0
+
+    def catch_up(self) -> int:
+        """Put `MARKER_KEY`, wait until the watch has received it, and return its revision."""
+        with self.cluster.client() as client:
+            revision = client.put(MARKER_KEY, "\n").header.revision  # grep reads lines
+        self.markers_put += 1
+        wait_until(
+            lambda: self.markers.read_bytes().count(b"\n") == self.markers_put,
+            RUN_SECONDS_MAX,
+            f"the watch of {self.cluster.kind} receives all changes",
+        )
+        return revision
+
+
+@contextmanager
+def watched_cluster(kind: str, size: int, has_user: bool) -> Iterator[Watch]:
+    """Run a cluster with a watch at its leader, which is the busiest member."""
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        cluster = stack.enter_context(running_cluster(kind, directory / kind, size))
+        with cluster.client() as client:
+            client.put(READ_KEY, bytes(VALUE_BYTES))
+        if has_user:
+            cluster.enable_auth()
+        markers = directory / "markers"
+        watch = [etcd_release().etcdctl, *cluster.client_flags([cluster.leader()]), "watch"]
+        watch += ["--prefix", "", "--rev=1", "--write-out=protobuf"]
+        etcdctl = stack.enter_context(subprocess.Popen(watch, stdout=subprocess.PIPE))
+        search = ["grep", "--line-buffered", "--only-matching", "--text", "-F", MARKER_KEY]
+        output = stack.enter_context(markers.open("w"))
+        stack.enter_context(subprocess.Popen(search, stdin=etcdctl.stdout, stdout=output))
+        stack.callback(etcdctl.kill)
+        yield Watch(cluster, markers)
