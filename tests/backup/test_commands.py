@@ -160,7 +160,10 @@ def test_mistake_gets_one_sentence_and_changes_nothing(
 
 
 def test_other_commands_do_not_load_the_backup_library() -> None:
-    code = "import sys, kvserver.tools.kvctl.main; print(*sys.modules)"
+    code = (
+        "import sys; from kvserver.tools.kvctl.main import kvctl\n"
+        "list(kvctl.commands.values()); print(*sys.modules)"
+    )
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "kvserver.tools.kvctl.backup" in modules
     assert not {"kvserver.backup", "obstore"} & set(modules)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections import UserDict
 from collections.abc import Sequence
-from typing import NoReturn
+from importlib import import_module
+from typing import Any, NoReturn
 
 import click
 
@@ -19,67 +21,55 @@ from kvserver.tools.cli.arguments import (
     run,
     version_command,
 )
-from kvserver.tools.kvctl import (
-    auth,
-    backup,
-    blame,
-    check,
-    clients,
-    concurrency,
-    doctor,
-    edit,
-    endpoints,
-    files,
-    guide,
-    history,
-    keys,
-    kubernetes,
-    leases,
-    maintenance,
-    members,
-    mirror,
-    snapshot,
-    top,
-    watch,
-)
 from kvserver.tools.kvctl.connection import OPTIONS, CtlGroup, CtlSettings
 
-SECTIONS: dict[str, tuple[click.Command, ...]] = {
-    "Keys": (
-        keys.get,
-        keys.put,
-        keys.delete,
-        keys.txn,
-        watch.watch,
-        leases.lease,
-        keys.compaction,
-    ),
-    "More for keys": (
-        edit.edit,
-        blame.blame,
-        blame.log,
-        history.history,
-        history.diff,
-        history.undelete,
-        files.tree,
-        files.export,
-        files.import_keys,
-    ),
-    "Cluster": (
-        members.member,
-        endpoints.endpoint,
-        maintenance.alarm,
-        maintenance.defrag,
-        maintenance.move_leader,
-        maintenance.downgrade,
-        snapshot.snapshot,
-        backup.backup,
-    ),
-    "Find problems": (doctor.doctor, top.top, clients.clients, check.check, guide.guide),
-    "Locks and elections": (concurrency.lock, concurrency.elect, concurrency.locks),
-    "Users and roles": (auth.auth, auth.user, auth.role),
-    "Kubernetes": (kubernetes.kubernetes,),
+SECTIONS: dict[str, dict[str, str | click.Command]] = {
+    "Keys": {
+        "get": "keys.get",
+        "put": "keys.put",
+        "del": "keys.delete",
+        "txn": "keys.txn",
+        "watch": "watch.watch",
+        "lease": "leases.lease",
+        "compaction": "keys.compaction",
+    },
+    "More for keys": {
+        "edit": "edit.edit",
+        "blame": "blame.blame",
+        "log": "blame.log",
+        "history": "history.history",
+        "diff": "history.diff",
+        "undelete": "history.undelete",
+        "tree": "files.tree",
+        "export": "files.export",
+        "import": "files.import_keys",
+    },
+    "Cluster": {
+        "member": "members.member",
+        "endpoint": "endpoints.endpoint",
+        "alarm": "maintenance.alarm",
+        "defrag": "maintenance.defrag",
+        "move-leader": "maintenance.move_leader",
+        "downgrade": "maintenance.downgrade",
+        "snapshot": "snapshot.snapshot",
+        "backup": "backup.backup",
+    },
+    "Find problems": {
+        "doctor": "doctor.doctor",
+        "top": "top.top",
+        "clients": "clients.clients",
+        "check": "check.check",
+        "guide": "guide.guide",
+    },
+    "Locks and elections": {
+        "lock": "concurrency.lock",
+        "elect": "concurrency.elect",
+        "locks": "concurrency.locks",
+    },
+    "Users and roles": {"auth": "auth.auth", "user": "auth.user", "role": "auth.role"},
+    "Kubernetes": {"kubernetes": "kubernetes.kubernetes"},
 }
+"""The commands in the order of the help. A string is `module.attribute` in this package."""
 HINTS = {
     "context deadline exceeded": "No endpoint answered in time. Is the server running at "
     "--endpoints ({endpoints}), and most of its cluster? Find out with: kvctl doctor",
@@ -103,19 +93,31 @@ GUIDES = {
 """The guide for the errors that match a pattern."""
 
 
+class LazyCommands(UserDict[str, Any]):
+    """Commands by name. Imports a command's module when the command is looked up, because importing
+    all of them takes much longer than a request."""
+
+    def __getitem__(self, name: str) -> Any:
+        command = self.data[name]
+        if not isinstance(command, str):
+            return command
+        module, attribute = command.split(".")
+        return getattr(import_module(f"kvserver.tools.kvctl.{module}"), attribute)
+
+
 class RootGroup(CtlGroup):
     """The top-level command, whose help lists the commands in sections."""
 
     additions = frozenset(
-        {command.name or "" for command in SECTIONS["More for keys"]}
+        {*SECTIONS["More for keys"]}
         | {"doctor", "top", "clients", "locks", "kubernetes", "guide", "backup"}
     )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, commands in SECTIONS.items():
+        for title, names in SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl(
-                    [(command.name or "", command.get_short_help_str(90)) for command in commands]
+                    [(name, self.commands[name].get_short_help_str(90)) for name in names]
                 )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -141,16 +143,14 @@ def options(arguments: tuple[str, ...]) -> None:
     print(formatter.getvalue(), end="")
 
 
-SECTIONS["Other"] = (
-    mirror.make_mirror,
-    version_command,
-    options,
-    completion_command(kvctl),
-    help_command,
-)
-for _commands in SECTIONS.values():
-    for _command in _commands:
-        kvctl.add_command(_command)
+SECTIONS["Other"] = {
+    "make-mirror": "mirror.make_mirror",
+    "version": version_command,
+    "options": options,
+    "completion": completion_command(kvctl),
+    "help": help_command,
+}
+kvctl.commands = LazyCommands(item for section in SECTIONS.values() for item in section.items())
 
 
 def run_kvctl(arguments: Sequence[str]) -> int:

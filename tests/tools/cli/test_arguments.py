@@ -10,7 +10,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.printing import aligned, quoted, unquoted
 from kvserver.tools.kvctl.edit import kind_of, problem
 from kvserver.tools.kvctl.keys import parse_comparison, split_words
-from kvserver.tools.kvctl.main import SECTIONS
+from kvserver.tools.kvctl.main import kvctl
 from tests.tools.cli.calling import call
 
 
@@ -95,11 +95,10 @@ def test_unreachable_endpoint_fails_after_the_timeout() -> None:
 
 
 def test_every_command_has_help() -> None:
-    for commands in SECTIONS.values():
-        for command in commands:
-            assert command.name is not None
-            assert call(command.name, "--help").out.startswith(f"Usage: kvctl {command.name}")
-            assert call("help", command.name).out == call(command.name, "--help").out
+    for name, command in kvctl.commands.items():
+        assert command.name == name
+        assert call(name, "--help").out.startswith(f"Usage: kvctl {name}")
+        assert call("help", name).out == call(name, "--help").out
 
 
 def test_table_for_a_terminal_has_aligned_columns() -> None:
