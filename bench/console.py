@@ -13,20 +13,17 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 
-from bench.targets import CALL_SECONDS_MAX, Target, etcd_target, keydeck_target
-from kvserver.proto import rpc_pb2 as rpc
+from bench.clients import connect, fill
+from bench.clusters import running_cluster
 from tests.console.support.serving import ServeProcess, console_for
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import cpu_seconds
+from tests.support.servers import ETCD, KEYDECK, cpu_seconds
 
 LIMIT_MS = 100
-TXN_KEYS = 100
 VALUE = b'{"host": "db-1.internal", "port": 5432, "pool": {"min": 2, "max": 20}, "tls": true}'
 IN_PANE = {"HX-Request": "true", "X-Without-Tree": "1"}
 
@@ -47,19 +44,6 @@ def key(number: int) -> bytes:
     if number % 2:
         return b"/sessions/%08d" % number
     return b"/services/%02d/%08d" % (number // 2 % 100, number)
-
-
-def load(target: Target, keys: int) -> None:
-    """Write the keys. Neighbours get different revisions, so each row has its own author."""
-    txns = -(-keys // TXN_KEYS)
-
-    def write(first: int) -> None:
-        numbers = range(first, keys, txns)
-        puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key(n), value=VALUE)) for n in numbers]
-        target.kv.Txn(rpc.TxnRequest(success=puts), timeout=CALL_SECONDS_MAX)
-
-    with ThreadPoolExecutor(4) as pool:
-        list(pool.map(write, range(txns)))
 
 
 def actions() -> Iterator[tuple[str, list[Call]]]:
@@ -116,15 +100,13 @@ class Session:
         return Cost((cpu_seconds(stat) - cpu) * 1000 / repeats, elapsed * 1000 / repeats)
 
 
-def run(target: Target, directory: Path, keys: int, repeats: int) -> dict[str, Cost]:
-    target.start()
-    try:
-        load(target, keys)
-        with console_for([target.server], directory) as console:
+def run(kind: str, directory: Path, keys: int, repeats: int) -> dict[str, Cost]:
+    with running_cluster(kind, directory / kind, 1, has_tls=False) as cluster:
+        with connect(cluster.members[0]) as client:
+            fill(client, [key(number) for number in range(keys)], VALUE)
+        with console_for(cluster.members, directory) as console:
             session = Session(console)
             return {name: session.measure(calls, repeats) for name, calls in actions()}
-    finally:
-        target.stop()
 
 
 def main(argv: list[str]) -> int:
@@ -133,11 +115,10 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--repeats", type=int, default=20)
     parser.add_argument("--etcd", action="store_true", help="use an etcd member")
     options = parser.parse_args(argv)
+    kind = ETCD if options.etcd else KEYDECK
     with tempfile.TemporaryDirectory(prefix="keydeck-console-") as name:
-        data = Path(name) / "member" / "data"
-        target = etcd_target(etcd_release(), data) if options.etcd else keydeck_target(data)
-        costs = run(target, Path(name), options.keys, options.repeats)
-    print(f"| {target.label}, {options.keys:,} keys | processor time | elapsed |\n|---|---:|---:|")
+        costs = run(kind, Path(name), options.keys, options.repeats)
+    print(f"| {kind}, {options.keys:,} keys | processor time | elapsed |\n|---|---:|---:|")
     for action, cost in costs.items():
         print(f"| {action} | {cost.cpu_ms:.0f} ms | {cost.elapsed_ms:.0f} ms |")
     return int(any(cost.cpu_ms >= LIMIT_MS for cost in costs.values()))

@@ -15,21 +15,23 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 
-from bench import requests
 from bench.frames import (
     DATA,
-    END_STREAM,
     PREFACE,
     SETTINGS,
     WINDOW_UPDATE,
-    Script,
+    calls,
     client_opening,
     frame,
-    header_blocks,
+    message,
+    open_stream,
 )
 from kvserver.proto import rpc_pb2 as rpc
 
 RECEIVE_BYTES = 1 << 18
+PUT = "/etcdserverpb.KV/Put"
+RANGE = "/etcdserverpb.KV/Range"
+TXN = "/etcdserverpb.KV/Txn"
 WATCH = "/etcdserverpb.Watch/Watch"
 KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 AUTH_STATUS = "/etcdserverpb.Auth/AuthStatus"
@@ -56,20 +58,18 @@ class Attack:
 
     def send(self, data: bytes, connections: Iterable[socket.socket]) -> None:
         """Send `data` on each connection, and discard the responses meanwhile."""
-        pending_persist = dict.fromkeys(connections, memoryview(data))
-        while pending_persist and not self.is_over:
-            readable, writable, _ = select.select(pending_persist, pending_persist, [], 0.1)
+        unsent = dict.fromkeys(connections, memoryview(data))
+        while unsent and not self.is_over:
+            readable, writable, _ = select.select(unsent, unsent, [], 0.1)
             with contextlib.suppress(BlockingIOError):
                 for connection in readable:
                     if not connection.recv(RECEIVE_BYTES):
-                        del pending_persist[connection]
-            for connection in set(writable) & set(pending_persist):
+                        del unsent[connection]
+            for connection in set(writable) & set(unsent):
                 with contextlib.suppress(BlockingIOError):
-                    pending_persist[connection] = pending_persist[connection][
-                        connection.send(pending_persist[connection]) :
-                    ]
-                if not pending_persist[connection]:
-                    del pending_persist[connection]
+                    unsent[connection] = unsent[connection][connection.send(unsent[connection]) :]
+                if not unsent[connection]:
+                    del unsent[connection]
 
     def read(self, connections: Iterable[socket.socket]) -> None:
         """Read and discard responses until the attack ends."""
@@ -79,10 +79,6 @@ class Attack:
                 with contextlib.suppress(BlockingIOError):
                     if not connection.recv(RECEIVE_BYTES):
                         left.remove(connection)
-
-
-def calls(path: str, body: bytes, count: int) -> bytes:
-    return bytes(Script(header_blocks(path, "x"), [body] * count, 1).data)
 
 
 def blocked_calls(attack: Attack) -> None:
@@ -98,21 +94,22 @@ def blocked_calls(attack: Attack) -> None:
 def pipelined_gets(attack: Attack) -> None:
     """Send gets without a pause on one connection."""
     connection = attack.connect(client_opening())
-    attack.send(calls(requests.RANGE, b"\n\1a", 300_000), [connection])
+    attack.send(calls(RANGE, b"\n\1a", 300_000), [connection])
     attack.read([connection])
 
 
 def pipelined_puts(attack: Attack) -> None:
     """Send puts without a pause on eight connections."""
     connections = [attack.connect(client_opening()) for _ in range(8)]
-    attack.send(calls(requests.PUT, requests.put_bodies(0, 1)[0], 20_000), connections)
+    body = rpc.PutRequest(key=b"/bench/k/0000000000", value=b"v" * 256).SerializeToString()
+    attack.send(calls(PUT, body, 20_000), connections)
     attack.read(connections)
 
 
 def large_ranges(attack: Attack) -> None:
     """Send many concurrent ranges over all keys."""
     connections = [attack.connect(client_opening()) for _ in range(4)]
-    attack.send(calls(requests.RANGE, LARGE_RANGE, 1000), connections)
+    attack.send(calls(RANGE, LARGE_RANGE, 1000), connections)
     attack.read(connections)
 
 
@@ -126,17 +123,18 @@ def watches(attack: Attack) -> None:
     attack.read([attack.connect()])
 
 
+def _flood_stream(attack: Attack, path: str, body: bytes) -> None:
+    """Send almost 1 MB of equal messages on one stream."""
+    many = frame(DATA, 0, 1, message(body) * (16_000 // len(message(body))))
+    connection = attack.connect(client_opening())
+    attack.send(open_stream(path) + many * 60, [connection])
+    attack.read([connection])
+
+
 def watch_requests(attack: Attack) -> None:
     """Create very many watches with an old start revision on one stream."""
     create = rpc.WatchCreateRequest(key=b"a", range_end=b"b", start_revision=1)
-    body = rpc.WatchRequest(create_request=create).SerializeToString()
-    message = struct.pack(">BI", 0, len(body)) + body
-    opening = bytearray(calls(WATCH, body, 1))
-    opening[len(opening) - len(message) - 5] &= ~END_STREAM  # flags of the DATA frame
-    many = frame(DATA, 0, 1, message * (16_000 // len(message)))
-    connection = attack.connect(client_opening())
-    attack.send(bytes(opening) + many * 60, [connection])
-    attack.read([connection])
+    _flood_stream(attack, WATCH, rpc.WatchRequest(create_request=create).SerializeToString())
 
 
 def _post(path: str, body: bytes, *headers: str) -> bytes:
@@ -171,13 +169,12 @@ def nested_txns(attack: Attack) -> None:
     inner = rpc.RequestOp(request_txn=rpc.TxnRequest(success=deletes, failure=puts))
     middle = rpc.RequestOp(request_txn=rpc.TxnRequest(success=[inner] * 40))
     body = rpc.TxnRequest(success=[middle] * 40 + [puts[0], puts[0]]).SerializeToString()
-    message = struct.pack(">BI", 0, len(body)) + body
-    opening = calls(requests.TXN, b"", 1)[:-14]  # without its DATA frame
-    pieces = [message[at : at + 16_000] for at in range(0, len(message), 16_000)]
+    whole = message(body)
+    pieces = [whole[at : at + 16_000] for at in range(0, len(whole), 16_000)]
     data = [frame(DATA, int(piece is pieces[-1]), 1, piece) for piece in pieces]
     while not attack.is_over:
         connections = [attack.connect(client_opening()) for _ in range(4)]
-        attack.send(opening + b"".join(data), connections)
+        attack.send(open_stream(TXN) + b"".join(data), connections)
         for connection in connections:
             connection.close()
 
@@ -203,14 +200,7 @@ def websocket_pings(attack: Attack) -> None:
 
 def keep_alives(attack: Attack) -> None:
     """Send keep-alives for a lease that doesn't exist, on one stream."""
-    body = rpc.LeaseKeepAliveRequest(ID=1).SerializeToString()
-    message = struct.pack(">BI", 0, len(body)) + body
-    opening = bytearray(calls(KEEP_ALIVE, body, 1))
-    opening[len(opening) - len(message) - 5] &= ~END_STREAM
-    connection = attack.connect(client_opening())
-    many = frame(DATA, 0, 1, message * (16_000 // len(message)))
-    attack.send(bytes(opening) + many * 60, [connection])
-    attack.read([connection])
+    _flood_stream(attack, KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=1).SerializeToString())
 
 
 ATTACKS: dict[str, Callable[[Attack], None]] = {

@@ -8,8 +8,6 @@ the processor time, so the storage's own time per object says more than the rate
 from __future__ import annotations
 
 import argparse
-import shutil
-import statistics
 import sys
 import tempfile
 import time
@@ -20,10 +18,10 @@ from pathlib import Path
 from lightkube import Client
 from lightkube.resources.core_v1 import ConfigMap
 
-from bench.targets import SETTINGS
-from tests.support.etcd_binaries import etcd_release, release_at
+from bench.clients import percentile
+from bench.clusters import running_cluster
 from tests.support.kubernetes import api_server
-from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running
+from tests.support.servers import ETCD, KEYDECK
 from tests.support.tools import kubernetes_programs
 
 CLIENTS = 8
@@ -58,14 +56,17 @@ def create_many(client: Client, worker: int, count: int) -> list[float]:
     return took
 
 
-def measure(binaries: Path, directory: Path, storage: ServerProcess, count: int) -> Outcome:
-    with running(storage), api_server(binaries, directory, [storage]) as plane:
+def measure(kind: str, directory: Path, count: int) -> Outcome:
+    with (
+        running_cluster(kind, directory, 1, has_tls=False) as storage,
+        api_server(kubernetes_programs(), directory, storage.members) as plane,
+    ):
         create_many(plane.client, CLIENTS, 50)  # warm up connections and caches
         per_client = count // CLIENTS
         cpu_before, began = storage.cpu_seconds(), time.perf_counter()
         with ThreadPoolExecutor(CLIENTS) as pool:
             jobs = [pool.submit(create_many, plane.client, n, per_client) for n in range(CLIENTS)]
-            took = sorted(seconds for job in jobs for seconds in job.result())
+            took = [seconds for job in jobs for seconds in job.result()]
         seconds = time.perf_counter() - began
         cpu = storage.cpu_seconds() - cpu_before
         began = time.perf_counter()
@@ -73,8 +74,8 @@ def measure(binaries: Path, directory: Path, storage: ServerProcess, count: int)
         assert listed > count - CLIENTS
         return Outcome(
             creates_per_second=len(took) / seconds,
-            p50_ms=statistics.median(took) * 1000,
-            p99_ms=took[int(len(took) * 0.99)] * 1000,
+            p50_ms=percentile(took, 0.5) * 1000,
+            p99_ms=percentile(took, 0.99) * 1000,
             list_seconds=time.perf_counter() - began,
             cpu_us_per_create=cpu / len(took) * 1e6,
         )
@@ -82,20 +83,11 @@ def measure(binaries: Path, directory: Path, storage: ServerProcess, count: int)
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.kubernetes", description=__doc__)
-    parser.add_argument("--etcd", metavar="PATH", help="the etcd binary; default: etcd 3.7.5")
     parser.add_argument("--objects", type=int, default=4000)
     options = parser.parse_args(argv)
-    release = release_at(Path(options.etcd)) if options.etcd else etcd_release()
-    binaries = kubernetes_programs()
-    data = Path(tempfile.mkdtemp(prefix="keydeck-kubernetes-"))
-    try:
-        etcd = etcd_server(release, data / "etcd" / "data", flags=SETTINGS)
-        keydeck = keydeck_server(data / "keydeck" / "data", flags=(*SETTINGS, "--log-level=error"))
-        theirs = measure(binaries, data / "etcd", etcd, options.objects)
-        ours = measure(binaries, data / "keydeck", keydeck, options.objects)
-    finally:
-        shutil.rmtree(data, ignore_errors=True)
-    print(f"| {options.objects} ConfigMaps, {CLIENTS} clients | etcd {release.version} | Keydeck |")
+    with tempfile.TemporaryDirectory(prefix="keydeck-kubernetes-") as data:
+        theirs, ours = (measure(k, Path(data, k), options.objects) for k in (ETCD, KEYDECK))
+    print(f"| {options.objects} ConfigMaps, {CLIENTS} clients | etcd | Keydeck |")
     print("|---|---:|---:|")
     for label, name, digits in (
         ("created per second ↑", "creates_per_second", 0),

@@ -1,1 +1,1 @@
-"""Tests of the load generator and the benchmark's report."""
+"""Tests of the benchmarks."""

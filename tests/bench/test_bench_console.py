@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from bench.console import run
-from bench.targets import keydeck_target
+from tests.support.servers import KEYDECK
 
 pytestmark = pytest.mark.processes
 
 
 def test_console_benchmark_measures_the_process_that_serves_the_pages(tmp_path: Path) -> None:
-    costs = run(keydeck_target(tmp_path / "member" / "data"), tmp_path, keys=250, repeats=1)
+    costs = run(KEYDECK, tmp_path, keys=250, repeats=1)
     assert sum(cost.cpu_ms for cost in costs.values()) > 0
