@@ -8,6 +8,7 @@ out or losing a role closes it."""
 from __future__ import annotations
 
 import asyncio
+import logging
 from importlib import import_module
 from io import BytesIO
 from typing import Any, ClassVar
@@ -33,6 +34,8 @@ CLOSE_SIGN_IN = 4401
 CLOSE_FORBIDDEN = 4403
 CLOSE_FAILED = 4500
 RECHECK_SECONDS = 10.0
+
+log = logging.getLogger(__name__)
 
 
 class LiveConsumer(AsyncWebsocketConsumer):
@@ -79,11 +82,10 @@ class LiveConsumer(AsyncWebsocketConsumer):
         """Await `work`, and close the socket if it fails. The browser then reconnects."""
         try:
             await work
-        except asyncio.CancelledError:
-            raise
         except Exception:
+            # asyncio doesn't log the error of a task that is cancelled, as `disconnect` does.
+            log.exception("%s failed", self.scope["path"])
             await self.close(CLOSE_FAILED)
-            raise
 
     @property
     def session_key(self) -> str | None:

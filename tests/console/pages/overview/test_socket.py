@@ -98,3 +98,16 @@ async def test_revoked_role_closes_the_socket(
     while message["type"] != "websocket.close":
         message = await communicator.receive_output(timeout=SECONDS_MAX)
     assert message["code"] == (4403 if loss == "role taken" else 4401)
+
+
+async def test_error_in_a_socket_is_logged(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fail(self: object) -> None:
+        raise RuntimeError("planted")
+
+    monkeypatch.setattr(consumer.OverviewConsumer, "run", fail)
+    communicator = socket(await viewer(server))
+    assert await closed_with(communicator) == live.CLOSE_FAILED
+    await communicator.disconnect()
+    assert "RuntimeError: planted" in caplog.text
