@@ -1,7 +1,8 @@
-"""The daphne web server with three additions. Importing this module installs daphne's reactor.
+"""The daphne web server with four additions. Importing this module installs daphne's reactor.
 
 - It waits for slow clients, so that a large download isn't buffered in memory.
 - It closes the connection if a view fails during its response, so the browser stops waiting.
+- It limits the size of WebSocket messages only when it receives them.
 - It keeps request bodies in files (bodies.py)."""
 
 from __future__ import annotations
@@ -61,6 +62,9 @@ class ConsoleServer(Server):
         return queue
 
     async def handle_reply(self, protocol: Any, message: dict[str, Any]) -> None:
+        if message["type"] == "websocket.send":
+            await self._send_unlimited(protocol, message)
+            return
         if message["type"] != "http.response.body":
             await super().handle_reply(protocol, message)
             return
@@ -74,6 +78,14 @@ class ConsoleServer(Server):
         await super().handle_reply(protocol, message)
         if has_more and "flow" in details:
             await details["flow"].wait()
+
+    async def _send_unlimited(self, protocol: Any, message: dict[str, Any]) -> None:
+        """autobahn has one limit for both directions. No input is read during this call."""
+        limit, protocol.maxMessagePayloadSize = protocol.maxMessagePayloadSize, 0
+        try:
+            await super().handle_reply(protocol, message)
+        finally:
+            protocol.maxMessagePayloadSize = limit
 
 
 def _abort_failed_response(protocol: Any, task: asyncio.Future[Any]) -> None:
