@@ -18,7 +18,7 @@ BIOME := $(PY) -m tests.support.biome
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run cluster tools test quick processes alone node check docs format lock compile bench \
-  bench-console bench-kubernetes chaos differential takeover sim fuzz proto image dist manifests screenshots clean
+  bench-console bench-kubernetes chaos soak differential takeover sim fuzz proto image dist manifests screenshots clean
 
 help: ## List the targets; their options are described in the Makefile
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "make %-17s %s\n", $$1, $$2 }' Makefile
@@ -123,6 +123,11 @@ bench-kubernetes: $(STAMP) compile ## Compare them as the storage of kube-apiser
 chaos: $(STAMP) ## Inject faults into real processes under load
 	$(PY) -m tests.support.chaos $(if $(MINUTES),--minutes $(MINUTES)) $(if $(MEMBERS),--members $(MEMBERS)) \
 		$(if $(SEED),--seed $(SEED)) $(if $(MIXED),--mixed) $(if $(NETNS),--netns) $(ARGS)
+
+# Options: MINUTES=60 RATE=20 (transactions a second) TMPDIR=… (for 3 GB of data);
+# ARGS="-- --election-timeout=5000" gives flags to the members. The results are in build/soak.
+soak: $(STAMP) compile ## Look for growth in a cluster, its console and a backup under an hour of load
+	$(PY) -m tests.support.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(RATE),--rate $(RATE)) $(ARGS)
 
 # MINUTES=10 runs new seeds; SEED=n replays one.
 takeover: $(STAMP) ## Replace the members of etcd clusters by Keydeck, and back
