@@ -311,18 +311,15 @@ class HttpClient:
         response_seconds: float,
         stall_seconds: float = SNAPSHOT_STALL_SECONDS,
     ) -> PeerResponse:
-        """POST a body from an iterator, with chunked encoding. Raises `PeerUnreachable`."""
+        """POST a body from an iterator. `headers` must contain its `Content-Length`, because a
+        member parses a chunked body only a kilobyte at a time. Raises `PeerUnreachable`."""
         connection = await self.open(url)
         try:
-            fields = {"Transfer-Encoding": "chunked", **headers}
-            await connection.write(request_head(url, "POST", path, fields), stall_seconds)
+            await connection.write(request_head(url, "POST", path, headers), stall_seconds)
             async for chunk in chunks:
                 if connection.response.done():  # the peer may reject the request at any time
                     break
-                if chunk:
-                    await connection.write(b"%x\r\n%b\r\n" % (len(chunk), chunk), stall_seconds)
-            if not connection.response.done():
-                await connection.write(b"0\r\n\r\n", stall_seconds)
+                await connection.write(chunk, stall_seconds)
             async with asyncio.timeout(response_seconds):
                 return await connection.response
         except TimeoutError:

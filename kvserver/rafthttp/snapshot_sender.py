@@ -115,7 +115,7 @@ class SnapshotSender:
             file = self._open_spool(self._directory)
             try:
                 await self._build(builder, file)
-                filled = message._replace(snapshot=snapshot)
+                envelope = encode_envelope(message._replace(snapshot=snapshot))
                 self._log.info(
                     "sending a database snapshot",
                     to=format_id(peer.id),
@@ -124,13 +124,14 @@ class SnapshotSender:
                 )
                 headers = {
                     "Content-Type": "application/octet-stream",
+                    "Content-Length": str(len(envelope) + builder.size_bytes),
                     **self._identity.request_headers(),
                 }
                 response = await self._client.upload(
                     peer.urls.current(),
                     "/raft/snapshot",
                     headers,
-                    self._chunks(encode_envelope(filled), file),
+                    self._chunks(envelope, file),
                     self._limits.response_seconds,
                     self._limits.stall_seconds,
                 )

@@ -8,6 +8,7 @@ a database transaction open."""
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -112,14 +113,17 @@ class SnapshotService:
     async def _send(self, stream: AnyStream, builder: ImageBuilder, file: SpoolFile) -> None:
         started = self._loop.time()
         messages = SnapshotMessages(builder.size_bytes, builder.version)
+        checksum = hashlib.sha256()
         while messages.remaining:
             data = await self._in_thread(file.read, SNAPSHOT_READ_BYTES)
             if not data:
                 raise OSError("the temporary file is shorter than what was written to it")
+            hashing = self._in_thread(checksum.update, data)
             for first in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
                 await stream.drain()
                 stream.send(messages.chunk(data[first : first + SNAPSHOT_CHUNK_BYTES]))
-        stream.send(messages.encode(file.digest()))
+            await hashing
+        stream.send(messages.encode(checksum.digest()))
         self._log.info(
             "successfully sent database snapshot to client",
             total_bytes=builder.size_bytes,

@@ -5,14 +5,13 @@ at the end. Also, a slow client must not keep a read transaction open. So the im
 to a file, in about the time it takes to read the database once, and streamed from there.
 
 The event loop reads LMDB and builds pages (`step`); a thread writes them (`write`) and later reads
-and hashes them (`read`). The thread makes only two long system calls per megabyte, so neither side
-waits for the GIL (member/disk/flush_thread.py describes the problem).
+them (`read`). The thread makes only two long system calls per megabyte, so neither side waits for
+the GIL (member/disk/flush_thread.py describes the problem).
 """
 
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
 import tempfile
 from collections.abc import Iterator
@@ -94,7 +93,6 @@ class SpoolFile:
         )
         self._written_bytes = 0
         self._read_bytes = 0
-        self._hash = hashlib.sha256()
 
     def write(self, pages: bytes) -> None:
         """Append to the file. Raises OSError if the disk is nearly full, so that a backup never
@@ -119,15 +117,10 @@ class SpoolFile:
         os.fdatasync(descriptor)
 
     def read(self, size: int) -> bytes:
-        """Read the next `size` bytes, and add them to the digest."""
+        """Read the next `size` bytes."""
         data = os.pread(self._file.fileno(), size, self._read_bytes)
         self._read_bytes += len(data)
-        self._hash.update(data)
         return data
-
-    def digest(self) -> bytes:
-        """Return the SHA-256 of all bytes that `read` has returned."""
-        return self._hash.digest()
 
     def close(self) -> None:
         self._file.close()
