@@ -67,10 +67,11 @@ def key_of(record: bytes) -> bytes:
 
 
 def numbers_of(record: bytes) -> tuple[int, int, int]:
-    """Return the create revision, the version and the lease ID of an encoded `KeyValue`."""
+    """Return the create revision, the version and the lease ID of an encoded `KeyValue`. Raises
+    `DecodeError` for exactly the records that `decode_kv` rejects."""
     create_revision = version = at = 0
     while at < len(record) and (tag := record[at]) in (0x0A, 0x10, 0x18, 0x20, 0x2A):
-        number, at = read_varint(record, at + 1)
+        number, at = _read_short_varint(record, at + 1)
         if tag in (0x0A, 0x2A):  # key and value
             at += number
         elif tag == 0x10:
@@ -81,6 +82,20 @@ def numbers_of(record: bytes) -> tuple[int, int, int]:
         return create_revision, version, 0
     kv = decode_kv(record)
     return kv.create_revision, kv.version, kv.lease
+
+
+def _read_short_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Like `read_varint`, for any data. The position is beyond the data if the varint is cut off or
+    has more than five bytes: protobuf rejects such lengths, and such numbers may be negative."""
+    number = shift = 0
+    while at < len(data) and shift < 35:
+        byte = data[at]
+        at += 1
+        if byte < 0x80:
+            return number | byte << shift, at
+        number |= (byte & 0x7F) << shift
+        shift += 7
+    return 0, len(data) + 1
 
 
 def create_revision_of(record: bytes) -> int:

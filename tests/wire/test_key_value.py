@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from google.protobuf.message import DecodeError
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvserver.proto import kv_pb2
@@ -138,3 +139,26 @@ def test_decoders_match_the_protobuf_library_for_any_combination_of_missing_fiel
     assert key_value.without_value(record, True) == kv.SerializeToString()
     kv.lease = 0
     assert key_value.without_value(record, False) == kv.SerializeToString()
+
+
+odd_fields = st.tuples(
+    st.sampled_from([0x0A, 0x10, 0x18, 0x20, 0x2A, 0x30, 0x3A]).map(lambda tag: bytes([tag])),
+    st.lists(st.sampled_from([0x80, 0x81, 0xFF]), max_size=11).map(bytes),
+    st.sampled_from([b"", b"\0", b"\1", b"\1k", b"\x7f"]),
+).map(b"".join)
+
+
+@given(st.lists(odd_fields, max_size=3).map(b"".join))
+@example(b"\x0a\x05key")
+@example(b"\x10\x80")
+@example(b"\x10" + b"\xff" * 9 + b"\1")
+@example(b"\x18" + b"\x80" * 10 + b"\0")
+@example(b"\x2a" + b"\x80" * 5 + b"\0")
+def test_numbers_of_rejects_the_same_records_as_the_protobuf_library(record: bytes) -> None:
+    try:
+        kv = key_value.decode_kv(record)
+    except DecodeError:
+        with pytest.raises(DecodeError):
+            key_value.numbers_of(record)
+    else:
+        assert key_value.numbers_of(record) == (kv.create_revision, kv.version, kv.lease)

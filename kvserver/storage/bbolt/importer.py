@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 from kvserver.limits import FLUSH_BYTES_MAX, FLUSH_RECORDS_MAX
 from kvserver.membership.codec import decode_conf_state, decode_downgrade, decode_member
 from kvserver.membership.ids import parse_id
-from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
+from kvserver.proto import auth_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.backend.api import NO_PAUSE, Backend, Pair
 from kvserver.storage.backend.long_names import full_name, stored_key
 from kvserver.storage.backend.tables import (
@@ -111,19 +111,17 @@ class Importer:
         """Import the MVCC records in `slices`, one list at a time. Yield after each list, so that
         the caller can flush."""
         append = self._backend.append
-        parse = kv_pb2.KeyValue.FromString
         revision = b""
         for pairs in slices:
             for revision, record in pairs:
                 if len(revision) not in (PUT_LENGTH, TOMBSTONE_LENGTH) or revision[8:9] != b"_":
                     raise ImageError(f"the key bucket holds {_short(revision)}: no revision")
                 try:
-                    parse(record)
+                    create_revision, version, _ = numbers_of(record)
                 except DecodeError:
                     raise ImageError(
                         f"the record of revision {main_of(revision)} is no KeyValue"
                     ) from None
-                create_revision, version, _ = numbers_of(record)
                 if revision[0] >> 7 or create_revision >> 63 or version >> 62:
                     raise ImageError(f"the record at {_short(revision)} has a number out of range")
                 append(revision, record)

@@ -52,6 +52,15 @@ def test_record_that_overflows_the_key_index_is_refused(numbers: dict[str, int])
         Importer(MemoryBackend()).run(image.tables(), None)
 
 
+@pytest.mark.parametrize("record", [b"\n", b"\xff", b"\n\5key", b"\n\1k\x10\x80"])
+def test_record_that_is_no_key_value_is_refused(record: bytes) -> None:
+    with (
+        opened(store_image({"key": [(revision(2), record)]})) as image,
+        pytest.raises(ImageError, match="revision 2 is no KeyValue"),
+    ):
+        Importer(MemoryBackend()).run(image.tables(), None)
+
+
 @pytest.mark.parametrize("command", ["hashkv", "kubernetes analyze"])
 @pytest.mark.parametrize("record", [b"\n", b"\xff"])
 def test_kvutl_reports_an_unreadable_record(
