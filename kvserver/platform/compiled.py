@@ -49,6 +49,7 @@ MODULES = {
     "rpc/services": "kv lease watch",
     "storage": "author_log",
     "storage/backend": "checksums flush lmdb pages write_buffer",
+    "storage/bbolt": "importer reader writer",
     "storage/mvcc": """
         compaction compare deletion_history event index index_builder key_history key_tree
         long_delete range_cursor range_query range_slices revision store txn validation

@@ -1,5 +1,15 @@
-"""`python -m kvserver.tools.kvutl`."""
+"""The entry point of `kvutl`."""
 
-from kvserver.tools.kvutl.main import main
+from kvserver.platform.compiled import use_compiled_modules
 
-main()
+
+def main() -> None:
+    """Run `kvutl`, with compiled modules if they exist (`platform/compiled.py`)."""
+    use_compiled_modules()
+    from kvserver.tools.kvutl.main import main  # imports the modules that may be compiled
+
+    main()
+
+
+if __name__ == "__main__":
+    main()

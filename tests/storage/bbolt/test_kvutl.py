@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import os
+import subprocess
+import sys
 from collections.abc import Mapping
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
 
 from kvserver.membership import cluster_id, member_id
+from kvserver.platform import compiled
 from kvserver.raft.types import HardState
 from kvserver.storage.backend.api import Pair as Row
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -397,3 +401,15 @@ def test_interrupted_restore_leaves_no_usable_directory(workdir: Path) -> None:
     os.rename("d/member", f"killed/{STAGING_NAME}/member")
     with pytest.raises(DataDirError, match="belongs to no Keydeck data directory"):
         prepare(RealFileSystem(), DataDir.at("killed", "w"))
+
+
+@pytest.mark.processes
+def test_kvutl_prefers_compiled_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.delenv(compiled.SWITCH)
+    empty = compiled.cache_directory() / f"kvserver/storage/bbolt/reader{EXTENSION_SUFFIXES[0]}"
+    empty.parent.mkdir(parents=True)
+    empty.touch()
+    command = [sys.executable, "-m", "kvserver.tools.kvutl", "version"]
+    result = subprocess.run(command, capture_output=True, text=True, cwd=compiled.PACKAGE.parent)
+    assert f"ImportError: {empty}" in result.stderr
