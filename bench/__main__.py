@@ -6,7 +6,7 @@ import argparse
 import os
 from collections.abc import Callable, Sequence
 
-from bench import throughput
+from bench import operations, throughput
 from bench.clusters import WrongResult
 from kvserver.platform.compiled import SWITCH, compiled_directory
 from tests.support.etcd_binaries import etcd_release
@@ -20,6 +20,7 @@ TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
         "Three members with mutual TLS and a user",
         lambda rounds, scale: throughput.compare(rounds, scale, has_user=True),
     ),
+    "operations": ("Restore, save, restart and join", operations.compare),
 }
 """The title of each table, and the function that measures it."""
 
