@@ -178,7 +178,7 @@ class AuthorLog:
         except OSError:
             self._size = self._file_bytes_max
             return
-        self._size += len(entries) * entries.itemsize
+        self._size += len(entries) * entries.itemsize + len(names)
 
     def _begin_file(self, entries: array[int]) -> None:
         """Start a new log file, and delete the oldest files if necessary. The records in `entries`

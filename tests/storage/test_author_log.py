@@ -81,7 +81,7 @@ def test_applying_a_revision_again_does_not_overwrite_its_recorded_client_addres
 def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
     tmp_path: Path, time: Time
 ) -> None:
-    log = opened(tmp_path, time, entries=10)
+    log = opened(tmp_path, time, entries=14)  # ten, and the three addresses
     for revision in range(2, 202):
         log.record(revision, peer(f"host-{revision % 3}"), "", 1)
         time.pass_(1)
@@ -90,6 +90,14 @@ def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
     assert [log.find([revision])[0].address for revision in kept] == [
         f"host-{revision % 3}" for revision in kept
     ]
+
+
+def test_addresses_count_against_the_size_limit(tmp_path: Path, time: Time) -> None:
+    log = opened(tmp_path, time, entries=50)
+    for revision in range(2, 502):
+        log.record(revision, peer(f"10.0.0.1:{30_000 + revision}"), "", 1)
+        time.pass_(1)
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 1.1 * 50 * ENTRY_BYTES * FILES
 
 
 def test_lookup_by_time_returns_the_revision_at_that_time(tmp_path: Path, time: Time) -> None:
