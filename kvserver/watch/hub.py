@@ -61,6 +61,8 @@ class WatchHub:
         self._synced = SyncedWatchers()
         self._unsynced = UnsyncedWatchers(history, fragment_bytes, self._advance)
         self._future: list[tuple[int, int, Watcher]] = []
+        self._future_max = 0
+        """The size of `_future` at which its cancelled watchers are removed."""
         self._sequence = 0
         self._unsynced_count = 0
         self._events_since_step = 0
@@ -189,6 +191,9 @@ class WatchHub:
             self._enter(watcher, Phase.FUTURE)
             self._sequence += 1  # breaks ties, so that watchers are never compared
             heappush(self._future, (start_revision, self._sequence, watcher))
+            if len(self._future) > self._future_max:
+                self._future = sorted([e for e in self._future if e[2].phase is Phase.FUTURE])
+                self._future_max = 2 * len(self._future)
         elif start_revision < self._history.compact_revision:
             self._cancel_compacted(watcher)
         else:

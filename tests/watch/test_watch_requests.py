@@ -148,6 +148,18 @@ def test_cancelled_watcher_of_a_future_revision_gets_no_events(harness: HubHarne
     assert harness.take() == []
 
 
+def test_cancelled_watchers_of_a_distant_revision_are_forgotten(harness: HubHarness) -> None:
+    harness.create(b"a", start_revision=3)
+    for watch_id in range(1, 100):
+        harness.create(b"a", start_revision=10**9)
+        harness.cancel(watch_id)
+    assert len(harness.hub._future) < 10
+    harness.take()
+    harness.put(b"a")
+    harness.put(b"a")
+    assert harness.taken() == [(0, 3, [b"a"])]
+
+
 def test_negative_start_revision_is_refused(at_revision_6: HubHarness) -> None:  # case 18, W2
     at_revision_6.create(b"k0", start_revision=-1)
     (refused,) = at_revision_6.take()
