@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvserver.transport import RpcError
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
 from kvserver.transport.grpc import framing
-from kvserver.transport.grpc.deadlines import DeadlineWheel
+from kvserver.transport.grpc.deadlines import EMPTY_SLOTS_MAX, DeadlineWheel
 from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.http2.keepalive import Keepalive, PingPolicy
 from kvserver.transport.limits import TransportLimits
@@ -111,6 +111,18 @@ def test_deadline_of_a_finished_call_does_not_fire() -> None:
     wheel.add(loop.now + 1, waiting)
     loop.advance(2)
     assert (len(ended.expired), len(waiting.expired)) == (0, 1)
+
+
+def test_distant_deadlines_of_finished_calls_are_forgotten() -> None:
+    loop = FakeLoop()
+    wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
+    ended, waiting, deadline = Waiting(loop), Waiting(loop), loop.now + 86_500
+    wheel.add(deadline, waiting)
+    for second in range(3 * EMPTY_SLOTS_MAX):
+        wheel.add(loop.now + 86_400 + second, ended).discard(ended)
+    assert len(wheel._slots) == len(wheel._order) < 2 * EMPTY_SLOTS_MAX
+    loop.advance(100_000)
+    assert waiting.expired == [pytest.approx(deadline, abs=0.02)]
 
 
 def test_deadline_can_be_added_while_other_deadlines_are_expiring() -> None:

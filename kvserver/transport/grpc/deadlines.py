@@ -17,6 +17,8 @@ from kvserver.transport.errors import DEADLINE_EXCEEDED, UNAVAILABLE
 from kvserver.transport.grpc.method import Method
 
 SLOTS_PER_SECOND: Final = 100
+EMPTY_SLOTS_MAX: Final = 1000
+"""Slots whose calls have all ended are removed early, because a deadline may be days away."""
 TIMER_SECONDS: Final = 0.001
 """The resolution of uvloop's timers, which may fire this much too early."""
 WRITE_GRACE_SECONDS: Final = 1.0
@@ -40,12 +42,13 @@ class Expiring(Protocol):
 
 
 class DeadlineWheel:
-    __slots__ = ("_loop", "_order", "_slots", "_timer", "clock")
+    __slots__ = ("_loop", "_order", "_slots", "_slots_max", "_timer", "clock")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> None:
         self.clock = clock
         self._loop = loop
         self._slots: dict[int, set[Expiring]] = {}
+        self._slots_max = EMPTY_SLOTS_MAX
         self._order: list[int] = []
         self._timer: asyncio.TimerHandle | None = None
 
@@ -54,6 +57,8 @@ class DeadlineWheel:
         number = int(deadline * SLOTS_PER_SECOND) + 1
         slot = self._slots.get(number)
         if slot is None:
+            if len(self._slots) >= self._slots_max:
+                self._remove_empty_slots()
             slot = self._slots[number] = set()
             heappush(self._order, number)
             if self._order[0] == number:
@@ -67,6 +72,11 @@ class DeadlineWheel:
             self._timer = None
         self._slots.clear()
         self._order.clear()
+
+    def _remove_empty_slots(self) -> None:
+        self._slots = {number: slot for number, slot in self._slots.items() if slot}
+        self._order = sorted(self._slots)
+        self._slots_max = 2 * len(self._slots) + EMPTY_SLOTS_MAX
 
     def _is_armed(self) -> bool:
         return self._timer is not None
