@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import ssl
 import time
+import weakref
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -97,6 +99,24 @@ async def test_common_name_of_the_client_certificate_reaches_the_handler(
         async with grpc.aio.secure_channel(f"localhost:{run.port}", credentials) as channel:
             await channel.unary_unary("/pkg.Svc/Echo")(b"x", timeout=60)
         assert run.service.calls[0].remote.common_name == "alice"
+
+
+async def test_closed_http1_connection_is_freed_without_a_garbage_collection(
+    certificates: Certificates,
+) -> None:
+    context = client_context(certificates, ["http/1.1"])
+    async with running(ssl=server_context(certificates)) as run:
+        reader, writer = await asyncio.open_connection("127.0.0.1", run.port, ssl=context)
+        writer.write(b"GET /health HTTP/1.1\r\nHost: test\r\n\r\n")
+        await reader.readuntil(b"GET /health")
+        [connection] = map(weakref.ref, run.server.context.connections)
+        gc.disable()
+        try:
+            writer.close()
+            await writer.wait_closed()
+            await run.until(lambda: connection() is None)
+        finally:
+            gc.enable()
 
 
 async def test_non_grpc_requests_are_served_over_http2(certificates: Certificates) -> None:

@@ -152,7 +152,9 @@ class Http1Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._queue.clear()
-        self._input.take_rest()
+        # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
+        self._input.close()
+        self._parser = httptools.HttpRequestParser(None)
         if self._stream is not None:
             self._stream.fail()
         for timer in (self._idle_timer, self._half_closed_timer):

@@ -50,6 +50,11 @@ class PacedInput:
         self._held, self._handled = b"", 0
         return rest
 
+    def close(self) -> None:
+        """Discard the input, and the callbacks that form a reference cycle with the connection."""
+        self.take_rest()
+        self._handle, self._bytes_max = lambda data: None, lambda: 0
+
     def push_back(self, data: bytes) -> None:
         """Put `data` back into the input buffer, because the parser can't process it yet."""
         self._held = data + self.take_rest()

@@ -149,7 +149,7 @@ class WebSocketConnection(asyncio.Protocol):
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._input.take_rest()
+        self._input.close()
         self._body.fail()
         if self._closing is not None:
             self._closing.cancel()
