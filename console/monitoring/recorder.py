@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic, time
 
+from django.core.management import call_command
 from django.db import connections
 
 from console.cluster_api import Reader
@@ -29,7 +30,8 @@ CLUSTERS_AT_ONCE = 8
 
 
 class SamplingTask:
-    """The periodic task that records the health of all clusters and downsamples old records."""
+    """The periodic task that records the health of all clusters, downsamples old records and
+    deletes expired sessions."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(CLUSTERS_AT_ONCE, thread_name_prefix="sample")
@@ -39,6 +41,7 @@ class SamplingTask:
         record_all(self._pool)
         if monotonic() - self._thinned_at > THIN_EVERY_SECONDS:
             thin(int(time()))
+            call_command("clearsessions")
             self._thinned_at = monotonic()
 
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from time import time
 
 import pytest
+from django.contrib.sessions.models import Session
 from django.urls import reverse
+from django.utils.timezone import now
 
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring import recorder
@@ -89,6 +92,13 @@ def test_old_samples_are_merged_and_keep_their_worst_values(offline_cluster: Clu
     assert thin(NOW) == 0
     thin(NOW + COARSE_KEPT_SECONDS)  # now the thinned sample expires too
     assert not Sample.objects.exists()
+
+
+def test_sampling_task_deletes_expired_sessions(db) -> None:
+    for key, hours in (("expired", -1), ("valid", 1)):
+        Session.objects.create(session_key=key, expire_date=now() + timedelta(hours=hours))
+    recorder.SamplingTask()()
+    assert [session.session_key for session in Session.objects.all()] == ["valid"]
 
 
 def test_unreachable_cluster_does_not_delay_the_sampling_of_other_clusters(
