@@ -294,3 +294,29 @@ async def test_message_sent_in_parts_arrives_as_one_message(part_bytes: int) -> 
         await client.answered(1)
         assert received(client, 1) == message(b"".join(parts)) + message(b"next")
         await client.close()
+
+
+def acknowledged_pings(client: RawClient) -> list[bytes]:
+    return [f.payload for f in client.frames if f.kind == frames.PING and f.flags & frames.ACK]
+
+
+async def test_ping_after_a_response_is_acknowledged_later_than_other_pings() -> None:
+    async with running() as run:
+        client = await RawClient.connect(run.port)
+        client.call(1, b"x")
+        await client.answered(1)
+        client.send(frames.ping(b"measures"), frames.ping(b"is alive"))
+        await client.until(lambda _: len(acknowledged_pings(client)) == 2)
+        assert acknowledged_pings(client) == [b"is alive", b"measures"]
+        await client.close()
+
+
+async def test_ping_is_acknowledged_at_once_while_a_response_waits_for_its_window() -> None:
+    async with running() as run:
+        client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 10)]))
+        client.call(1, bytes(100))
+        await client.first(frames.DATA, 1)
+        client.send(frames.ping(b"measures"), frames.ping(b"is alive"))
+        await client.until(lambda _: len(acknowledged_pings(client)) == 2)
+        assert acknowledged_pings(client) == [b"measures", b"is alive"]
+        await client.close()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvserver.transport.errors import (
     ENHANCE_YOUR_CALM,
     FLOW_CONTROL_ERROR,
@@ -12,6 +14,11 @@ from kvserver.transport.errors import (
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.keepalive import DRAIN_PAYLOAD, PingPolicy
 from kvserver.transport.http2.stream_table import StreamTable
+
+PING_ACK_DELAY_SECONDS: Final = 0.05
+"""How long the acknowledgement of a ping that follows a response is delayed. grpc-go measures the
+bandwidth with a ping after every response, unless its last one is still unacknowledged. There is no
+delay while responses wait for the client, because the measurement enlarges its window."""
 
 
 class ControlFrames:
@@ -100,9 +107,13 @@ class ControlFrames:
                 self._table.stop_accepting()
             return
         self._table.count_control_frame()
-        self._writer.emit(frames.ping(payload, ack=True))
-        seen, self._writer.output_seen = self._writer.output_seen, False
-        if self._pings.too_many(self._table.context.loop.time(), seen, bool(self._table.streams)):
+        writer, loop = self._writer, self._table.context.loop
+        seen, writer.output_seen = writer.output_seen, False
+        if seen and not writer.unsent_bytes:
+            loop.call_later(PING_ACK_DELAY_SECONDS, writer.emit, frames.ping(payload, ack=True))
+        else:
+            writer.emit(frames.ping(payload, ack=True))
+        if self._pings.too_many(loop.time(), seen, bool(self._table.streams)):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_goaway(self, stream_id: int, payload: bytes) -> None:
