@@ -7,6 +7,7 @@ applies the request that it has already parsed; other members decode the entry."
 from __future__ import annotations
 
 from enum import IntEnum
+from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -14,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.errors import FatalError
-from kvserver.proto import legacy_pb2, rpc_pb2
+from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
 from kvserver.wire.decoding import decode_trusted
 from kvserver.wire.internal_request import (
     decode_internal_request,
@@ -85,24 +86,24 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     others' (spec/raft-wire.md W2).
     """
     try:
-        number, body = plain_operation(data)  # hot on a follower and at a start
+        number, body, user = plain_operation(data)  # hot on a follower and at a start
         if number == _PUT:
-            return Kind.PUT, plain_put(body) or decode_trusted(rpc_pb2.PutRequest, body)[0], NOBODY
+            put = plain_put(body) or decode_trusted(rpc_pb2.PutRequest, body)[0]
+            return Kind.PUT, put, _identity(user) if user else NOBODY
         if number == _TXN:
-            return Kind.TXN, plain_txn(body) or decode_trusted(rpc_pb2.TxnRequest, body)[0], NOBODY
+            txn = plain_txn(body) or decode_trusted(rpc_pb2.TxnRequest, body)[0]
+            return Kind.TXN, txn, _identity(user) if user else NOBODY
         envelope, invalid_strings = decode_internal_request(data)
     except DecodeError:
         return Kind.LEGACY, _decode_legacy(data, index), NOBODY
     if envelope.HasField("v2"):
         return Kind.LEGACY, _checked_legacy(envelope.v2, index), NOBODY
-    header = envelope.header
     if not envelope.ID and not envelope.HasField("header"):
         raise FatalError(
             f"log entry {index} holds a request without an ID, which no member proposes; the "
             "log is damaged: restore this member from its peers or a snapshot"
         )
-    username = invalid_strings.get(_USERNAME, header.username)
-    identity = Identity(username, header.auth_revision) if username else NOBODY
+    identity = _identity_in(envelope.header, invalid_strings)
     for field, value in envelope.ListFields():
         if field.name in ("ID", "header"):
             continue
@@ -118,6 +119,17 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     raise FatalError(
         f"log entry {index} holds no operation known to this release; start a release that knows it"
     )
+
+
+@lru_cache(1024)
+def _identity(fields: bytes) -> Identity:
+    """Return the user in the encoded fields of a `RequestHeader`. Raises `DecodeError`."""
+    return _identity_in(*decode_trusted(internal_pb2.RequestHeader, fields))
+
+
+def _identity_in(header: internal_pb2.RequestHeader, invalid_strings: dict[str, str]) -> Identity:
+    username = invalid_strings.get(_USERNAME, header.username)
+    return Identity(username, header.auth_revision) if username else NOBODY
 
 
 def _with_strings(request: Any, strings: dict[str, str]) -> SimpleNamespace:

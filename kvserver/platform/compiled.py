@@ -29,6 +29,7 @@ SHARED_LIBRARY = "keydeck__mypyc"
 
 MODULES = {
     "apply": "alarms applier auth command quota",
+    "auth": "checker intervals required_permissions user_permissions",
     "lease": "deadlines lease lessor",
     "member": "loop proposals reads runtime",
     "member/applying": "apply_loop apply_times",

@@ -56,28 +56,27 @@ def encode_internal_request(field: int, operation: bytes, header: bytes) -> byte
     return b"%b%b%b%b" % (header, tag, length, operation)
 
 
-def plain_operation(data: bytes) -> tuple[int, bytes]:
-    """Quickly extract the operation from an encoded `InternalRaftRequest`, as (field number,
-    bytes). This works only if the header contains just a request ID; otherwise the field number is
-    0."""
+def plain_operation(data: bytes) -> tuple[int, bytes, bytes]:
+    """Quickly split an encoded `InternalRaftRequest` into the operation's field number, the
+    operation, and the header's fields after the request ID. The field number is 0 unless the data
+    consists of one short operation and a short header that starts with the ID."""
     size = len(data)
     if size < 3 or data[0] & 0x87 != BYTES:
-        return 0, b""
+        return 0, b"", b""
     start, end = extent(data, 1)
     id_start = end + 4  # after the header's tag (two bytes), its length, and the tag of the ID
     if (
         not start
-        or not id_start < size <= id_start + VARINT_BYTES_MAX
+        or not id_start < size < id_start + 0x7F
         or data[end : end + 2] != _HEADER_TAG
         or data[end + 2] != size - end - 3
         or data[end + 3] != _ID_TAG
-        or data[size - 1] > 0x7F
     ):
-        return 0, b""
-    for position in range(id_start, size - 1):
+        return 0, b"", b""
+    for position in range(id_start, min(id_start + VARINT_BYTES_MAX, size)):
         if data[position] < 0x80:
-            return 0, b""  # another field follows the ID
-    return data[0] >> 3, data[start:end]
+            return data[0] >> 3, data[start:end], data[position + 1 :]
+    return 0, b"", b""
 
 
 def decode_internal_request(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:

@@ -154,3 +154,20 @@ def test_v2_request_of_any_method_is_not_mistaken_for_a_v3_request(method: str) 
     request = legacy_pb2.Request(ID=7, Method=method, Path=path, Val="", Time=1)
     kind, decoded, _ = decode_command(request.SerializeToString(), 3)
     assert (kind, decoded) == (Kind.LEGACY, request)
+
+
+HEADER_PIECES = [b"\x12\x03amy", b"\x12\x01\xff", b"\x12\x00", b"\x18\x07", b"\x08\x05", b"\x12"]
+
+
+@given(st.lists(st.sampled_from(HEADER_PIECES) | st.binary(max_size=3), max_size=4))
+def test_user_of_a_put_is_decoded_alike_wherever_the_header_is(pieces: list[bytes]) -> None:
+    """Only an entry that begins with its operation is decoded without the protobuf library."""
+    fields = b"\x08\x01" + b"".join(pieces)
+    header, put = b"\xa2\x06" + varint(len(fields)) + fields, b"\x22\x03\x0a\x01k"
+
+    def user(data: bytes) -> Identity | None:
+        with suppress(FatalError):
+            return decode_command(data, 1)[2]
+        return None
+
+    assert user(put + header) == user(header + put)

@@ -107,11 +107,13 @@ def test_internal_raft_request_bytes_match_protobuf(
     put, role = rpc_pb2.PutRequest(key=b"k", value=value), rpc_pb2.AuthRoleAddRequest(name="r")
     data = internal_request.encode_internal_request(1200, encoded(role), header)
     assert data == encoded(internal_pb2.InternalRaftRequest(header=expected, auth_role_add=role))
-    assert internal_request.plain_operation(data) == (0, b"")
+    assert internal_request.plain_operation(data) == (0, b"", b"")
     data = internal_request.encode_internal_request(4, encoded(put), header)
     assert data == encoded(internal_pb2.InternalRaftRequest(header=expected, put=put))
-    is_plain = not username and put.ByteSize() < 16_384
-    assert internal_request.plain_operation(data) == ((4, encoded(put)) if is_plain else (0, b""))
+    is_plain = expected.ByteSize() < 128 and put.ByteSize() < 16_384
+    expected.ClearField("ID")
+    parts = (4, encoded(put), encoded(expected)) if is_plain else (0, b"", b"")
+    assert internal_request.plain_operation(data) == parts
 
 
 @given(numbers, numbers, numbers)
