@@ -38,7 +38,9 @@ class Report:
     per_second: float
     p99_seconds: float
     client_cpu_seconds: float
-    """The processor time of the whole run, including its start."""
+    """The processor time of the whole run, including connecting."""
+    member_cpu_seconds: float
+    """The same for all members together."""
 
 
 @dataclass
@@ -117,7 +119,7 @@ class Cluster:
         # Only with a user does it connect before it starts its clock. While authentication is
         # disabled, it continues without a token.
         flags = [*self.client_flags(members), f"--user={USER}:{PASSWORD}", "--precise"]
-        before = _children_cpu_seconds()
+        client_before, members_before = _children_cpu_seconds(), self.cpu_seconds()
         result = subprocess.run(
             [source_tool("benchmark"), *flags, *arguments],
             capture_output=True,
@@ -130,7 +132,10 @@ class Cluster:
         if result.returncode or "Error distribution" in result.stdout or not (rate and p99):
             output = result.stdout[-1000:] or result.stderr[-1000:]
             raise WrongResult(f"benchmark {' '.join(arguments)} failed with {self.kind}:\n{output}")
-        return Report(float(rate[1]), float(p99[1]), _children_cpu_seconds() - before)
+        client, all_members = _children_cpu_seconds(), self.cpu_seconds()
+        return Report(
+            float(rate[1]), float(p99[1]), client - client_before, all_members - members_before
+        )
 
 
 def _children_cpu_seconds() -> float:

@@ -6,6 +6,7 @@ change. Each load then runs on one cluster directly after the other.
 
 from __future__ import annotations
 
+import math
 import subprocess
 import tempfile
 from collections import defaultdict
@@ -14,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from bench.clusters import RUN_SECONDS_MAX, Cluster, WrongResult, running_cluster
+from bench.clusters import RUN_SECONDS_MAX, Cluster, Report, WrongResult, running_cluster
 from bench.ratios import Rounds, in_turn, table
 from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import ETCD, KEYDECK, wait_until
@@ -55,7 +56,7 @@ LOADS = (
     Load("get, 1000 clients", f"range {READ_KEY}", 1000, 100, 30_000),
     Load("transaction of 16 puts, 32 clients", "txn-put --txn-ops=16", 32, 4, 2_000),
     Load("put of 8 kB, 32 clients", "put", 32, 4, 4_000, 8_000),
-    Load("put of 200 kB, 4 clients", "put", 4, 4, 300, 200_000),
+    Load("put of 200 kB, 4 clients", "put", 4, 4, 200, 200_000),
 )
 
 
@@ -81,7 +82,7 @@ def compare(
             }
             for load in loads:
                 for watch in watched.values():
-                    measure(watch, load, max(round(load.calls * scale), CALLS_MIN), rows[load.name])
+                    measure(watch, load, math.ceil(load.calls * scale), rows[load.name])
     headings = ["load", "etcd, calls/s", "Keydeck, calls/s", "throughput ratio ↑"]
     headings += ["etcd, p99", "Keydeck, p99", "p99 ratio ↓", "µs per call: etcd, Keydeck, client"]
     return table(headings, ([name, *cells(row)] for name, row in rows.items()))
@@ -100,17 +101,28 @@ def cells(row: Row) -> list[str]:
 
 
 def measure(watch: Watch, load: Load, calls: int, row: Row) -> None:
-    """Run `load` once, check its effect and add the result to `row`."""
+    """Run `load` and add the result to `row`. A short run before it warms the servers up, and shows
+    how much processor time connecting takes."""
+    kind = watch.cluster.kind
+    connecting = run_checked(watch, load, CALLS_MIN)
+    report = run_checked(watch, load, CALLS_MIN + calls)
+    row.per_second.add(kind, report.per_second)
+    row.p99_seconds.add(kind, report.p99_seconds)
+    members = report.member_cpu_seconds - connecting.member_cpu_seconds
+    client = report.client_cpu_seconds - connecting.client_cpu_seconds
+    row.member_cpu_seconds.add(kind, members / calls)
+    row.client_cpu_seconds.add(kind, client / calls)
+
+
+def run_checked(watch: Watch, load: Load, calls: int) -> Report:
+    """Run `load`. Raises WrongResult unless each write has made one revision."""
     cluster = watch.cluster
-    revision, cpu_seconds = watch.catch_up(), cluster.cpu_seconds()
+    revision = watch.catch_up()
     report = cluster.benchmark(*load.arguments(calls))
     written = watch.catch_up() - revision - 1
     if written != calls * load.writes:
         raise WrongResult(f"{load.name}: {calls} calls made {written} revisions in {cluster.kind}")
-    row.per_second.add(cluster.kind, report.per_second)
-    row.p99_seconds.add(cluster.kind, report.p99_seconds)
-    row.member_cpu_seconds.add(cluster.kind, (cluster.cpu_seconds() - cpu_seconds) / calls)
-    row.client_cpu_seconds.add(cluster.kind, report.client_cpu_seconds / calls)
+    return report
 
 
 @dataclass
