@@ -104,9 +104,6 @@ PEER_STREAM_BYTES_MAX: Final = 32 * 1024 * 1024
 """Maximum bytes queued for one peer stream. Bounds the memory for a member that doesn't read."""
 COMMIT_DELAY_SECONDS: Final = 0.002
 """How long a leader delays a new commit index, in the hope of sending it with later entries."""
-COMMIT_EAGER_SECONDS: Final = 1.0
-"""After a follower forwards a write or a read, the leader sends it new commit indexes without delay
-for this long."""
 PEER_PIPELINE_MESSAGES_MAX: Final = 64
 PEER_PIPELINE_WORKERS: Final = 4
 PEER_IO_SECONDS_MIN: Final = 5.0

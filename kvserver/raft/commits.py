@@ -38,13 +38,7 @@ def send(raft: Raft, member: int) -> None:
     """Send the commit index to one follower, unless the follower already knows the index or can
     infer it from the leader's last synced index (`early_commit_hint`)."""
     progress = raft.tracker.progress.get(member)
-    committed = raft.log.committed
-    if (
-        progress is not None
-        and member != raft.id
-        and progress.early_commit_index < committed
-        and progress.may_lack_commit(committed)
-    ):
+    if progress is not None and member != raft.id and progress.may_lack_commit(raft.log.committed):
         replication.maybe_send_append(raft, member, progress)
 
 
@@ -61,7 +55,7 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
         progress is None
         or progress.state is not ProgressState.REPLICATE
         or progress.is_paused_flow
-        or not max(log.committed, progress.early_commit_index) < index < progress.next
+        or not max(log.committed, progress.sent_commit) < index < progress.next
         or len(voters) > 3
         or configuration.voters_outgoing
         or to not in voters
@@ -71,8 +65,7 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
     ):
         return None
     kind, committed = MessageType.APPEND, log.committed
-    progress.sent(0, committed)
-    progress.early_commit_index = index
+    progress.record_sent_commit(index)
     raft.early_commit_index = max(raft.early_commit_index, index)
     return Message(
         kind, to, raft.id, raft.term, raft.term, index, commit=committed, context=EARLY_COMMIT

@@ -45,12 +45,15 @@ def handle_append(raft: Raft, message: Message) -> None:
         _acknowledge(raft, message.from_, log.committed)
     elif log.storage.term(message.index) == message.log_term:
         last_new = log.merge(message.index, entries)
-        if message.commit > log.committed:
+        committed = log.committed
+        if message.commit > committed:
             log.commit_to(min(message.commit, last_new))
         if message.context == EARLY_COMMIT:
             raft.early_commit_index = max(raft.early_commit_index, last_new)
             commits.accept_early_commit_hint(raft)
-        _acknowledge(raft, message.from_, last_new)
+        elif entries or log.committed == committed:
+            # An append that only announces a commit needs no response (spec/raft.md §6.1).
+            _acknowledge(raft, message.from_, last_new)
     else:
         _reject(raft, message)
 

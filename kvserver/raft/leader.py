@@ -140,7 +140,7 @@ def _handle_snapshot_status(raft: Raft, message: Message, progress: Progress) ->
 
 def handle_read_index(raft: Raft, message: Message) -> None:
     if len(message.entries) == 1:
-        replication.request_read(raft, message.from_, message.entries[0].data)
+        replication.request_read(raft, message.from_, message.entries[0].data, message.log_term)
 
 
 def _handle_transfer_leader(raft: Raft, message: Message, progress: Progress) -> None:

@@ -23,7 +23,6 @@ class ProgressState(Enum):
 
 class Progress:
     __slots__ = (
-        "early_commit_index",
         "inflights",
         "is_learner",
         "is_paused_flow",
@@ -44,9 +43,7 @@ class Progress:
         self.recent_active = False
         self.is_learner = False
         self.sent_commit = 0
-        """The highest commit index that was sent to this member, as far as the leader knows."""
-        self.early_commit_index = 0
-        """The index up to which this follower has been told that the leader's log is on disk."""
+        """The highest commit index or early commit hint that was sent to this member."""
         self.inflights = inflights
 
     # -- transitions

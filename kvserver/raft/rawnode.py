@@ -196,7 +196,9 @@ class RawNode:
         `context`."""
         raft = self._raft
         entry = Entry(0, 0, EntryType.NORMAL, context)
-        step(raft, Message(MessageType.READ_INDEX, from_=raft.id, entries=(entry,)))
+        # etcd requires the field `term` to be 0, and ignores `log_term`.
+        kind = MessageType.READ_INDEX
+        step(raft, Message(kind, from_=raft.id, log_term=raft.term, entries=(entry,)))
 
     def read_index_now(self) -> int | None:
         """Return the read index if it needs no confirmation by other members, else None.

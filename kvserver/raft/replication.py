@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import count, repeat
 
 from kvserver.raft.progress import Progress, ProgressState
+from kvserver.raft.quorum import VoteResult, joint_vote
 from kvserver.raft.state import Raft
 from kvserver.raft.types import Entry, EntryType, Message, MessageType, ReadState
 
@@ -142,17 +143,27 @@ def broadcast_heartbeat(raft: Raft) -> None:
             progress.record_sent_commit(commit)
 
 
-def request_read(raft: Raft, from_: int, context: bytes) -> None:
+def request_read(raft: Raft, from_: int, context: bytes, sender_term: int = 0) -> None:
     """Start a read index request on the leader. The request waits for the first commit of the term.
-    Then heartbeats confirm the leadership, unless the leader is the only voter."""
+    Then a majority must confirm the leadership.
+
+    `sender_term` is the term of `from_` after its read began, or 0 if unknown. If that is the
+    leader's term, the request proves the same as a heartbeat response (spec/raft.md §7)."""
+    # A follower may have committed up to the last hint (spec/raft.md §6.6).
+    index = max(raft.log.committed, raft.early_commit_index)
     if not has_committed_in_term(raft):
         raft.read_only.postponed.append((from_, context))
-    elif raft.tracker.sole_voter == raft.id:
-        respond_to_read(raft, from_, context, raft.log.committed)
+    elif _is_majority(raft, from_ if sender_term == raft.term else raft.id):
+        respond_to_read(raft, from_, context, index)
     else:
-        # A follower may have committed up to the last hint (spec/raft.md §6.6).
-        raft.read_only.add(from_, context, max(raft.log.committed, raft.early_commit_index))
+        raft.read_only.add(from_, context, index)
         broadcast_heartbeat(raft)
+
+
+def _is_majority(raft: Raft, member: int) -> bool:
+    """Whether this leader and `member`, which may be the leader itself, are a majority."""
+    votes, configuration = {raft.id: True, member: True}, raft.configuration
+    return joint_vote(configuration.voters, configuration.voters_outgoing, votes) is VoteResult.WON
 
 
 def release_postponed_reads(raft: Raft) -> None:

@@ -317,3 +317,67 @@ def test_follower_announces_its_early_commit_support_in_forwarded_proposals(
     other.propose([b"x"])
     (message,) = [m for m in other.ready().messages_now if m.type is MessageType.PROPOSE]
     assert message.context == (SUPPORTS_EARLY_COMMIT if supports_early_commit else b"")
+
+
+def test_follower_does_not_acknowledge_a_hint_or_a_commit_but_does_a_probe(pair: Pair) -> None:
+    pair.put()
+    pair.deliver(OTHER)
+    pair.write(pair.other)
+    pair.deliver(LEADER)
+    pair.leader.send_commit(OTHER)
+    pair.run_leader()
+    announcement = pair.sent[-1]
+    pair.put()
+    pair.sent = [message._replace(commit=0) for message in pair.sent if message.entries]
+    pair.deliver(OTHER)
+    pair.write(pair.other)
+    pair.sent.clear()
+    for message in (announcement, pair.early_commit_hint()):
+        pair.other.step(message)
+        pair.write(pair.other)
+    assert (pair.applied, pair.sent) == ([b"x", b"x"], [])
+    pair.other.step(announcement._replace(index=pair.leader.last_index))  # commits nothing more
+    pair.write(pair.other)
+    assert [message.type for message in pair.sent] == [MessageType.APPEND_RESPONSE]
+
+
+def test_lost_hint_is_made_up_for_by_the_next_heartbeat(pair: Pair) -> None:
+    pair.put()
+    pair.early_commit_hint()
+    pair.deliver(OTHER)
+    pair.write(pair.other)
+    pair.deliver(LEADER)
+    pair.leader.tick()
+    pair.run_leader()
+    pair.deliver(OTHER)
+    pair.write(pair.other)
+    assert pair.applied == [b"x"]
+
+
+def answer_to_a_read(pair: Pair, **changes: int) -> set[MessageType]:
+    """The types of the messages that the leader sends for a read at the follower."""
+    pair.other.read_index(b"context")
+    pair.write(pair.other)
+    (request,) = pair.sent
+    assert request.term == 0, "etcd panics when it forwards a request with a term"
+    pair.sent.clear()
+    pair.leader.step(request._replace(**changes))  # type: ignore[arg-type]
+    pair.run_leader()
+    return {message.type for message in pair.sent}
+
+
+def test_read_at_a_follower_that_is_a_majority_with_the_leader_needs_no_heartbeat(
+    pair: Pair,
+) -> None:
+    assert answer_to_a_read(pair) == {MessageType.READ_INDEX_RESPONSE}
+
+
+@pytest.mark.parametrize("term", [0, 2], ids=["as etcd sends it", "another term"])
+def test_read_request_without_the_leaders_term_needs_heartbeats(pair: Pair, term: int) -> None:
+    assert answer_to_a_read(pair, log_term=term) == {MessageType.HEARTBEAT}
+
+
+def test_read_at_a_learner_or_among_four_voters_needs_heartbeats() -> None:
+    learner = Pair((LEADER, OTHER, THIRD), learners=(4,))
+    assert answer_to_a_read(learner, from_=4) == {MessageType.HEARTBEAT}
+    assert answer_to_a_read(Pair((LEADER, OTHER, THIRD, 4))) == {MessageType.HEARTBEAT}

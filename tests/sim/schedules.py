@@ -30,7 +30,12 @@ def is_stale(scripted: Scripted) -> bool:
     return not check(cluster.history.operations, events=cluster.invariants.truth()).is_linearizable
 
 
-def read_at_a_replaced_leader(scripted: Scripted) -> bool:
+def read_at_a_follower_of_a_replaced_leader(scripted: Scripted) -> bool:
+    """Like `read_at_a_replaced_leader`, but the follower gets the last read."""
+    return read_at_a_replaced_leader(scripted, at_follower=True)
+
+
+def read_at_a_replaced_leader(scripted: Scripted, *, at_follower: bool = False) -> bool:
     """Check for a stale read at a replaced leader (thesis §6.4). A leader with a slow clock answers
     a read and is then isolated with one of four followers. The others elect a new leader, which
     accepts a write. Then the old leader gets another read."""
@@ -40,6 +45,7 @@ def read_at_a_replaced_leader(scripted: Scripted) -> bool:
     scripted.run(1.0)
     old.clock.set_rate(0.1)
     names = [process.name for process in scripted.followers]
+    scripted.followers[0].clock.set_rate(0.1 if at_follower else 1.0)
     minority, majority = {old.name, names[0]}, set(names[1:])
     scripted.fabric.set_cut(
         {
@@ -53,7 +59,7 @@ def read_at_a_replaced_leader(scripted: Scripted) -> bool:
     scripted.ask(scripted.leader.name, put(b"new"))
     scripted.run(0.001)
     assert old.core.member.is_leader, "it doesn't know yet that it was replaced"
-    scripted.ask(old.name, READ)
+    scripted.ask(names[0] if at_follower else old.name, READ)
     return is_stale(scripted)
 
 

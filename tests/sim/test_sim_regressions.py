@@ -135,6 +135,7 @@ def test_forwarded_write_during_a_leadership_transfer_waits_until_the_transfer_e
     target, other = scripted.followers
     by = target if is_target else other
     held = old.core.member.messages._held
+    scripted.run(1.0)  # the target needs all entries to win an election
     # The target never receives the request to campaign, so the old leader keeps waiting.
     scripted.fabric.set_cut({(old.name, target.name)})
     old.core.member.node.transfer_leader(target.core.member.member_id)

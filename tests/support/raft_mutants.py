@@ -101,12 +101,17 @@ def reads_without_early_commits(monkeypatch: pytest.MonkeyPatch) -> None:
     hint."""
     request_read = replication.request_read
 
-    def ignore(raft: Raft, from_: int, context: bytes) -> None:
+    def ignore(raft: Raft, from_: int, context: bytes, sender_term: int = 0) -> None:
         early_commit_index, raft.early_commit_index = raft.early_commit_index, 0
-        request_read(raft, from_, context)
+        request_read(raft, from_, context, sender_term)
         raft.early_commit_index = early_commit_index
 
     monkeypatch.setattr(replication, "request_read", ignore)
+
+
+def trusts_a_follower_without_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Inject a bug: any follower's read request confirms the leader, also among five voters."""
+    monkeypatch.setattr(replication, "_is_majority", lambda raft, member: member != raft.id)
 
 
 def sends_early_commit_hints_without_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +124,7 @@ def sends_early_commit_hints_without_a_majority(monkeypatch: pytest.MonkeyPatch)
             return None
         if index >= progress.next:
             return None
-        progress.early_commit_index = raft.early_commit_index = index
+        raft.early_commit_index = index
         kind, term = MessageType.APPEND, raft.log.term(index) or 0
         return Message(kind, to, raft.id, raft.term, term, index, context=EARLY_COMMIT)
 

@@ -2,10 +2,9 @@
 together with the next entries.
 
 Raft normally announces each commit in an append message without entries. With sequential writes,
-these appends and their responses are half of all messages. So a commit within 2 ms of the previous
-one is announced up to 2 ms late. There is no delay for a follower that has forwarded a request,
-because its client is waiting. There is none during a conf change either, because a removed member
-may get no further message.
+these are half of all appends. So a commit within 2 ms of the previous one is announced up to 2 ms
+late. There is no delay for a follower whose client waits for the commit. There is none during a
+conf change either, because a removed member may get no further message.
 
 For raft, a delayed append is the same as a lost one. Used only on the event loop."""
 
@@ -16,7 +15,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from kvserver.limits import COMMIT_DELAY_SECONDS, COMMIT_EAGER_SECONDS
+from kvserver.limits import COMMIT_DELAY_SECONDS
 from kvserver.member.runtime import Wakeup
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import Message
@@ -38,7 +37,8 @@ class CommitBroadcaster:
         self._held: deque[tuple[int, float]] = deque()
         """Commit indexes that a follower may not have received, each with the time of the
         commit."""
-        self._eager_until: dict[int, float] = {}
+        self._awaited: dict[int, int] = {}
+        """For each follower with waiting clients, the last index that they wait for."""
         self._early_commit_members: set[int] = set()
         """The followers that have waiting clients, and that can derive the commit index from the
         leader's last synced index (raft/commits.py)."""
@@ -57,11 +57,14 @@ class CommitBroadcaster:
         now = self._loop.time()
         is_quiet = now - self._committed_at > COMMIT_DELAY_SECONDS
         self._committed_at = now
+        for member, index in list(self._awaited.items()):
+            node.send_commit(member)
+            if index <= committed:
+                del self._awaited[member]
+                self._early_commit_members.discard(member)
         if is_quiet or node.has_pending_conf_change:
             node.broadcast_commit()
             return
-        for member in self._waiting_members(now):
-            node.send_commit(member)
         self._held.append((committed, now))
         if self._timer is None:
             self._timer = self._loop.call_later(COMMIT_DELAY_SECONDS, self._send_delayed)
@@ -69,33 +72,21 @@ class CommitBroadcaster:
     def early_commit_hints(self) -> Sequence[Message]:
         """Return messages that tell followers how much of the log this leader has on disk. A
         follower with waiting clients computes the commit index from that (raft/commits.py)."""
-        if not self._early_commit_members:
-            return ()
-        waiting = self._waiting_members(self._loop.time())
-        early_commit_hint = self._node.early_commit_hint
-        found = [
-            early_commit_hint(member) for member in waiting if member in self._early_commit_members
-        ]
+        found = [self._node.early_commit_hint(member) for member in self._early_commit_members]
         return [message for message in found if message is not None]
 
-    def _waiting_members(self, now: float) -> list[int]:
-        """Return the members whose clients wait for a commit."""
-        expecting = self._eager_until
-        if not expecting:
-            return []
-        for member in [member for member, until in expecting.items() if until <= now]:
-            del expecting[member]
-            self._early_commit_members.discard(member)
-        return list(expecting)
-
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
-        """Record that the follower `member` has clients waiting for a commit. For the next
-        `COMMIT_EAGER_SECONDS`, new commit indexes are sent to that follower without delay."""
-        self._eager_until[member] = self._loop.time() + COMMIT_EAGER_SECONDS
-        if supports_early_commit:
-            self._early_commit_members.add(member)
+        """Record that clients of the follower `member` wait for the entries that the log has now.
+        Until those are committed, that follower gets new commit indexes without delay."""
+        node = self._node
+        if not node.is_leader:
+            return
+        if node.last_index > self._committed:
+            self._awaited[member] = node.last_index
+            if supports_early_commit:
+                self._early_commit_members.add(member)
         if self._held:
-            self._node.send_commit(member)
+            node.send_commit(member)
 
     def _send_delayed(self) -> None:
         """Send the delayed commit indexes that haven't been sent with entries in the meantime."""

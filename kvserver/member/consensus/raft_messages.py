@@ -128,9 +128,9 @@ class RaftMessageQueue:
         for message in received:
             kind = message.type
             if kind is MessageType.PROPOSE:
+                self._step_proposal(message, now)
                 supports_early_commit = message.context == SUPPORTS_EARLY_COMMIT
                 self._commits.expect(message.from_, supports_early_commit=supports_early_commit)
-                self._step_proposal(message, now)
             else:
                 if kind is MessageType.READ_INDEX:
                     self._commits.expect(message.from_)

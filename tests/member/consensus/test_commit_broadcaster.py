@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvserver.limits import COMMIT_DELAY_SECONDS, COMMIT_EAGER_SECONDS
+from kvserver.limits import COMMIT_DELAY_SECONDS
 from kvserver.member.consensus.commit_broadcaster import CommitBroadcaster
 from kvserver.raft.config import Config
 from kvserver.raft.rawnode import RawNode
@@ -102,6 +102,14 @@ class Leader:
         self.acknowledge(*acknowledged_by)
         return self.node.last_index
 
+    def forward(self, member: int, *, supports_early_commit: bool = False) -> int:
+        """Append a write of a client of `member`, and return its index."""
+        self.node.propose([b"x"])
+        self.commits.expect(member, supports_early_commit=supports_early_commit)
+        self.turn()
+        self.appends.clear()
+        return self.node.last_index
+
     def acknowledge(self, *members: int) -> None:
         for member in members:
             kind, index = MessageType.APPEND_RESPONSE, self.node.last_index
@@ -160,49 +168,41 @@ def test_delay_before_sending_the_commit_index_restarts_with_each_write(leader: 
     assert not leader.loop.due
 
 
-def test_commit_index_for_a_member_with_waiting_clients_is_not_delayed(leader: Leader) -> None:
-    # Commit indexes that were already delayed are sent too.
-    first = leader.put(THIRD)
+def test_commit_index_is_not_delayed_for_a_member_whose_read_waits_for_it(leader: Leader) -> None:
+    index = leader.put(THIRD)
+    assert leader.appends == []
     leader.commits.expect(SECOND)
     leader.turn()
-    assert leader.appends == [(SECOND, 0, first)]
-    second = leader.put(THIRD)
-    assert leader.appends == [(SECOND, 0, first), (SECOND, 0, second)]
-    assert leader.wait() == [(THIRD, 0, second)]
-    leader.loop.move(COMMIT_EAGER_SECONDS)
-    leader.put(THIRD)
+    assert leader.appends == [(SECOND, 0, index)]
+
+
+def test_commit_index_is_not_delayed_for_a_member_until_its_write_is_committed(
+    leader: Leader,
+) -> None:
+    index = leader.forward(SECOND)
+    leader.acknowledge(THIRD)
+    assert leader.appends == [(SECOND, 0, index)]
+    assert leader.wait() == [(THIRD, 0, index)]
     leader.appends.clear()
     leader.put(THIRD)
     assert leader.appends == []
 
 
-def test_follower_that_can_derive_the_commit_index_is_sent_it_only_after_a_delay(
-    leader: Leader,
-) -> None:
-    """A member that gets a hint derives the commit index itself (raft/commits.py). The index is
-    only sent to it if there was no hint, or after a longer delay."""
-    leader.commits.expect(SECOND, supports_early_commit=True)
-    index = leader.put(THIRD)
-    assert leader.early_commit_index == [SECOND]
-    assert leader.appends == []
-    assert leader.wait() == [(SECOND, 0, index), (THIRD, 0, index)], "the hint may be lost"
-    leader.commits.expect(SECOND)  # a read of one of its clients
+def test_follower_that_can_derive_the_commit_index_gets_only_a_hint(leader: Leader) -> None:
+    index = leader.forward(SECOND, supports_early_commit=True)
+    leader.acknowledge(THIRD)
+    assert (leader.early_commit_index, leader.appends) == ([SECOND], [])
+    assert leader.wait() == [(THIRD, 0, index)]
     leader.put(THIRD)
-    assert leader.early_commit_index == [SECOND, SECOND], "it still takes them"
-    leader.loop.move(COMMIT_EAGER_SECONDS)
-    leader.put(THIRD)
-    assert leader.early_commit_index == [SECOND, SECOND], "it has no clients that wait"
+    assert leader.early_commit_index == [SECOND], "it has no clients that wait"
 
 
 def test_followers_may_not_commit_before_the_leader_in_a_cluster_of_four_voters() -> None:
     leader = Leader((OURS, SECOND, THIRD, 4))
-    leader.commits.expect(SECOND, supports_early_commit=True)
-    leader.node.propose([b"x"])
-    leader.turn()
-    leader.appends.clear()
+    index = leader.forward(SECOND, supports_early_commit=True)
     leader.acknowledge(SECOND, THIRD)
     assert leader.early_commit_index == []
-    assert leader.appends == [(SECOND, 0, leader.node.committed)]
+    assert leader.appends == [(SECOND, 0, index)]
 
 
 def test_commit_index_of_a_conf_change_is_not_delayed(leader: Leader) -> None:

@@ -32,6 +32,10 @@ MUTANTS = by_name(
     Mutant(raft_mutants.requests_votes_before_its_own_is_on_disk, 1, "asks for votes"),
     Mutant(raft_mutants.starts_a_term_without_an_empty_entry, 1, "no progress"),
     Mutant(raft_mutants.reuses_the_id_of_a_read, schedule=schedules.read_at_a_replaced_leader),
+    Mutant(
+        raft_mutants.trusts_a_follower_without_a_majority,
+        schedule=schedules.read_at_a_follower_of_a_replaced_leader,
+    ),
     Mutant(repeats_reads_with_another_context, schedule=schedules.read_on_a_slow_network),
     Mutant(raft_mutants.reads_before_a_commit_of_its_term, schedule=schedules.read_at_a_new_leader),
     Mutant(
