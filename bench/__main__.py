@@ -6,21 +6,23 @@ import argparse
 import os
 from collections.abc import Callable, Sequence
 
-from bench import operations, throughput
+from bench import operations, sizing, throughput
 from bench.clusters import WrongResult
+from bench.throughput import Setup
 from kvserver.platform.compiled import SWITCH, compiled_directory
 from tests.support.etcd_binaries import etcd_release
 
 TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
     "tls": (
         "Three members with mutual TLS",
-        lambda rounds, scale: throughput.compare(rounds, scale, has_user=False),
+        lambda rounds, scale: throughput.compare(rounds, scale, Setup()),
     ),
     "user": (
         "Three members with mutual TLS and a user",
-        lambda rounds, scale: throughput.compare(rounds, scale, has_user=True),
+        lambda rounds, scale: throughput.compare(rounds, scale, Setup(has_user=True)),
     ),
     "operations": ("Restore, save, restart and join", operations.compare),
+    "sizing": ("Processor time of the busiest member for each call", sizing.compare),
 }
 """The title of each table, and the function that measures it."""
 

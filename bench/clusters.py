@@ -6,15 +6,15 @@ import re
 import resource
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kvserver.client import Client
+from kvserver.client import CallFailed, Client, ClientError
 from kvserver.testing.process import form_cluster, start_together
 from tests.support.certificates import Authority
 from tests.support.etcd_binaries import source_tool
-from tests.support.servers import ServerProcess, program
+from tests.support.servers import ServerProcess, program, wait_until
 
 SETTINGS = (
     "--quota-backend-bytes=8589934592",
@@ -25,6 +25,7 @@ SETTINGS = (
 USER, PASSWORD = "bench", "bench"
 """Credentials for servers that exist only during a run."""
 RUN_SECONDS_MAX = 900.0
+START_SECONDS_MAX = 120.0
 
 
 class WrongResult(Exception):
@@ -39,8 +40,8 @@ class Report:
     p99_seconds: float
     client_cpu_seconds: float
     """The processor time of the whole run, including connecting."""
-    member_cpu_seconds: float
-    """The same for all members together."""
+    member_cpu_seconds: list[float]
+    """The same for each member."""
 
 
 @dataclass
@@ -109,9 +110,24 @@ class Cluster:
             client.grant_permission(USER, "readwrite", b"\0", b"\0")
             client.enable_auth()
 
-    def cpu_seconds(self) -> float:
-        """The processor time that all members have used so far."""
-        return sum(member.cpu_seconds() for member in self.members)
+    def add_learner(self) -> None:
+        """Add a learner, and wait until it is ready."""
+        learner = self.new_member("--initial-cluster-state=existing")
+        form_cluster(self.members)
+
+        def is_added() -> bool:  # rejected until all members have been connected for 5 s
+            with self.client() as client, suppress(CallFailed):
+                return bool(client.add_member([learner.peer_url], is_learner=True))
+            return False
+
+        def is_serving() -> bool:
+            with learner.client() as client, suppress(ClientError):
+                return bool(client.range(b"any", serializable=True))
+            return False
+
+        wait_until(is_added, START_SECONDS_MAX, "the learner is added", 0.5)
+        learner.spawn()
+        wait_until(is_serving, START_SECONDS_MAX, "the learner serves reads", 0.1)
 
     def benchmark(self, *arguments: str, members: Sequence[ServerProcess] = ()) -> Report:
         """Run etcd's `benchmark`, whose calls go to `members` (by default, all) in turn. Raises
@@ -119,7 +135,8 @@ class Cluster:
         # Only with a user does it connect before it starts its clock. While authentication is
         # disabled, it continues without a token.
         flags = [*self.client_flags(members), f"--user={USER}:{PASSWORD}", "--precise"]
-        client_before, members_before = _children_cpu_seconds(), self.cpu_seconds()
+        client_before = _children_cpu_seconds()
+        members_before = {member.name: member.cpu_seconds() for member in self.members}
         result = subprocess.run(
             [source_tool("benchmark"), *flags, *arguments],
             capture_output=True,
@@ -132,10 +149,8 @@ class Cluster:
         if result.returncode or "Error distribution" in result.stdout or not (rate and p99):
             output = result.stdout[-1000:] or result.stderr[-1000:]
             raise WrongResult(f"benchmark {' '.join(arguments)} failed with {self.kind}:\n{output}")
-        client, all_members = _children_cpu_seconds(), self.cpu_seconds()
-        return Report(
-            float(rate[1]), float(p99[1]), client - client_before, all_members - members_before
-        )
+        used = [member.cpu_seconds() - members_before[member.name] for member in self.members]
+        return Report(float(rate[1]), float(p99[1]), _children_cpu_seconds() - client_before, used)
 
 
 def _children_cpu_seconds() -> float:

@@ -7,6 +7,7 @@ change. Each load then runs on one cluster directly after the other.
 from __future__ import annotations
 
 import math
+import operator
 import subprocess
 import tempfile
 from collections import defaultdict
@@ -25,6 +26,15 @@ VALUE_BYTES = 256
 MARKER_KEY = "the-watch-has-caught-up"
 CALLS_MIN = 100
 """With fewer calls, `benchmark` prints no 99th percentile."""
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The members of a cluster, and whether authentication is enabled."""
+
+    voters: int = 3
+    learners: int = 0
+    has_user: bool = False
 
 
 @dataclass(frozen=True)
@@ -66,26 +76,31 @@ class Row:
     p99_seconds: Rounds = field(default_factory=Rounds)
     member_cpu_seconds: Rounds = field(default_factory=Rounds)
     """For each call, of all members together."""
+    busiest_cpu_seconds: Rounds = field(default_factory=Rounds)
+    """For each call, of the member that needs the most."""
     client_cpu_seconds: Rounds = field(default_factory=Rounds)
 
 
-def compare(
-    rounds: int, scale: float, *, has_user: bool, size: int = 3, loads: Sequence[Load] = LOADS
-) -> str:
-    """Measure `loads` with `scale` times their number of calls, and return the table."""
-    rows: defaultdict[str, Row] = defaultdict(Row)
-    for number in range(rounds):
-        with ExitStack() as stack:
-            watched = {
-                kind: stack.enter_context(watched_cluster(kind, size, has_user))
-                for kind in in_turn(number)
-            }
-            for load in loads:
-                for watch in watched.values():
-                    measure(watch, load, math.ceil(load.calls * scale), rows[load.name])
+def compare(rounds: int, scale: float, setup: Setup) -> str:
+    """Measure `LOADS` with `scale` times their number of calls, and return the table."""
+    rows = measure_rounds(rounds, scale, setup, LOADS)
     headings = ["load", "etcd, calls/s", "Keydeck, calls/s", "throughput ratio ↑"]
     headings += ["etcd, p99", "Keydeck, p99", "p99 ratio ↓", "µs per call: etcd, Keydeck, client"]
     return table(headings, ([name, *cells(row)] for name, row in rows.items()))
+
+
+def measure_rounds(
+    rounds: int, scale: float, setup: Setup, loads: Sequence[Load]
+) -> dict[str, Row]:
+    """Measure each of `loads` once per round and server. Return the results by the load's name."""
+    rows: defaultdict[str, Row] = defaultdict(Row)
+    for number in range(rounds):
+        with ExitStack() as stack:
+            watches = [stack.enter_context(watched_cluster(k, setup)) for k in in_turn(number)]
+            for load in loads:
+                for watch in watches:
+                    measure(watch, load, math.ceil(load.calls * scale), rows[load.name])
+    return rows
 
 
 def cells(row: Row) -> list[str]:
@@ -108,9 +123,10 @@ def measure(watch: Watch, load: Load, calls: int, row: Row) -> None:
     report = run_checked(watch, load, CALLS_MIN + calls)
     row.per_second.add(kind, report.per_second)
     row.p99_seconds.add(kind, report.p99_seconds)
-    members = report.member_cpu_seconds - connecting.member_cpu_seconds
+    members = list(map(operator.sub, report.member_cpu_seconds, connecting.member_cpu_seconds))
     client = report.client_cpu_seconds - connecting.client_cpu_seconds
-    row.member_cpu_seconds.add(kind, members / calls)
+    row.member_cpu_seconds.add(kind, sum(members) / calls)
+    row.busiest_cpu_seconds.add(kind, max(members) / calls)
     row.client_cpu_seconds.add(kind, client / calls)
 
 
@@ -148,14 +164,16 @@ class Watch:
 
 
 @contextmanager
-def watched_cluster(kind: str, size: int, has_user: bool) -> Iterator[Watch]:
+def watched_cluster(kind: str, setup: Setup) -> Iterator[Watch]:
     """Run a cluster with a watch at its leader, which is the busiest member."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = stack.enter_context(running_cluster(kind, directory / kind, size))
+        cluster = stack.enter_context(running_cluster(kind, directory / kind, setup.voters))
+        for _ in range(setup.learners):
+            cluster.add_learner()
         with cluster.client() as client:
             client.put(READ_KEY, bytes(VALUE_BYTES))
-        if has_user:
+        if setup.has_user:
             cluster.enable_auth()
         markers = directory / "markers"
         watch = [etcd_release().etcdctl, *cluster.client_flags([cluster.leader()]), "watch"]

@@ -133,11 +133,6 @@ class ServerProcess(MemberProcess):
         """Processor time that the member has used, in user and kernel mode."""
         return cpu_seconds(Path(f"/proc/{self.pid}/stat"))
 
-    def main_thread_cpu_seconds(self) -> float:
-        """CPU time that the member's main thread has used. This thread runs Keydeck's event
-        loop."""
-        return cpu_seconds(Path(f"/proc/{self.pid}/task/{self.pid}/stat"))
-
     def memory_bytes(self) -> dict[str, int]:
         """VmRSS, RssAnon and RssFile of the process, in bytes."""
         found: dict[str, int] = {}
