@@ -52,13 +52,13 @@ def _record(
 ) -> tuple[list[float], list[Sample], int]:
     """Return the minutes of the samples, the samples, and how many belong to the warm-up. A short
     run on a slow machine takes longer, so that all parts of the load get their turn."""
-    times, samples, warm, began = [0.0], [], 0, time.monotonic()
+    times, samples, warm, p99, began = [0.0], [], 0, 0.0, time.monotonic()
     with path.open("w", buffering=1) as file:
         rows = csv.writer(file)
         while times[-1] < minutes or len(samples) < SAMPLES_MIN or _waits(load, times[-1]):
             time.sleep(min(10, max(1, minutes / 6)))
-            latencies, load.latencies = sorted(load.latencies), []
-            p99 = latencies[len(latencies) * 99 // 100] if latencies else 0
+            latencies, load.latencies = sorted(load.latencies) or [p99], []
+            p99 = latencies[len(latencies) * 99 // 100]
             sample = {**system.measure(), ("p99 latency (ms)", "clients"): 1000 * p99}
             if not samples:
                 rows.writerow(["minute", "revision", *(f"{name}: {what}" for what, name in sample)])

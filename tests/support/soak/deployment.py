@@ -74,7 +74,9 @@ class Deployment:
     def client(self, number: int) -> Client:
         """Return a client with a new connection to one member, so that no failover hides errors."""
         member = self.members[number % len(self.members)]
-        patience = {"timeout_seconds": SECONDS_MAX, "connect_seconds": SECONDS_MAX}
+        patience = {
+            f"{name}_seconds": SECONDS_MAX for name in ("timeout", "connect", "keepalive_timeout")
+        }
         return Client(ClientConfig((member.client_endpoint,), **patience, **member.tls))
 
     def backup_lag_seconds(self) -> float | None:

@@ -43,7 +43,7 @@ def grows(values: Sequence[float], share: float, amount: float) -> bool:
 def growing(samples: Sequence[Sample], measures: Sequence[str]) -> list[str]:
     """Return a sentence for each process in which one of `measures` grows."""
     return [
-        f"{measure} of {process} grows from {values[0]:g} to {values[-1]:g}"
+        f"{measure} of {process} grows from {values[0]:.0f} to {values[-1]:.0f}"
         for measure, process in samples[0]
         if measure in measures
         and grows(values := [s[measure, process] for s in samples], *TOLERANCES[measure])

@@ -27,6 +27,7 @@ PAGES = (
     *("", "/overview/over-time", "/members", "/members/clients", "/leases", "/maintenance"),
     *(f"/keys?prefix={PODS}", f"/keys?prefix={PODS}&show=list", "/history", "/alerts"),
 )
+_all_keys = partial(WatchCreateRequest, key=b"\0", range_end=b"\0")
 PARTS = (
     *("create", "update", "delete", "list", "renewal", "expiry", "compaction"),
     *("watcher", "connection", "page", "live watch"),
@@ -52,9 +53,11 @@ class Load:
         self._admin = stack.enter_context(AdminSession(system.console))
         stack.callback(self.stop)
         for number in range(3):
-            threading.Thread(target=self._try, args=[partial(self._follow, number)]).start()
+            self._every(1, self._follow, number)
+        self._threads.clear()  # these end with their streams
+        for number in range(3):
             self._every(3 * BURST / rate, self._write_burst, number, {})
-            self._every(150 / rate, self._watch_briefly, self._open_stream(number))
+            self._every(1, self._watch_briefly, number, 150 / rate)
         self._every(40 / rate, self._connect)
         self._every(50 / rate, self._use_leases)
         self._every(750 / rate, self._list)
@@ -135,7 +138,7 @@ class Load:
 
     def _follow(self, number: int) -> None:
         stream = self._open_stream(number)
-        stream.create(WatchCreateRequest(key=b"/", range_end=b"0", start_revision=2, prev_kv=True))
+        stream.create(_all_keys(start_revision=self.watched[number] + 1, prev_kv=True))
         for response in stream:
             assert not response.canceled, "a long-lived watcher was cancelled"
             for event in response.events:
@@ -145,14 +148,14 @@ class Load:
                 if not number and event.type == Event.DELETE and event.kv.key.startswith(EVENTS):
                     self.done["expiry"] += 1
 
-    def _watch_briefly(self, stream: WatchStream) -> None:
-        """On a stream that stays open, create a watcher and cancel it after its first events."""
-        start = min(self.watched)
-        stream.create(WatchCreateRequest(key=b"/", range_end=b"0", start_revision=start))
-        watch_id = next(response for response in stream if response.events).watch_id
-        stream.cancel(watch_id)
-        next(response for response in stream if response.canceled)
-        self.done["watcher"] += 1
+    def _watch_briefly(self, number: int, pause_seconds: float) -> None:
+        """On a stream that stays open, create watchers and cancel each after its first events."""
+        stream = self._open_stream(number)
+        while not self._stopping.wait(pause_seconds):
+            stream.create(_all_keys(start_revision=min(self.watched)))
+            stream.cancel(next(r for r in stream if r.events or r.compact_revision).watch_id)
+            next(response for response in stream if response.canceled)
+            self.done["watcher"] += 1
 
     def _connect(self) -> None:
         """Connect, watch a key, write it, and disconnect without cancelling the watcher."""
