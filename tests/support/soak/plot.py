@@ -38,6 +38,7 @@ def plot(minutes: Sequence[float], samples: Sequence[Sample], warm: float, path:
     for measure, panel in panels.items():
         legend["warm-up"] = panel.axvspan(0, warm, color=GRAY, alpha=0.15, linewidth=0)
         panel.set(title=measure, xlim=(0, minutes[-1]), ylim=(0, 1.1 * panel.get_ylim()[1]))
+    panels["p99 latency (ms)"].set(ylim=(1, None), yscale="log")  # one pause would flatten the rest
     figure.legend(legend.values(), legend, loc="outside upper center", ncols=7, frameon=False)
     figure.supxlabel("minutes", fontsize=11)
     figure.savefig(path, transparent=True)
