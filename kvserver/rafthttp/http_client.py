@@ -97,6 +97,8 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._is_lost = True
+        # Garbage collections are rare, so a reference cycle would keep the TLS buffers for hours.
+        self._parser = httptools.HttpResponseParser(None)
         self.resume_writing()
         if not self.response.done():
             reason = str(error) if error else "the connection was closed"
