@@ -15,7 +15,7 @@ TOLERANCES = {
     "threads": (0, 5),
     "database (MB)": (0.05, 1),
     "WAL (MB)": (0.05, 1),
-    "Raft snapshots (kB)": (0.05, 1),
+    "Raft snapshots (kB)": (0.05, 3),  # the last two of the five files follow the warm-up
     "backup (MB)": (0.05, 1),
     "p99 latency (ms)": (1, 5),
     "backup lag (s)": (1, 2),
