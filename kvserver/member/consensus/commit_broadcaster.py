@@ -85,8 +85,7 @@ class CommitBroadcaster:
             self._awaited[member] = node.last_index
             if supports_early_commit:
                 self._early_commit_members.add(member)
-        if self._held:
-            node.send_commit(member)
+        node.send_commit(member)
 
     def _send_delayed(self) -> None:
         """Send the delayed commit indexes that haven't been sent with entries in the meantime."""

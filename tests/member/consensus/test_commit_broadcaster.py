@@ -176,6 +176,18 @@ def test_commit_index_is_not_delayed_for_a_member_whose_read_waits_for_it(leader
     assert leader.appends == [(SECOND, 0, index)]
 
 
+def test_read_of_a_member_that_has_missed_a_commit_gets_the_commit_index(leader: Leader) -> None:
+    """Replication to it was paused during the broadcast, as it is after an election."""
+    leader.node.report_unreachable(THIRD)
+    leader.wait(1)
+    index = leader.put(SECOND)
+    leader.acknowledge(THIRD)
+    assert leader.appends == [(SECOND, 0, index)]
+    leader.commits.expect(THIRD)
+    leader.turn()
+    assert leader.appends == [(SECOND, 0, index), (THIRD, 0, index)]
+
+
 def test_commit_index_is_not_delayed_for_a_member_until_its_write_is_committed(
     leader: Leader,
 ) -> None:
