@@ -133,15 +133,6 @@ class ServerProcess(MemberProcess):
         """Processor time that the member has used, in user and kernel mode."""
         return cpu_seconds(Path(f"/proc/{self.pid}/stat"))
 
-    def memory_bytes(self) -> dict[str, int]:
-        """VmRSS, RssAnon and RssFile of the process, in bytes."""
-        found: dict[str, int] = {}
-        for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
-            name, _, rest = line.partition(":")
-            if name in {"VmRSS", "RssAnon", "RssFile"}:
-                found[name] = int(rest.split()[0]) * 1024
-        return found
-
 
 def cpu_seconds(stat: Path) -> float:
     # The command name may contain spaces, so fields are counted from its closing parenthesis.
