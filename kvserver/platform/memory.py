@@ -18,8 +18,20 @@ def keep_freed_memory() -> None:
     By default, glibc returns the memory of each large response to the system, so the next one
     causes a page fault for every 4 kB. That takes more time than copying the data.
     """
+    _mallopt(M_MMAP_THRESHOLD, MMAP_BYTES_MIN)
+    _mallopt(M_TRIM_THRESHOLD, FREE_BYTES_MAX)
+    _mallopt(M_TOP_PAD, GROWTH_BYTES)
+
+
+def return_freed_memory() -> None:
+    """Return all large blocks to the operating system as soon as they are freed.
+
+    By default, glibc raises this limit to the largest block so far. Each thread then keeps that
+    much, so a process with many threads and rare large jobs grows for a long time."""
+    _mallopt(M_MMAP_THRESHOLD, 128 * 1024)
+
+
+def _mallopt(parameter: int, value: int) -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # only glibc has it
     if mallopt is not None:
-        mallopt(M_MMAP_THRESHOLD, MMAP_BYTES_MIN)
-        mallopt(M_TRIM_THRESHOLD, FREE_BYTES_MAX)
-        mallopt(M_TOP_PAD, GROWTH_BYTES)
+        mallopt(parameter, value)

@@ -14,6 +14,7 @@ import click
 
 from kvserver.client.key_ranges import KeyRange
 from kvserver.platform.clock import SystemClock
+from kvserver.platform.memory import return_freed_memory
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     DURATION,
@@ -104,6 +105,7 @@ def run(
         _serve_metrics(runner, listen_metrics)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     _stop_on_signals(runner)
+    return_freed_memory()
     runner.run()
 
 
