@@ -83,9 +83,9 @@ async def test_scrub_counts_its_passes_and_finds_damage_that_no_client_reads(
         async with asyncio.timeout(SECONDS_MAX):
             while True:
                 _, text = await member.get("/metrics")
-                if re.search("keydeck_scrub_passes_total [1-9]", text):
+                # The first pass may end before any row is flushed.
+                if len(re.findall("keydeck_scrub_(?:passes|rows)_total [1-9]", text)) == 2:
                     break
                 await asyncio.sleep(0.05)
-        assert re.search("keydeck_scrub_rows_total [1-9]", text)
         flip_bit(path, b"value of b")
         await stops(member)
