@@ -32,7 +32,7 @@ def compare(rounds: int, scale: float) -> str:
         for load, row in measure_rounds(rounds, scale, setup, loads).items()
     ]
     headings = ["cluster and load", "Keydeck, calls/s here", "Keydeck, µs", "etcd, µs"]
-    return table([*headings, "Keydeck's limit, calls/s", "cores that etcd needs for it"], rows)
+    return table([*headings, "Keydeck's limit, calls/s", "cores for etcd to match it"], rows)
 
 
 def cells(row: Row) -> list[str]:
