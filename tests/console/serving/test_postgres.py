@@ -125,10 +125,10 @@ def test_process_with_another_secret_key_is_rejected(consoles, postgres, server,
     assert "KEYDECK_DATA_DIR" in stranger.output()
 
 
-def make_backup_due(console: ServeProcess, postgres: Postgres, admin: Admin) -> None:
+def schedule_backups(console: ServeProcess, admin: Admin) -> None:
+    """Turn on daily backups. The first one is due at once."""
     form = {"is_on": "on", "every": "1", "unit": "days", "keep_count": "7", "keep_days": "0"}
     assert admin.submit(console, "/c/local/maintenance/snapshots/schedule", **form).ok
-    postgres.query(f"UPDATE console_snapshotschedule SET next_at = {LONG_AGO}")
 
 
 def test_background_work_recovers_from_a_database_restart_and_runs_once(
@@ -144,7 +144,7 @@ def test_background_work_recovers_from_a_database_restart_and_runs_once(
     finally:
         postgres.start()
     [(restarted,)] = postgres.query("SELECT now()")
-    make_backup_due(first, postgres, admin)
+    schedule_backups(first, admin)
 
     snapshots = "SELECT state FROM console_snapshot"
     first.wait_until(lambda: ("verified",) in postgres.query(snapshots))
