@@ -119,6 +119,7 @@ class Compactions:
         if found is not None:
             self.hashes.append(found)
         self.finished_revision = job.revision
+        self.index.forget_changes(job.revision)
         failpoints.hit("compactBeforeSetFinishedCompact")
         self.backend.put(META, FINISHED_COMPACT_REVISION, revision_key(job.revision, 0))
         failpoints.hit("compactAfterSetFinishedCompact")

@@ -292,9 +292,13 @@ class Index:
         changes = self.changes
         changes.append((main, key, growth))
         if len(changes) >= CHANGES_MAX:
-            dropped = len(changes) // 2
-            self.changes_floor = max(self.changes_floor, changes[dropped - 1][0])
-            del changes[:dropped]
+            self.forget_changes(changes[len(changes) // 2][0])
+
+    def forget_changes(self, revision: int) -> None:
+        """Free the key creations and deletions up to `revision`."""
+        self.changes_floor = max(self.changes_floor, revision)
+        del self.changes[: bisect_left(self.changes, (revision + 1,))]
+        self._deleted = [deleted for deleted in self._deleted if deleted[0] > revision]
 
 
 def _find(history: KeyHistory | None, bound: bytes) -> RevisionKey | None:

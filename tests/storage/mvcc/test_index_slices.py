@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import gc
 import random
+import tracemalloc
 
 from kvserver.storage.mvcc.index_builder import IndexBuilder
 from kvserver.storage.mvcc.key_tree import KeyTree
 from kvserver.storage.mvcc.revision import tombstone_key
-from tests.storage.mvcc.fakes import MemoryStore
+from tests.storage.mvcc.fakes import MemoryStore, flush
 
 KEYS = 12_000
 
@@ -70,3 +71,25 @@ def test_key_histories_are_not_tracked_by_the_garbage_collector() -> None:
     histories = busy_store().store.index.dead.histories(b"", None)
     assert len(histories) == KEYS // 4
     assert not any(map(gc.is_tracked, histories))
+
+
+def test_store_that_is_compacted_keeps_no_memory_for_deleted_keys() -> None:
+    kv_store = MemoryStore()
+
+    def create_and_delete(cycle: int) -> int:
+        for number in range(1000):
+            kv_store.put(b"%d/%04d" % (cycle, number) + bytes(1000))
+        for number in range(100):
+            kv_store.delete(b"%d/%04d" % (cycle, number) + bytes(1000))
+        kv_store.delete(b"0", b"9")
+        kv_store.compact(kv_store.put(b"last").header.revision)
+        kv_store.store.take_events()
+        flush(kv_store.backend)
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        sizes = [create_and_delete(cycle) for cycle in range(3)]
+    finally:
+        tracemalloc.stop()
+    assert sizes[2] - sizes[1] < 50_000
