@@ -18,7 +18,7 @@ def verdict(measure: str, value_at: Callable[[int], float], judged=tuple(TOLERAN
 
 def test_leak_is_named() -> None:
     assert verdict("descriptors", lambda n: 40 + n // 20) == [
-        "descriptors of m1 grows from 40 to 51"
+        "descriptors of m1 grows from 43 to 51"
     ]
 
 

@@ -25,9 +25,11 @@ WARM_UP_REVISIONS = 30_000
 SAMPLES_MIN = 30
 
 
-def soak(minutes: float, rate: float, output: Path, flags: Sequence[str] = ()) -> list[str]:
+def soak(
+    minutes: float, rate: float, output: Path, compactions: int, flags: Sequence[str] = ()
+) -> list[str]:
     """Run the test, write samples, plot and logs to `output`, and return the problems."""
-    period_seconds = min(300, 60 * minutes / 12)
+    period_seconds = min(300, 60 * minutes / compactions)
     output.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keydeck-soak-")))
@@ -105,11 +107,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--rate", type=float, default=20, help="transactions a second")
+    parser.add_argument("--compactions", type=int, default=12, help="at least 12 an hour")
     parser.add_argument("--output", type=Path, default=Path("build/soak"))
     parser.add_argument("flags", nargs="*", help="flags for the members, after --")
     options = parser.parse_args()
-    if min(options.minutes, options.rate) <= 0:
-        parser.error("--minutes and --rate must be positive")
+    if min(options.minutes, options.rate, options.compactions) <= 0:
+        parser.error("--minutes, --rate and --compactions must be positive")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print(f"Samples, plot and logs go to {options.output}.", flush=True)
     problems = soak(**vars(options))

@@ -30,21 +30,20 @@ RETAINED = {
 """The measures whose limit a run doesn't reach. They are reported, but not judged."""
 
 
-def grows(values: Sequence[float], share: float, amount: float) -> bool:
-    """Whether both the troughs and the peaks are higher in the last third of `values` than in the
-    first, by more than the tolerance. A third must have two values and span a cycle."""
-    third = len(values) // 3
-    early, late = (
-        quantiles(v, n=10, method="inclusive") for v in (values[:third], values[-third:])
-    )
-    return all(late[decile] > early[decile] * (1 + share) + amount for decile in (0, -1))
+def levels(values: Sequence[float]) -> tuple[float, float]:
+    """Return the troughs and the peaks: the 10th and the 90th percentile of at least two values."""
+    deciles = quantiles(values, n=10, method="inclusive")
+    return deciles[0], deciles[-1]
 
 
 def growing(samples: Sequence[Sample], measures: Sequence[str]) -> list[str]:
-    """Return a sentence for each process in which one of `measures` grows."""
-    return [
-        f"{measure} of {process} grows from {values[0]:.0f} to {values[-1]:.0f}"
-        for measure, process in samples[0]
-        if measure in measures
-        and grows(values := [s[measure, process] for s in samples], *TOLERANCES[measure])
-    ]
+    """Return a sentence for each process in which one of `measures` grows: both its troughs and its
+    peaks are higher in the last third than in the first, by more than the tolerance. A third must
+    span a cycle."""
+    found, third = [], len(samples) // 3
+    for measure, process in (key for key in samples[0] if key[0] in measures):
+        values, (share, amount) = [s[measure, process] for s in samples], TOLERANCES[measure]
+        early, late = levels(values[:third]), levels(values[-third:])
+        if all(new > old * (1 + share) + amount for old, new in zip(early, late, strict=True)):
+            found.append(f"{measure} of {process} grows from {early[1]:.0f} to {late[1]:.0f}")
+    return found
