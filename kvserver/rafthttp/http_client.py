@@ -55,7 +55,7 @@ class HttpConnection(asyncio.Protocol):
         self._loop = loop
         self._on_head = on_head
         self._on_chunk: Callable[[bytes], None] | None = None
-        self._parser = httptools.HttpResponseParser(self)
+        self._parser = httptools.HttpResponseParser(None)
         self._headers: dict[str, str] = {}
         self._body: list[bytes] = []
         self._body_bytes = 0
@@ -78,6 +78,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        self._parser = httptools.HttpResponseParser(self)
 
     def data_received(self, data: bytes) -> None:
         self.received_bytes += len(data)

@@ -45,6 +45,15 @@ class FutureWaiter:
         if not self.future.done():
             self.future.set_exception(error)
 
+    async def result(self) -> bytes:
+        """Wait for the reply, or raise the error."""
+        try:
+            return await self.future
+        except Exception:  # the failed future would form a cycle with the traceback
+            self.future = self.future.get_loop().create_future()
+            self.future.cancel()
+            raise
+
 
 class LocalCall(FutureWaiter):
     """An in-process unary RPC. `method` is None if the handler itself checks permissions."""
@@ -106,7 +115,7 @@ class LocalCall(FutureWaiter):
         if reply is not None:
             return bytes(reply)
         try:
-            return await self.future
+            return await self.result()
         except asyncio.CancelledError:
             self.cancel()
             raise
@@ -247,6 +256,7 @@ class LocalStream:
             self.on_writable()
 
     def _handler_done(self, task: asyncio.Task[None]) -> None:
+        self._task = None
         if task.cancelled():
             self._end(RequestError("the server interrupted the call", Code.UNAVAILABLE))
         else:

@@ -32,6 +32,7 @@ class BodyStream:
     def fail(self) -> None:
         """Make the reader raise ConnectionResetError, because the client has disconnected."""
         self._closed = not self._ended
+        self._on_read = lambda size: None  # the callback forms a cycle with the connection
         self.end()
 
     def __aiter__(self) -> BodyStream:

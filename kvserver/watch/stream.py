@@ -45,9 +45,8 @@ class WatchStream:
         hub: WatchHub,
         output: Sink,
         authorize: Authorize | None = None,
-        resume_later: Callable[[float], None] | None = None,
+        resume_later: Callable[[float, StreamState], None] | None = None,
     ) -> None:
-        # `resume_later(seconds)` schedules `resume` and the hub's `step` after a delay.
         self.state = StreamState(output, resume_later)
         self._hub = hub
         self._authorize = authorize

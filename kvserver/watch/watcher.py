@@ -79,9 +79,11 @@ class Watcher:
 class StreamState:
     """The watchers and the output of one watch stream. Used only on the event loop.
 
-    `resume_later(seconds)` is a callback that resumes sending after a failpoint has delayed it."""
+    `resume_later(seconds, state)` resumes sending after a failpoint has delayed it."""
 
-    def __init__(self, output: Sink, resume_later: Callable[[float], None] | None) -> None:
+    def __init__(
+        self, output: Sink, resume_later: Callable[[float, StreamState], None] | None
+    ) -> None:
         self.output = output
         self.sink = output
         """The current destination of watch responses. It is normally the stream's output, but a
@@ -105,7 +107,7 @@ class StreamState:
         if seconds:
             self._is_delayed = True
             if self._resume_later is not None:
-                self._resume_later(seconds)
+                self._resume_later(seconds, self)
         return self._is_delayed
 
     def unblock(self) -> list[Watcher]:

@@ -8,7 +8,7 @@ import weakref
 
 import pytest
 
-from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
+from kvserver.rafthttp.http_client import HttpClient, HttpConnection, PeerUnreachable
 from tests.transport.running import running
 
 
@@ -20,6 +20,10 @@ async def test_request_to_an_invalid_url_fails_as_unreachable(url: str) -> None:
     client = HttpClient(asyncio.get_running_loop())
     with pytest.raises(PeerUnreachable):
         await client.request(url, "GET", "/version")
+
+
+async def test_connection_that_was_never_made_is_freed_without_a_garbage_collection() -> None:
+    assert weakref.ref(HttpConnection(asyncio.get_running_loop()))() is None
 
 
 async def test_closed_connection_is_freed_without_a_garbage_collection() -> None:

@@ -189,7 +189,7 @@ class ApplyLoop:
         try:
             revision, body = self._applier.apply(kind, request, now, identity, index)
         except errors.RequestError as error:
-            failure = error
+            failure = error.with_traceback(None)  # which would form a cycle with this frame
         deletion = self._store.take_long_delete()
         if waiter is not None and failure is not None:
             waiter.fail(failure.code, failure.message)

@@ -142,6 +142,7 @@ class ElectionService:
             task = asyncio.current_task()
             assert task is not None
             self._guard.add(stream, task.cancel)
+            del task  # its traceback will refer to this frame
         try:
             async for body in stream:
                 request = parse(election_pb2.LeaderRequest, body)

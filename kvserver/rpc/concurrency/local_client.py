@@ -136,6 +136,7 @@ class LocalWatch:
 
     def close(self) -> None:
         self._watches.close()
+        del self._watches  # it refers to this object
 
     def _run_hub(self) -> None:
         if self._member.hub.has_work:

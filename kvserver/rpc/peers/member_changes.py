@@ -160,7 +160,7 @@ class MemberChanges:
     async def _propose(self, kind: ConfChangeType, number: int, context: bytes) -> None:
         waiter = FutureWaiter()
         self._member.proposals.propose_conf_change(kind, number, context, waiter)
-        await waiter.future
+        await waiter.result()
 
 
 def _checked_urls(peer_urls: Sequence[str]) -> tuple[str, ...]:

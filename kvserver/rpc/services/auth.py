@@ -180,7 +180,7 @@ class AuthService:
             )
             waiter = FutureWaiter()
             self._member.proposals.propose(Kind.AUTHENTICATE, entry, waiter, NOBODY)
-            reply = await waiter.future
+            reply = await waiter.result()
             if store.revision == revision:
                 break
         signed = await self._hasher.run(store.tokens.sign, request.name, revision)

@@ -82,4 +82,4 @@ class DowngradeService:
         request = membership_pb2.DowngradeInfoSetRequest(enabled=enabled, ver=target)
         waiter = FutureWaiter()
         self._member.proposals.propose(Kind.DOWNGRADE_INFO_SET, request, waiter)
-        await waiter.future
+        await waiter.result()

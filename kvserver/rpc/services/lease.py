@@ -262,7 +262,7 @@ class LeaseService:
             request = internal_pb2.LeaseCheckpointRequest()
             request.checkpoints.add(ID=lease_id, remaining_TTL=0)
             member.proposals.propose(Kind.LEASE_CHECKPOINT, request, waiter)
-        await waiter.future
+        await waiter.result()
 
     # -- waiting
 

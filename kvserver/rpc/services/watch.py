@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final, Protocol
 
 from kvserver.errors import RequestError
@@ -21,6 +22,7 @@ from kvserver.rpc.local_call import AnyStream
 from kvserver.transport import Method
 from kvserver.watch.hub import WatchHub
 from kvserver.watch.stream import WatchStream
+from kvserver.watch.watcher import StreamState
 
 PATH: Final = "/etcdserverpb.Watch/Watch"
 PROGRESS_JITTER: Final = 0.1
@@ -74,21 +76,14 @@ class WatchService:
     async def watch(self, stream: AnyStream) -> None:
         self._interceptor.open_stream(stream)
         loop = self._member.loop
-
-        def resume() -> None:
-            watches.resume()
-            self._member.schedule_hub()
-
-        def resume_later(seconds: float) -> None:
-            loop.call_later(seconds, resume)
-
-        watches = WatchStream(self._member.hub, stream, self._refusals(stream), resume_later)
-        stream.on_writable = resume
+        authorize = partial(self._refusal, stream)
+        watches = WatchStream(self._member.hub, stream, authorize, self._resume_later)
+        stream.on_writable = partial(self._resume, watches.state)
         interval = self._progress_interval_seconds * (1 + PROGRESS_JITTER * self._random())
         ticker = ProgressTicker(loop, watches, interval, self._member.hub.timer)
         ended: asyncio.Future[None] = loop.create_future()
         if stream.metadata.get("hasleader") == "true":
-            self._guard.add(stream, lambda: ended.set_result(None))
+            self._guard.add(stream, partial(ended.set_result, None))
         try:
             await self._read(stream, watches)
             if not stream.done:  # half-closed (W13): now only the guard or a cancel ends it
@@ -115,22 +110,23 @@ class WatchService:
             if not stream.writable:
                 await stream.drain()
 
-    def _refusals(self, stream: AnyStream) -> Callable[[bytes, bytes], str | None]:
-        """Return a permission check for the stream's user. The check takes (key, range_end) and
-        returns an error message, or None if the user may watch that range."""
-        authorize = self._authorize
+    def _resume(self, state: StreamState) -> None:
+        self._member.hub.resume(state)
+        self._member.schedule_hub()
 
-        def refusal(key: bytes, end: bytes) -> str | None:
-            if authorize is None:
-                return None
-            try:
-                authorize(stream, key, end)
-            except RequestError as error:
-                name = _CODE_NAMES.get(error.code, "Unknown")
-                return f"rpc error: code = {name} desc = {error.message}"
+    def _resume_later(self, seconds: float, state: StreamState) -> None:
+        self._member.loop.call_later(seconds, self._resume, state)
+
+    def _refusal(self, stream: AnyStream, key: bytes, end: bytes) -> str | None:
+        """Return an error message, or None if the stream's user may watch [key, end)."""
+        if self._authorize is None:
             return None
-
-        return refusal
+        try:
+            self._authorize(stream, key, end)
+        except RequestError as error:
+            name = _CODE_NAMES.get(error.code, "Unknown")
+            return f"rpc error: code = {name} desc = {error.message}"
+        return None
 
 
 def progress_interval(configured_seconds: float, log: Logger) -> float:

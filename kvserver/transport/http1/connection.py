@@ -294,12 +294,10 @@ class Http1Connection(asyncio.Protocol):
             self._refused = True
             self._put(refusal, keep_alive=False)
             return
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
         head = _head("GET /", self._parser, handshake_fields(request))
         socket = WebSocketConnection(self.context, self.transport, request, head)
         self.context.opened(socket)
-        self.context.lost(self)
+        self.connection_lost(None)
         self.transport.set_protocol(socket)
         if rest:
             socket.data_received(rest)

@@ -99,11 +99,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._control_frames = ControlFrameLimiter(
             CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND, context.loop.time()
         )
-        self._protocol = ServerProtocol(
-            subprotocols=[Subprotocol(BEARER)],
-            select_subprotocol=_bearer_if_offered,
-            max_size=context.limits.http_body_bytes_max,
-        )
+        self._protocol = _BearerProtocol(max_size=context.limits.http_body_bytes_max)
         self._protocol.receive_data(head)
         self._task: asyncio.Task[None] | None = None
         # There is no event if this stricter parser rejects the head; the connection then closes.
@@ -155,6 +151,9 @@ class WebSocketConnection(asyncio.Protocol):
             self._closing.cancel()
         if self._task is not None:
             self._task.cancel()
+        # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
+        self._task = None
+        self._protocol.parser.close()
         self._context.lost(self)
 
     def pause_writing(self) -> None:
@@ -251,7 +250,6 @@ class WebSocketConnection(asyncio.Protocol):
             self._closing = self._context.loop.call_later(seconds, self._transport.close)
 
 
-def _bearer_if_offered(
-    protocol: ServerProtocol, offered: Sequence[Subprotocol]
-) -> Subprotocol | None:
-    return Subprotocol(BEARER) if BEARER in offered else None
+class _BearerProtocol(ServerProtocol):
+    def select_subprotocol(self, subprotocols: Sequence[Subprotocol]) -> Subprotocol | None:
+        return Subprotocol(BEARER) if BEARER in subprotocols else None

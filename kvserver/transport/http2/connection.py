@@ -124,6 +124,9 @@ class Http2Connection(asyncio.Protocol):
         self._keepalive.close()
         if self._linger is not None:
             self._linger.cancel()
+        # Garbage collections are rare, so reference cycles would keep the connection for hours.
+        self.writer.on_writable = self.table.on_drained = self.requests.on_first_request = _ignore
+        self._keepalive.ping = self._keepalive.lost = _ignore
         self._cancel_streams()
 
     # Input
@@ -274,3 +277,7 @@ class Http2Connection(asyncio.Protocol):
             self._turns.add(self._cancel_streams)
         elif self.writer.transport is None:
             self._context.lost(self)
+
+
+def _ignore() -> None:
+    pass

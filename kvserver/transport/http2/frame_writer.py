@@ -46,7 +46,7 @@ class FrameWriter:
         outbox: Outbox,
         threads: SendingThreads | None = None,
     ) -> None:
-        self._on_writable = on_writable
+        self.on_writable = on_writable
         self._outbox = outbox
         self.limits = limits
         self.transport: asyncio.Transport | None = transport
@@ -316,4 +316,4 @@ class FrameWriter:
         self.write_paused = False
         self.pump()
         self.flush()
-        self._on_writable()
+        self.on_writable()

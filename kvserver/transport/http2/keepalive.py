@@ -45,7 +45,7 @@ class Keepalive:
     """Pings a client that has been silent for `idle_seconds`. Closes the connection if the client
     doesn't respond within `timeout_seconds`."""
 
-    __slots__ = ("_idle_seconds", "_last_read", "_loop", "_lost", "_ping", "_timeout", "_timer")
+    __slots__ = ("_idle_seconds", "_last_read", "_loop", "_timeout", "_timer", "lost", "ping")
 
     def __init__(
         self,
@@ -58,8 +58,8 @@ class Keepalive:
         self._loop = loop
         self._idle_seconds = idle_seconds
         self._timeout = timeout_seconds
-        self._ping = ping
-        self._lost = lost
+        self.ping = ping
+        self.lost = lost
         self._last_read = loop.time()
         self._timer = loop.call_later(idle_seconds, self._check_idle)
 
@@ -77,11 +77,11 @@ class Keepalive:
             )
             return
         pinged_at = self._loop.time()
-        self._ping()
+        self.ping()
         self._timer = self._loop.call_later(self._timeout, self._check_response, pinged_at)
 
     def _check_response(self, pinged_at: float) -> None:
         if self._last_read < pinged_at:
-            self._lost()
+            self.lost()
         else:
             self._check_idle()

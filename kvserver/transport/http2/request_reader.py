@@ -37,7 +37,7 @@ class RequestReader:
         self._table = table
         self._writer = table.writer
         self._limits = table.limits
-        self._on_first_request = on_first_request
+        self.on_first_request = on_first_request
         self._window = table.limits.connection_window_bytes
         self._large_heads: dict[int, int] = {}
         """The bytes that unusually large request headers count against the connection's memory
@@ -82,7 +82,7 @@ class RequestReader:
             self._on_later_headers(stream_id, ended)
             return
         if not table.last_stream_id:
-            self._on_first_request()
+            self.on_first_request()
         table.last_stream_id = stream_id
         if (
             not table.is_accepting

@@ -45,7 +45,7 @@ class StreamTable:
         self.held_bytes = 0
         """The total size of the buffered request data that handlers haven't read yet."""
         self.calls_ended = 0
-        self._on_drained = on_drained
+        self.on_drained = on_drained
         self._limiter = ControlFrameLimiter(
             limits.control_frames_burst, limits.control_frames_per_second, context.loop.time()
         )
@@ -96,7 +96,7 @@ class StreamTable:
         self.calls_ended += 1
         self.streams.pop(stream.stream_id, None)
         if not self.is_accepting and not self.streams:
-            self._on_drained()
+            self.on_drained()
 
     def reset(self, stream: Http2Stream, code: int) -> None:
         self.reject(stream.stream_id, code, False)
@@ -108,7 +108,7 @@ class StreamTable:
         self.writer.discard_queue(stream)
         stream.closed()
         if not self.is_accepting and not self.streams:
-            self._on_drained()
+            self.on_drained()
 
     def reject(self, stream_id: int, code: int, ended: bool) -> None:
         """Reset a stream by sending RST_STREAM with the error `code`. `ended` says whether the
@@ -126,7 +126,7 @@ class StreamTable:
             self.is_accepting = False
             self.writer.emit(frames.goaway(self.last_stream_id, NO_ERROR))
             if not self.streams:
-                self._on_drained()
+                self.on_drained()
 
     def count_control_frame(self, cost: int = 1) -> None:
         """Count a frame without request data, such as PING, against the limit on such frames."""
