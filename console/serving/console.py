@@ -24,6 +24,7 @@ from console.serving.first_start import (
     register_connection,
     setup_lock,
 )
+from kvserver.platform.memory import return_freed_memory
 
 
 def serve(
@@ -37,6 +38,7 @@ def serve(
 ) -> None:
     """Run the console until SIGINT or SIGTERM. `name` and `endpoints` describe the first cluster.
     `first_password` is called with the admin's password if the database is new."""
+    return_freed_memory()
     try:
         with setup_lock():
             migrate()
