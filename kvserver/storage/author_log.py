@@ -31,6 +31,8 @@ from kvserver.platform.json_object import parse_texts
 ENTRY_BYTES: Final = 16
 FILES: Final = 8
 """The maximum number of log files. The oldest file is deleted as a whole."""
+CACHED_AUTHORS_MAX: Final = 10_000
+"""The number of authors at which their cache is emptied. They are then listed in the file again."""
 AUTHOR_BITS: Final = 32
 LATE: Final = 1 << (AUTHOR_BITS - 1)
 """A flag in an author record: this member may have applied the write long after the client sent it,
@@ -93,6 +95,7 @@ class AuthorLog:
         """A marker that each flush replaces, which invalidates every cached `KnownAuthor`."""
         self._known_without_peer: KnownAuthor | None = None
         self._numbers: dict[tuple[str, str, str], int] = {}
+        self._next_number = 0
         self._new_authors: list[tuple[str, str, str]] = []
         self._starts: list[int] = []
         """The first revision of each log file, in ascending order."""
@@ -148,7 +151,8 @@ class AuthorLog:
         author = ("" if remote is None else remote.address, user, self._requests[kind])
         number = self._numbers.get(author)
         if number is None:
-            number = self._numbers[author] = len(self._numbers)
+            number = self._numbers[author] = self._next_number
+            self._next_number += 1
             self._new_authors.append(author)
         entry = self._seconds << AUTHOR_BITS | number
         known = KnownAuthor(self._batch, kind, user, entry)
@@ -169,6 +173,8 @@ class AuthorLog:
         entries[1::2] = array("q", authors)
         if self._size >= self._file_bytes_max:
             self._begin_file(entries)
+        if len(self._numbers) >= CACHED_AUTHORS_MAX:
+            self._numbers = {}
         start = self._starts[-1]
         names = "".join(json.dumps(author) + "\n" for author in self._new_authors)
         self._new_authors = []
@@ -183,7 +189,7 @@ class AuthorLog:
     def _begin_file(self, entries: array[int]) -> None:
         """Start a new log file, and delete the oldest files if necessary. The records in `entries`
         are changed to refer to the new file's own list of authors."""
-        known = list(self._numbers)
+        known = {number: author for author, number in self._numbers.items()}
         used = sorted({number & AUTHOR_MASK for number in entries[1::2]})
         renumbered = {number: position for position, number in enumerate(used)}
         for position in range(1, len(entries), 2):
@@ -191,6 +197,7 @@ class AuthorLog:
             entries[position] = seconds | renumbered[entries[position] & AUTHOR_MASK]
         self._new_authors = [known[number] for number in used]
         self._numbers = {author: position for position, author in enumerate(self._new_authors)}
+        self._next_number = len(used)
         self._starts.append(entries[0])
         self._size = 0
         while len(self._starts) > FILES or self._is_expired():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 
@@ -152,3 +153,21 @@ def test_lookup_of_who_wrote_a_revision_returns_nothing_if_the_file_of_user_name
     (names,) = tmp_path.glob("*.json")
     names.write_text(line + "\n")
     assert log.find([2]) == []
+
+
+def test_author_log_keeps_little_memory_for_many_connections(tmp_path: Path, time: Time) -> None:
+    log, revisions = opened(tmp_path, time, entries=120_000), range(2, 60_000)
+    tracemalloc.start()
+    try:
+        for revision in revisions:
+            log.record(revision, peer(f"10.0.0.1:{revision % 25_000}"), "", 1)
+            if revision % 1000 == 0:
+                time.pass_(1)
+            assert tracemalloc.get_traced_memory()[0] < 4_000_000
+    finally:
+        tracemalloc.stop()
+    log.flush()
+    assert len(list(tmp_path.glob("*.log"))) > 1
+    assert [author.address for author in log.find(revisions)] == [
+        f"10.0.0.1:{revision % 25_000}" for revision in revisions
+    ]
