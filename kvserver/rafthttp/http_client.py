@@ -115,6 +115,8 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection; its response is no longer needed."""
         if not self.response.cancel() and not self.response.cancelled():
             self.response.exception()  # keeps asyncio from logging it
+            self.response = self._loop.create_future()  # a traceback may refer to this object
+            self.response.cancel()
         if self.transport is not None:
             self.transport.abort()
 

@@ -146,7 +146,7 @@ class LocalStream:
         self.on_cancel: Callable[[], object] | None = None
         self.on_writable: Callable[[], None] | None = None
         self.queued_bytes = 0
-        self.failure: BaseException | None = None
+        self._failures: list[BaseException] = []
         self._requests = requests
         self._replies: deque[bytes] = deque()
         self._is_full = False
@@ -217,11 +217,11 @@ class LocalStream:
 
     async def take(self) -> bytes | None:
         """Wait for the handler's next response and return it, or None if the stream has ended
-        normally. If the stream has failed, raise its error."""
+        normally. If the stream has failed, raise its error, once."""
         while not self._replies:
             if self.done:
-                if self.failure is not None:
-                    raise self.failure
+                if self._failures:
+                    raise self._failures.pop()  # its traceback will refer to this object
                 return None
             self._changed.clear()
             await self._changed.wait()
@@ -266,7 +266,8 @@ class LocalStream:
         if self.done:
             return
         self.done = True
-        self.failure = failure
+        if failure is not None:
+            self._failures.append(failure)
         if self._timer is not None:
             self._timer.cancel()
         if self.method is not None:

@@ -76,6 +76,11 @@ def wait_for_lock(member: ServerProcess) -> None:
             lock_pb2_grpc.LockStub(channel).Lock(request, timeout=0.1)
 
 
+def fail_to_lock(member: ServerProcess) -> None:
+    with member.channel() as channel, pytest.raises(grpc.RpcError, match="lease not found"):
+        lock_pb2_grpc.LockStub(channel).Lock(lock_pb2.LockRequest(name=b"lock", lease=1))
+
+
 def observe_election(member: ServerProcess) -> None:
     request = election_pb2.LeaderRequest(name=b"election")
     with member.channel() as channel, member.client() as client, client.election("election", "v"):
@@ -92,12 +97,30 @@ def use_gateway(member: ServerProcess) -> None:
     with post("watch", json=WATCH, stream=True) as response:
         assert b"created" in next(response.iter_lines())
     assert post("watch", data="{").status_code == 400
+    assert b"deadline" in post("watch", json=WATCH, headers={"Grpc-Timeout": "50m"}).content
+
+
+def exchange(member: ServerProcess, request: bytes, awaited: bytes) -> bool:
+    """Send bytes, and disconnect after the `awaited` ones. Return whether they arrived."""
+    with socket.create_connection((member.host, member.client_port), SECONDS_MAX) as connection:
+        connection.sendall(request)
+        received = b""
+        while awaited not in received and (more := connection.recv(65536)):
+            received += more
+        return awaited in received
 
 
 def use_websocket(member: ServerProcess) -> None:
     with connect(f"ws://{member.endpoint}/v3/watch", proxy=None) as websocket:
         websocket.send(json.dumps(WATCH))
         assert "created" in websocket.recv(SECONDS_MAX)
+
+
+def misuse_websocket(member: ServerProcess) -> None:
+    head = b"GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n"
+    head += b"Upgrade: websocket\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
+    assert exchange(member, head + b"\r\n", b"400")
+    assert exchange(member, head + b"Sec-WebSocket-Version: 13\r\n\r\n\x81\x01a", b"masking")
 
 
 def monitor(member: ServerProcess) -> None:
@@ -115,7 +138,8 @@ def send_junk(member: ServerProcess) -> None:
     "action",
     [
         *(read_and_write, fail_to_write, fail_to_read, leave_streams, wait_for_lock),
-        *(observe_election, use_gateway, use_websocket, monitor, send_junk),
+        *(fail_to_lock, observe_election, use_gateway),
+        *(use_websocket, misuse_websocket, monitor, send_junk),
     ],
 )
 def test_client_leaves_no_garbage(

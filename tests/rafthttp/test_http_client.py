@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import weakref
+from contextlib import suppress
 
 import pytest
 
@@ -23,7 +24,28 @@ async def test_request_to_an_invalid_url_fails_as_unreachable(url: str) -> None:
 
 
 async def test_connection_that_was_never_made_is_freed_without_a_garbage_collection() -> None:
-    assert weakref.ref(HttpConnection(asyncio.get_running_loop()))() is None
+    reference = weakref.ref(HttpConnection(asyncio.get_running_loop()))
+    assert reference() is None
+
+
+async def test_failed_request_is_freed_without_a_garbage_collection() -> None:
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    gc.collect()
+    gc.disable()
+    try:
+        before = count_connections()
+        with suppress(PeerUnreachable):
+            await HttpClient(asyncio.get_running_loop()).request(url, "POST", "/raft")
+        await asyncio.sleep(0)  # the loop still has the callback that resumed this task
+        assert count_connections() == before
+    finally:
+        gc.enable()
+        server.close()
+
+
+def count_connections() -> int:
+    return sum(type(thing) is HttpConnection for thing in gc.get_objects())
 
 
 async def test_closed_connection_is_freed_without_a_garbage_collection() -> None:

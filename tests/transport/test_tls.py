@@ -119,6 +119,23 @@ async def test_closed_http1_connection_is_freed_without_a_garbage_collection(
             gc.enable()
 
 
+async def test_cancelled_http2_request_is_freed_without_a_garbage_collection(
+    certificates: Certificates,
+) -> None:
+    async with running(ssl=server_context(certificates)) as run:
+        client = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
+        client.request("/upload", b"x", content_type="", end=False)
+        await run.until(lambda: run.open_streams == 1)
+        [connection] = run.server.context.connections
+        [exchange] = map(weakref.ref, connection.table.streams.values())
+        gc.disable()
+        try:
+            await client.close()
+            await run.until(lambda: exchange() is None)
+        finally:
+            gc.enable()
+
+
 async def test_non_grpc_requests_are_served_over_http2(certificates: Certificates) -> None:
     """Any content type other than application/grpc is plain HTTP (spec/wire-api.md §3.4)."""
     async with running(ssl=server_context(certificates)) as run:

@@ -119,6 +119,8 @@ class LockQueue:
         except asyncio.CancelledError:
             txn_task.add_done_callback(lambda done: self._undo(call, participant, done))
             raise
+        finally:
+            del txn_task  # its traceback may refer to this frame
 
     def _undo(self, call: AnyCall, participant: Participant, txn_task: asyncio.Task[Any]) -> None:
         if txn_task.cancelled() or txn_task.exception() is not None:

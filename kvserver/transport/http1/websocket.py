@@ -152,7 +152,9 @@ class WebSocketConnection(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()
         # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
-        self._task = None
+        if error := self._protocol.handshake_exc:
+            error.__traceback__ = error.__cause__ = error.__context__ = None
+        self._task = self._protocol.parser_exc = None
         self._protocol.parser.close()
         self._context.lost(self)
 

@@ -66,6 +66,7 @@ class HttpExchange(Http2Stream):
         self._settle()
         if self._task is not None:
             self._task.cancel()
+            self._task = None  # its traceback will refer to this object
 
     def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
