@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 
 import grpc
@@ -22,7 +23,7 @@ from tests.support.clusters import CALM, SECONDS_MAX, Cluster, cluster_of
 from tests.support.garbage_member import MARK
 from tests.support.servers import ServerProcess, wait_until
 
-REPEATS = 8
+REPEATS, ATTEMPTS = 8, 4
 REQUIRE_LEADER = (("hasleader", "true"),)
 WATCH = {"create_request": {"key": "aw=="}}
 
@@ -147,10 +148,10 @@ def test_client_leaves_no_garbage(
 ) -> None:
     leader, [follower, _] = cluster.roles()
     members = leader.process, follower.process
-    for member in members:
-        action(member)  # the first time, modules are imported
-        garbage_of(member)
-    for member in members * REPEATS:
-        action(member)
-    for garbage in map(garbage_of, members):
-        assert sum(garbage.values()) < REPEATS, str(garbage)
+    for _ in range(ATTEMPTS):  # starting up and importing modules leave garbage, but only once
+        for member in members * REPEATS:
+            action(member)
+        garbage = Counter(garbage_of(members[0])) + Counter(garbage_of(members[1]))
+        if garbage.total() < REPEATS:
+            return
+    pytest.fail(f"the leader and a follower have left {garbage}")
