@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 
-M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
+M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -2, -3, -8
 """Parameters of mallopt(3)."""
 MMAP_BYTES_MIN = 8 * 1024 * 1024
 """Memory blocks of at least this size are returned to the operating system when they are freed."""
@@ -24,11 +24,13 @@ def keep_freed_memory() -> None:
 
 
 def return_freed_memory() -> None:
-    """Return all large blocks to the operating system as soon as they are freed.
+    """Return large blocks to the operating system when they are freed, and let all threads reuse
+    the small ones. Call this before starting threads.
 
-    By default, glibc raises this limit to the largest block so far. Each thread then keeps that
-    much, so a process with many threads and rare large jobs grows for a long time."""
+    By default, glibc has up to eight heaps per core, and each keeps the most that it ever held. So
+    a process with many threads and rare large jobs grows for a long time."""
     _mallopt(M_MMAP_THRESHOLD, 128 * 1024)
+    _mallopt(M_ARENA_MAX, 1)
 
 
 def _mallopt(parameter: int, value: int) -> None:
