@@ -22,12 +22,13 @@ def test_leak_is_named() -> None:
     ]
 
 
-@pytest.mark.parametrize("period", [7, 30, 36, 41, 80])
-def test_sawtooth_grows_only_with_a_leak(period: int) -> None:
+@pytest.mark.parametrize("period", [7, 30, 36, 41, 50, 60, 80])
+@pytest.mark.parametrize("height", [100, 300])
+def test_sawtooth_grows_only_with_a_leak(period: int, height: int) -> None:
     for phase in range(period):
 
         def sawtooth(n: int, phase: int = phase) -> float:
-            return 100 + 100 * ((n + phase) % period) / period
+            return 100 + height * ((n + phase) % period) / period
 
         assert not verdict(MEMORY, sawtooth)
         assert verdict(MEMORY, lambda n: sawtooth(n) + n / 5)

@@ -29,14 +29,15 @@ def soak(
     minutes: float, rate: float, output: Path, compactions: int, flags: Sequence[str] = ()
 ) -> list[str]:
     """Run the test, write samples, plot and logs to `output`, and return the problems."""
-    period_seconds = min(300, 60 * minutes / compactions)
+    backup_seconds = min(300, 60 * minutes / 12)
+    compaction_seconds = min(300, 60 * minutes / compactions)
     output.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keydeck-soak-")))
         stack.callback(_keep_logs, directory, output)
-        system = Deployment(stack, directory, period_seconds, flags)
+        system = Deployment(stack, directory, backup_seconds, flags)
         wait_until(lambda: system.backup_lag_seconds() is not None, SECONDS_MAX, "a backup", 0.2)
-        load = Load(stack, system, rate, period_seconds)
+        load = Load(stack, system, rate, compaction_seconds)
         times, samples, warm = _record(system, load, minutes, output / "samples.csv")
         load.stop()
         print("Done:", ", ".join(f"{part} {load.done[part]}" for part in PARTS))

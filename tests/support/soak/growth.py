@@ -31,9 +31,9 @@ RETAINED = {
 
 
 def levels(values: Sequence[float]) -> tuple[float, float]:
-    """Return the troughs and the peaks: the 10th and the 90th percentile of at least two values."""
-    deciles = quantiles(values, n=10, method="inclusive")
-    return deciles[0], deciles[-1]
+    """Return the troughs and the peaks: the 2nd and the 98th percentile of at least two values."""
+    cuts = quantiles(values, n=50, method="inclusive")
+    return cuts[0], cuts[-1]
 
 
 def growing(samples: Sequence[Sample], measures: Sequence[str]) -> list[str]:
