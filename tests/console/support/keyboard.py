@@ -76,9 +76,9 @@ class Keyboard:
         self._tab_to(target, name)
 
     def _tab_to(self, target: Locator, name: str) -> None:
+        unfocused = target.evaluate(FOCUS_STYLE)  # first, because autofocus may come at any time
         if target.evaluate(HAS_FOCUS):
             return
-        unfocused = target.evaluate(FOCUS_STYLE)
         steps, is_skipped = target.evaluate(STEPS)
         if is_skipped and steps > 4:
             self.press("Tab")
