@@ -25,6 +25,9 @@ MESSAGE_CHARACTERS_MAX = 300
 KILLED = 137
 CRASH_LOOP_SECONDS = 60.0
 """How long after a restart the previous exit still explains why a container isn't ready."""
+RELEASE_SECONDS_MAX = 30.0
+"""How long a pod may exist without a grace period. When a pod has ended, the kubelet sets its grace
+period to 0, which moves its deadline into the past shortly before the pod disappears."""
 
 
 def instances(
@@ -65,7 +68,8 @@ def instances(
 
 def pod_state(pod: Any, now: float) -> Pod:
     annotations, deadline = pod.metadata.annotations or {}, pod.metadata.deletionTimestamp
-    is_overdue = deadline is not None and now > deadline.timestamp()
+    margin = RELEASE_SECONDS_MAX if pod.metadata.deletionGracePeriodSeconds == 0 else 0
+    is_overdue = deadline is not None and now > deadline.timestamp() + margin
     problem = "" if deadline else pod_problem(pod, now)
     return Pod(
         revision=annotations.get(REVISION, ""),

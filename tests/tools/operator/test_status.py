@@ -14,7 +14,7 @@ from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE
 from kvserver.tools.operator.members import diagnose_pods
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.plan import plan
-from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
+from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready, pod_state
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Member, Recovery
 from kvserver.tools.operator.status import known_members, new_status, problem_text, timestamp
@@ -215,3 +215,11 @@ def test_image_is_identified_by_its_output(output: str, running: str, expected: 
 def test_unsuitable_image_is_refused(output: str, problem: str) -> None:
     image = judge("i", output, "3.7.5", announced=False)
     assert problem in image.problem and not image.is_usable
+
+
+@pytest.mark.parametrize(("deleted_at", "is_overdue"), [(999, False), (900, True)])
+def test_pod_that_the_kubelet_has_just_released_is_not_overdue(
+    deleted_at: int, is_overdue: bool
+) -> None:
+    ended = pod(UNREADY, deletionTimestamp=timestamp(deleted_at), deletionGracePeriodSeconds=0)
+    assert pod_state(ended, 1000).is_overdue == is_overdue
