@@ -64,7 +64,7 @@ def recorded(
         last = sent[-1] if sent[first:] else None
         if isinstance(error, ClusterError):
             row.outcome = _outcome(error)
-            reason = f"{error.code}: {error.without_values}"
+            reason = f"{error.code}: {error.message}"
             row.detail = " · ".join(filter(None, [row.detail, reason]))
         elif row.outcome == Outcome.SENT:
             row.outcome, row.detail = Outcome.FAILED, type(error).__name__

@@ -11,7 +11,6 @@ from console.cluster_api.errors import (
     Denied,
     NoLeader,
     OutcomeUnknown,
-    RuleViolation,
     TooLarge,
     Unreachable,
 )
@@ -25,7 +24,6 @@ __all__ = [
     "NoLeader",
     "OutcomeUnknown",
     "Reader",
-    "RuleViolation",
     "TooLarge",
     "Unreachable",
     "Writer",

@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from console.domain.values.masking import has_secrets, labelled
 from kvserver.client import CallFailed, errors
-from kvserver.client.txn import Put
 from kvserver.errors import Code
-
-RULE_MESSAGE = re.compile(r"keydeck: (?:rule |.* is not a rule: )")
 
 
 class ClusterError(Exception):
-    """A failed call. `code` is the name of the gRPC code, `message` the server's text.
-    `without_values` is the message without quotes from values, so that it is safe to store."""
+    """A failed call. `code` is the name of the gRPC code, `message` the server's text."""
 
     def __init__(self, code: str, message: str, endpoint: str) -> None:
         super().__init__(message)
         self.code = code
-        self.message = self.without_values = message
+        self.message = message
         self.endpoint = endpoint
 
 
@@ -39,19 +33,6 @@ class Compacted(ClusterError):
 
 class Denied(ClusterError):
     """The connection's etcd user lacks permission for the request, or could not sign in."""
-
-
-class RuleViolation(ClusterError):
-    """A prefix rule has rejected the request, or the request would store an invalid rule."""
-
-    def hide_value(self, put: Put) -> None:
-        """Remove the reason if it is about this put's value, which it may quote. `message` keeps
-        it unless the value has secrets."""
-        key = re.escape(put.key.decode(errors="backslashreplace"))
-        if about := re.match(f".*?: {key}(?=: | is not valid)", self.message, re.DOTALL):
-            self.without_values = f"{about[0]} has an invalid value"
-            if has_secrets(labelled(put.key, put.value)):
-                self.message = self.without_values
 
 
 class TooLarge(ClusterError):
@@ -82,9 +63,7 @@ def cluster_errors() -> Iterator[None]:
 
 def domain_error(error: CallFailed) -> ClusterError:
     kind = KINDS.get(type(error), ClusterError)
-    if kind is not OutcomeUnknown and RULE_MESSAGE.match(error.message):
-        kind = RuleViolation
-    elif kind is ClusterError and _is_too_large(error):
+    if kind is ClusterError and _is_too_large(error):
         kind = TooLarge
     return kind(error.code.name, error.message, error.endpoint)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from console.cluster_api.errors import ClusterError, OutcomeUnknown, RuleViolation, cluster_errors
+from console.cluster_api.errors import ClusterError, OutcomeUnknown, cluster_errors
 from console.cluster_api.reader import Reader
 from console.cluster_api.txns import txn_result
 from console.domain.keys.txn import TxnResult
@@ -77,14 +77,8 @@ class Writer(Reader):
         return self._guarded(key, base_mod_revision, Delete(key))
 
     def txn(self, txn: Txn) -> TxnResult:
-        try:
-            with self.sending() as client:
-                answer = client.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
-        except RuleViolation as violation:
-            for operation in txn.operations:
-                if isinstance(operation, Put):
-                    violation.hide_value(operation)
-            raise
+        with self.sending() as client:
+            answer = client.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
         result = txn_result(txn, answer)
         self.sent[-1] = Sent(txn=result)
         return result

@@ -18,7 +18,6 @@ from console.cluster_api import (
     Denied,
     NoLeader,
     OutcomeUnknown,
-    RuleViolation,
     TooLarge,
     Unreachable,
 )
@@ -46,11 +45,6 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "Access denied by the cluster",
         403,
         "This connection's etcd user doesn't have permission, or couldn't sign in.",
-    ),
-    RuleViolation: (
-        "Rejected by a rule",
-        422,
-        "The request doesn't meet the cluster's rules for these keys.",
     ),
     TooLarge: (
         "The response is too large",

@@ -128,14 +128,6 @@ PAGES: dict[str, tuple[str, ...]] = {
         "Stores a file as a value, byte for byte. An existing key is replaced only if it hasn't "
         "changed since this page was opened.",
     ),
-    **dict.fromkeys(
-        ("rules", "edit_rule"),
-        (
-            "A rule restricts the values, deletions and request rates under a prefix. It is stored "
-            "as a key under keydeck/rules/; delete that key to remove the rule.",
-            "Only Keydeck members enforce rules. With authentication, only root can change them.",
-        ),
-    ),
     "copy_keys": (
         "Compares the keys of another prefix, cluster, revision or backup with these, and copies "
         "the ones you select. To restore a prefix from a backup, choose the backup and the same "
@@ -296,7 +288,6 @@ GUIDES = {
     "clusters": "console#connect-to-clusters",
     "alerts": "monitoring#send-alerts",
     "accounts": "console#accounts-and-roles",
-    **dict.fromkeys(("rules", "edit_rule"), "tools#rules-for-a-prefix"),
     **dict.fromkeys(("clients", "busiest_keys"), "tools#find-the-cause-of-load"),
 }
 """The link (`kvserver/guides.py`) for a route or an area."""

@@ -213,7 +213,6 @@ class MemberServer:
         await self.wait(self._core.cluster.published)
         if self._removed.done():
             return
-        await services.rules.start()  # now that the log has been replayed
         self._log.info(
             "configuring client listeners", listen_client_urls=self._config.listen_client_urls
         )

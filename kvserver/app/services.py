@@ -51,7 +51,6 @@ from kvserver.rpc.peers.corruption_checks import CorruptionChecks
 from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.peers.peer_hashes import PeerHashes
-from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.rpc.retries import mark_writes
 from kvserver.rpc.services.auth import AuthService
 from kvserver.rpc.services.changes import ChangesService
@@ -247,10 +246,7 @@ class Services:
             member.counters,
             config.warning_apply_duration,
         )
-        self.rules = PrefixRules(member, self._log)
-        kv = KVService(
-            member, interceptor, access, config.max_txn_ops, times, self._turns, self.rules
-        )
+        kv = KVService(member, interceptor, access, config.max_txn_ops, times, self._turns)
         yield from kv.methods(size)
         guard = LeaderGuard(member, self._loop, config.election_timeout / 1000)
         interval = progress_interval(config.watch_progress_notify_interval, self._log)
@@ -265,7 +261,7 @@ class Services:
         ).methods(size)
         forwarded = LeaseForwarder(member, self._network, self._shares.forwarded)
         lease = self._leases = LeaseService(
-            member, interceptor, guard, forwarded, access.permit_lease_keys, self.rules
+            member, interceptor, guard, forwarded, access.permit_lease_keys
         )
         yield from lease.methods(size)
         queues = LockQueue(LocalClient(member, kv, lease, access))
@@ -323,7 +319,6 @@ class Services:
 
     def stop(self) -> None:
         """Stop the background tasks of the client services."""
-        self.rules.stop()
         self._password_hasher.stop()
         self._snapshots.stop()
         if self._tracing is not None:

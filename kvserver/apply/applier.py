@@ -100,13 +100,13 @@ class Applier:
         """Apply the command in the raft entry at `index`, on behalf of the user `identity`. The
         monotonic time `now` is used for lease deadlines only."""
         if self.alarms.has_corrupt or self._auth_store.is_enabled:
-            self.check_allowed(kind, request, identity)
+            self._check_allowed(kind, request, identity)
         handler = self._handlers.get(kind)
         if handler is None:
             return self.store.revision, self.auth.apply(kind, request, index)
         return handler(request, now)
 
-    def check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
+    def _check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
         """Raise an error if the user `identity` isn't permitted to make the request. If an active
         alarm also forbids the request, raise the alarm's error instead (spec/kv.md §4 step 9)."""
         if self.alarms.has_corrupt and kind in REJECTED_WHEN_CORRUPT:

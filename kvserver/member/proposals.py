@@ -151,13 +151,6 @@ class ProposalQueue:
         self.new.append(Proposal(kind, request, data, request_id, waiter, now, identity))
         self._wakeup.request()
 
-    def check_size(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Raise `RequestTooLarge` if the request is too large to be proposed."""
-        request_id = self._request_ids.next()
-        header = self._header_encoder.encode(request_id, identity.username, identity.revision)
-        if len(encode_command(kind, request, header)) > self._request_bytes_max:
-            raise errors.RequestTooLarge
-
     def propose_as_leader(
         self, kind: Kind, request: Any, waiter: Waiter | None, identity: Identity
     ) -> None:

@@ -44,7 +44,7 @@ MODULES = {
         state status step storage tracker types
     """,
     "rafthttp": "frames",
-    "rpc": "access interceptor prefix_rules",
+    "rpc": "access interceptor",
     "rpc/diagnostics": "read_times",
     "rpc/peers": "lease_forwarder",
     "rpc/services": "kv lease watch",

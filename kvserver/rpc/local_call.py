@@ -121,12 +121,6 @@ class LocalCall(FutureWaiter):
             raise
 
 
-class CleanUpCall(LocalCall):
-    """An in-process call that undoes a failed call's write. It is exempt from key prefix limits."""
-
-    __slots__ = ()
-
-
 class LocalStream:
     """An in-process streaming RPC. Requests come from an iterator; `take` returns the responses."""
 

@@ -23,7 +23,6 @@ from kvserver.app import server
 from kvserver.config.complete import complete
 from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
-from kvserver.rules.checker import RuleChecker
 from kvserver.storage.backend.api import NO_PAUSE
 from kvserver.transport.http2 import frames
 from tests.fuzz.loop import Wire, until, virtual_loop
@@ -222,7 +221,6 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
         ),
         patch("kvserver.rafthttp.snapshot_receiver.ThreadPoolExecutor", InlineExecutor),
         patch("kvserver.rafthttp.snapshot_sender.ThreadPoolExecutor", InlineExecutor),
-        patch.object(RuleChecker, "_run_job", lambda _, job: job[1](*job[2])),  # no child process
         patch("kvserver.app.new_cluster.refuse_if_bootstrapped"),
     ):
         log = Logger((Log(),), Level.WARN, clock=loop.clock)

@@ -30,7 +30,7 @@ def write_batch(
             return result
     except ClusterError as error:
         state = "unknown" if isinstance(error, OutcomeUnknown) else "failed"
-        return failed(number, batch, state, f"{error.code}: {error.without_values}")
+        return failed(number, batch, state, f"{error.code}: {error.message}")
 
 
 def command_of(cluster: Cluster, batch: list[Change], count: int) -> Command:

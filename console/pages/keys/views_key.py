@@ -10,7 +10,6 @@ from django.utils import timezone
 
 from console.audit_log import etcdctl_for, note_read
 from console.cluster_api.own_access import write_limits
-from console.cluster_api.rules import rules_for
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import ViewOptions
@@ -56,7 +55,6 @@ def key(request: ConsoleRequest) -> HttpResponse:
     if found is None:
         status = 200 if request.headers.get("X-Refresh") else 404
         return render(request, "keys/absent.html", page, status=status)
-    page["rules"] = [] if view_options.revision else rules_for(reader, name)
     if not request.headers.get("X-Refresh"):
         remember(request.user, request.cluster, name)
     page["is_favourite"] = is_favourite(request.user, request.cluster, name, is_prefix=False)

@@ -14,7 +14,6 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, recorded, reveal
 from console.cluster_api import ClusterError, Compacted
-from console.cluster_api.rules import violation_of
 from console.domain.byte_text import show
 from console.domain.durations import parse_seconds
 from console.domain.keys.draft import Draft
@@ -73,7 +72,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         if errors or request.POST.get("step") == "edit":
             context = {**page, "draft": draft, "errors": errors}
             return render(request, "keys/form.html", context, status=422 if errors else 200)
-        step = _put if request.POST.get("step") == "put" else review
+        step = _put if request.POST.get("step") == "put" else _review
         return step(request, draft, page)
     with attempt(f"Reading the key {show(name)}", **page):
         found, _ = request.reader.key(name)
@@ -110,7 +109,7 @@ def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
             reveal(request, show(version.key), "open secret in editor")
 
 
-def review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
+def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     """Show the diff of an edit without writing it."""
     with attempt(f"Reading the key {draft.key_text}", **page):
         current, newest = request.reader.key(draft.key)
@@ -123,9 +122,6 @@ def review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpR
         "found": current,
         "diff": compare(_text(current), visible(draft.value_text)),
         "problem": problem_of(draft.key, current.value if current else None, draft.value_text),
-        "violation": violation_of(
-            request.reader, request.cluster.user_name, draft.key, draft.value
-        ),
         "command": put_command(request, draft.put, draft.base),
     }
     return render(request, "keys/review.html", context)

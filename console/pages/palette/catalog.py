@@ -46,8 +46,6 @@ PAGES = (
     Page("keys", "move_keys", "Move or rename a folder", "prefix"),
     Page("keys", "rewind", "Rewind keys", "restore roll back rollback undo"),
     Page("keys", "build_txn", "Run a transaction", "txn"),
-    Page("keys", "rules", "Rules", "schema validation limits"),
-    Page("keys", "edit_rule", "New rule", "add create schema", leads_to_write=True),
     Page("history", "history", "Deleted keys", "restore undelete", "?show=deleted"),
     Page("leases", "grant_lease", "Grant lease", "ttl"),
     Page("leases", "locks", "Locks and elections", "mutex"),

@@ -14,7 +14,6 @@ from django.core.paginator import Page, Paginator
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.cluster_api.rules import rejected_keys
 from console.domain.records import Key
 from console.domain.values.diff import Diff, compare_bytes
 from console.domain.values.masking import labelled
@@ -85,14 +84,12 @@ def render_page(
         }
         for number, change, now in zip(page, changes, current, strict=True)
     ]
-    values = {change.key: change.value for change in changes if change.value is not None}
     context = {
         **keys_context("Compare and copy"),
         "cancel_url": list_url(request.cluster, b""),
         "comparison": comparison,
         "page": page,
         "rows": rows,
-        "rejected": rejected_keys(request.reader, request.cluster.user_name, values),
         "selection": f"{selection:x}",
         "selected": selection.bit_count(),
         **errors,

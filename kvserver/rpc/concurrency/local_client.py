@@ -16,7 +16,7 @@ from kvserver.limits import WATCH_QUEUE_RESPONSES_MAX
 from kvserver.member.loop import MemberLoop
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
-from kvserver.rpc.local_call import AnyCall, AnyStream, CleanUpCall, Handler, LocalCall, LocalStream
+from kvserver.rpc.local_call import AnyCall, AnyStream, Handler, LocalCall, LocalStream
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.watch.stream import WatchStream
@@ -38,10 +38,6 @@ class LocalClient:
     async def txn(self, caller: Caller, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
         reply = await self._request(caller, self._kv.txn, request)
         return rpc_pb2.TxnResponse.FromString(reply)
-
-    async def clean_up(self, caller: Caller, request: rpc_pb2.TxnRequest) -> None:
-        """Run a transaction that undoes a failed call. Limits on key prefixes don't apply to it."""
-        await self._request(caller, self._kv.txn, request, CleanUpCall)
 
     async def range_(self, caller: Caller, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         reply = await self._request(caller, self._kv.range_, request)
@@ -68,11 +64,9 @@ class LocalClient:
         self._access.permit_watch(caller, request.key, request.range_end)  # type: ignore[arg-type]
         return LocalWatch(self._member, request)
 
-    async def _request(
-        self, caller: Caller, handler: Handler, request: Any, kind: type[LocalCall] = LocalCall
-    ) -> bytes:
+    async def _request(self, caller: Caller, handler: Handler, request: Any) -> bytes:
         await self._access.wait_for_token(caller)  # type: ignore[arg-type]
-        call = kind(caller.metadata, caller.remote)
+        call = LocalCall(caller.metadata, caller.remote)
         return await call.call_handler(handler, request.SerializeToString())
 
 

@@ -153,7 +153,7 @@ class LockQueue:
         If the deletion fails and a retry might not find the remaining key again, raise an error
         that clients don't retry."""
         try:
-            await self.client.clean_up(call, deletion(participant))
+            await self.client.txn(call, deletion(participant))
         except errors.RequestError as error:
             if not has_own_lease or error.message not in REPEATED_TEXTS:
                 text = f"keydeck: the key may still be in the queue: {error.message}"
@@ -193,7 +193,7 @@ class LockQueue:
 
     async def _leave(self, call: AnyCall, participant: Participant) -> None:
         with suppress(errors.RequestError):  # the key is then deleted with its lease
-            await self.client.clean_up(call, deletion(participant))
+            await self.client.txn(call, deletion(participant))
 
 
 def task_method(

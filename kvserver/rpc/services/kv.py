@@ -6,7 +6,7 @@ keeps the call and answers it when the Raft entry is applied."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 from kvserver import errors
 from kvserver.apply.command import Kind
@@ -14,7 +14,6 @@ from kvserver.apply.quota import put_cost, txn_cost
 from kvserver.auth.identity import NOBODY
 from kvserver.member.loop import MemberLoop
 from kvserver.member.maintenance.compaction_runner import PhysicalWaiter
-from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import answer_late
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
@@ -22,7 +21,6 @@ from kvserver.rpc.access import Access
 from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall, AnyStream
-from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.storage.mvcc.range_cursor import is_long_range, open_range, read_range
 from kvserver.storage.mvcc.range_stream import range_stream
 from kvserver.storage.mvcc.txn import check_revision, run_txn
@@ -51,11 +49,11 @@ class KVService:
         txn_ops_max: int,
         times: ReadTimes,
         turns: Turns,
-        rules: PrefixRules | None = None,
     ) -> None:
         self._read_ahead = member.sliced_reads.read_ahead
         self._member = member
         self._applier = member.applier
+        self._proposals = member.proposals
         self._store = member.store
         self._sliced_reads = member.sliced_reads
         self._interceptor = interceptor
@@ -66,8 +64,6 @@ class KVService:
         self._request_times = times.times
         self._quick_seconds = times.quick_seconds
         self._turns = turns
-        self._rules = rules
-        self._writes: PrefixRules | ProposalQueue = member.proposals if rules is None else rules
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
@@ -90,19 +86,19 @@ class KVService:
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
         identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
-        self._writes.propose(Kind.PUT, request, call, identity)
+        self._proposals.propose(Kind.PUT, request, call, identity)
 
     def delete_range(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.DeleteRangeRequest, body)
         check_delete(request)
         identity = self._access.identity(call)
-        self._writes.propose(Kind.DELETE_RANGE, request, call, identity)
+        self._proposals.propose(Kind.DELETE_RANGE, request, call, identity)
 
     def compact(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.CompactionRequest, body)
         waiter = PhysicalWaiter(self._member.compactions, call) if request.physical else call
         identity = self._access.identity(call)
-        self._member.proposals.propose(Kind.COMPACTION, request, waiter, identity)
+        self._proposals.propose(Kind.COMPACTION, request, waiter, identity)
 
     def txn(self, call: AnyCall, body: bytes) -> bytes | None:
         plain = plain_txn(body) if self._txn_ops_max > 0 else None
@@ -110,7 +106,7 @@ class KVService:
             identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
             if identity is not NOBODY and plain.otherwise_get:
                 self._check_ranges(call, plain)
-            self._writes.propose(Kind.TXN, plain, call, identity)
+            self._proposals.propose(Kind.TXN, plain, call, identity)
             return None
         arrived = self._times.now()
         request = parse(rpc_pb2.TxnRequest, body)
@@ -123,7 +119,7 @@ class KVService:
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
         self._check_ranges(call, request)
-        self._writes.propose(Kind.TXN, request, call, self._access.identity(call))
+        self._proposals.propose(Kind.TXN, request, call, self._access.identity(call))
         return None
 
     def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
@@ -141,7 +137,7 @@ class KVService:
 
     def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:
         try:
-            self._permit_read(call, request)
+            self._access.permit(call, request)
             revision, body = run_txn(self._member.store, request)
         except errors.RequestError as error:
             self._times.note_failure(request, arrived, error)
@@ -162,7 +158,6 @@ class KVService:
             and (is_serializable or member.reads.is_immediate)
             and not self._auth.is_enabled
             and not self._read_ahead.is_active
-            and not (self._rules is not None and self._rules.limits_reads)
         ):
             return self._get(key, body, arrived)
         request = parse(rpc_pb2.RangeRequest, body)
@@ -199,12 +194,13 @@ class KVService:
         return self._member.reads.read(call, answer_in_turn)
 
     def _read_range(
-        self, call: AnyCall, request: rpc_pb2.RangeRequest, arrived: float, is_new: bool = True
+        self, call: AnyCall, request: rpc_pb2.RangeRequest, arrived: float
     ) -> bytes | None:
         member, times = self._member, self._times
         began = times.now()
         try:
-            self._permit_read(call, request, is_new)
+            if self._auth.is_enabled:
+                self._access.permit(call, request)
             if not request.range_end and not self._read_ahead.is_active:  # needs no cursor
                 revision, found = read_range(member.store, request)
                 reply = member.header(revision) + found
@@ -212,9 +208,7 @@ class KVService:
                 return reply
             if self._sliced_reads.is_full and is_long_range(member.store, request):
                 self._sliced_reads.when_free(
-                    lambda: answer_late(
-                        call, lambda: self._read_range(call, request, arrived, False)
-                    )
+                    lambda: answer_late(call, lambda: self._read_range(call, request, arrived))
                 )
                 return None
             cursor = open_range(member.store, request)
@@ -237,14 +231,6 @@ class KVService:
         self._sliced_reads.run(cursor, call, answer, is_long=is_long)
         return None
 
-    def _permit_read(self, call: AnyCall | AnyStream, request: Any, is_new: bool = True) -> None:
-        """Check a read request's permissions and the limits on its key prefixes. The request counts
-        against rate limits only if `is_new` is set."""
-        if self._auth.is_enabled:
-            self._access.permit(call, request)
-        if self._rules is not None and self._rules.limits_reads and is_new:
-            self._rules.check_read(request, self._access.identity(call).username)
-
     def _check_revision(self, revision: int) -> None:
         """Raise `AuthOldRevision` if the current auth revision differs from `revision`. This
         detects permissions that changed during a long read (spec/kv.md §4.7)."""
@@ -259,7 +245,7 @@ class KVService:
             if not request.serializable:
                 await self._member.reads.readable()
             await self._access.wait_for_token(stream)
-            self._permit_read(stream, request)
+            self._access.permit(stream, request)
             auth_revision = self._auth.revision
             for chunk in range_stream(self._member.store, request, self._member.header):
                 self._check_revision(auth_revision)

@@ -15,14 +15,12 @@ from kvserver.apply.command import Kind
 from kvserver.lease.errors import NotPrimary
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.member.loop import MemberLoop
-from kvserver.member.proposals import ProposalQueue
 from kvserver.platform import failpoints
 from kvserver.proto import internal_pb2, rpc_pb2
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.local_call import AnyCall, AnyStream, FutureWaiter
-from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.transport import Method, StreamingCall
 from kvserver.wire.plain_requests import plain_keep_alive
 from kvserver.wire.responses import keep_alive_response
@@ -61,9 +59,7 @@ class LeaseService:
         guard: LeaderGuard,
         leader: LeaderLeases | None = None,
         authorize: Authorize | None = None,
-        rules: PrefixRules | None = None,
     ) -> None:
-        self._writes: PrefixRules | ProposalQueue = member.proposals if rules is None else rules
         self._member = member
         self._interceptor = interceptor
         self._guard = guard
@@ -98,7 +94,7 @@ class LeaseService:
         request = parse(rpc_pb2.LeaseRevokeRequest, body)
         self._permit(call, "write", ())
         identity = self._interceptor.identity(call)
-        self._writes.propose(Kind.LEASE_REVOKE, request, call, identity)
+        self._member.proposals.propose(Kind.LEASE_REVOKE, request, call, identity)
 
     # -- reads
 

@@ -1,4 +1,4 @@
-"""Copying selected keys, editing CRLF values and creating rules in a real browser."""
+"""Copying selected keys and editing CRLF values in a real browser."""
 
 from __future__ import annotations
 
@@ -38,22 +38,3 @@ def test_crlf_survives_an_edit(tab: Visit, served_store: Store) -> None:
     tab.page.get_by_role("button", name="Save", exact=True).click()
     expect(tab.page.locator("#shown")).to_be_visible()
     assert tab.page.locator("#shown").text_content() == "host = db2\r\nname = a b\r\n"
-
-
-def test_rule_is_created_with_the_form_and_flags_a_copy(tab: Visit, served_store: Store) -> None:
-    tab.open("/c/local/keys/rules?prefix=/ruled/")
-    page = tab.page
-    page.get_by_role("link", name="New rule").click()
-    page.get_by_label("Name", exact=True).fill("ruled")
-    page.get_by_label("Value format").select_option("json")
-    tab.assert_accessible_in_all_layouts()
-    page.get_by_role("button", name="Review rule").click()
-    page.get_by_role("button", name="Save", exact=True).click()
-    expect(page.locator("#shown")).to_contain_text("prefix: /ruled/")
-    served_store.put_all({b"/unruled/bad": b"text", b"/unruled/good": b"{}"})
-    tab.open("/c/local/keys/copy?prefix=/unruled/&target=/ruled/")
-    page.get_by_role("button", name="Compare", exact=True).click()
-    expect(page.locator(".differences li:has([data-state=breaks-rule])")).to_contain_text("/bad")
-    tab.open("/c/local/keys/rules")
-    expect(page.get_by_role("link", name="Edit ruled")).to_be_visible()
-    tab.assert_accessible_in_all_layouts()

@@ -66,7 +66,6 @@ DANGER_LEVELS: dict[str, Action] = {
                 "favourite",
             ),
             *(
-                "edit_rule",
                 "export_selected",
                 "checklist",
             ),

@@ -56,8 +56,6 @@ DATA_PACKAGES = {"keys", "history", "watch", "leases"}
 EMPTY_FORMS = {
     "/c/local/keys/search",
     "/c/local/keys/copy",
-    "/c/local/keys/rules",
-    "/c/local/keys/rule",
     "/c/local/keys/import",
     "/c/local/keys/txn",
     "/c/local/keys/rewind?prefix=/app/",

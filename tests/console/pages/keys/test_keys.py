@@ -534,13 +534,3 @@ def test_read_only_cluster_client_has_no_write_methods() -> None:
     import inspect
 
     assert ".write(" not in inspect.getsource(Reader)
-
-
-def test_key_page_shows_its_prefix_rules_and_owner(as_viewer, store: Store, prefix) -> None:
-    rule = b"keydeck/rules/shown"
-    store.put(prefix + b"a", b"1")
-    store.put(rule, b"{prefix: %s, format: json, owner: payments, note: ask first}" % prefix)
-    page = as_viewer.get(reverse("key", args=["one"]), {"key": (prefix + b"a").decode()}).text
-    store.delete(rule)
-    assert "valid JSON" in page
-    assert "payments" in page and "ask first" in page

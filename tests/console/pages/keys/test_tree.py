@@ -312,7 +312,7 @@ def test_display_options_are_part_of_every_link(as_viewer, store, prefix) -> Non
     store.put(prefix + b"a:y", b"v")
     text = get_keys_page(as_viewer, prefix=show(prefix), sep=":", rev=old, read="serializable")
     links = re.findall(r'href="([^"]*\?(?:key|prefix)=[^"]*)"', text)
-    without_options = re.compile(r"/(rules|history|watch)\?")
+    without_options = re.compile(r"/(history|watch)\?")
     links = [link for link in links if not without_options.search(link)]
     assert len(links) > 3
     for link in map(html.unescape, links):

@@ -31,6 +31,16 @@ def test_syntax_error_in_a_value_has_a_line_and_column(
     assert (problem and (problem.format, problem.line, problem.column)) == expected
 
 
+def test_deeply_nested_json_is_reported_as_a_problem() -> None:
+    problem = problem_of(b"/a.json", None, "[" * 1_000_000)
+    assert problem and problem.message == "Nested too deeply"
+
+
+def test_yaml_check_does_not_expand_aliases() -> None:
+    levels = (f"- &a{level + 1} [*a{level}, *a{level}]\n" for level in range(100))
+    assert problem_of(b"/a.yaml", None, "- &a0 x\n" + "".join(levels)) is None
+
+
 def test_edit_that_breaks_json_shows_a_warning_before_saving(
     as_editor, store: Store, prefix
 ) -> None:
@@ -45,10 +55,11 @@ def test_edit_that_breaks_json_shows_a_warning_before_saving(
     assert "syntax-error" not in states(post_to(as_editor, key, "edit_key", fields))
 
 
-def test_new_key_with_invalid_json_is_saved_only_after_confirmation(
-    as_editor, store: Store, prefix
+@pytest.mark.parametrize("name", [b"new.json", b"new.yaml"])
+def test_new_key_with_a_syntax_error_is_saved_only_after_confirmation(
+    as_editor, store: Store, prefix, name: bytes
 ) -> None:
-    key = prefix + b"new.json"
+    key = prefix + name
     url = page_of(as_editor, key).request["PATH_INFO"].removesuffix("/key") + "/keys/new"
     fields = {"key": key.decode(), "value": "{"}
     response = as_editor.post(url, fields)
