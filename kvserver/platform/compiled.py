@@ -76,6 +76,8 @@ MODULES = {
 """The names of the modules that mypyc compiles, by package. These modules must not define
 exceptions, because a compiled class doesn't inherit the class attributes of an uncompiled base
 class."""
+INDEPENDENT = {"app", "backup", "client", "http", "testing", "tools"}
+"""The packages that no compiled module imports, so that changing them needs no new build."""
 
 
 def source_files() -> list[Path]:
@@ -88,10 +90,11 @@ def source_files() -> list[Path]:
 
 def cache_directory() -> Path:
     """Return the directory for mypyc-compiled modules. Its name depends on the Python version and
-    on a hash of all sources, because constants of other modules are compiled in."""
+    on a hash of all sources that they may import, because constants of those are compiled in."""
     digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
+    digest.update((PACKAGE / "tools" / "compile.py").read_bytes())
     for folder, folders, names in os.walk(PACKAGE):  # half of the time that Path.rglob takes
-        folders.sort()
+        folders[:] = sorted(set(folders) - INDEPENDENT if folder == str(PACKAGE) else folders)
         for name in sorted(names):
             if name.endswith(".py"):
                 with open(f"{folder}/{name}", "rb", buffering=0) as file:
@@ -132,7 +135,8 @@ class CompiledModuleFinder:
 
 def use_compiled_modules() -> None:
     """Import compiled modules from now on, if this checkout has been compiled."""
-    if os.environ.get(SWITCH) == "0":
+    is_compiled_wheel = (PACKAGE.parent / f"{SHARED_LIBRARY}{EXTENSION_SUFFIXES[0]}").exists()
+    if is_compiled_wheel or os.environ.get(SWITCH) == "0":
         return
     try:
         directory = compiled_directory()

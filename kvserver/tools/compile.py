@@ -47,6 +47,12 @@ def extensions(target: str, *, optimizes: bool = True, annotated: str = "") -> l
     return modules
 
 
+def can_compile() -> bool:
+    """Whether this machine has a C compiler and Python's headers."""
+    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC")).split()[0]
+    return bool(shutil.which(compiler)) and Path(sysconfig.get_path("include"), "Python.h").exists()
+
+
 def main() -> None:
     """Compile the modules, unless the cache already has a build of the same sources."""
     parser = argparse.ArgumentParser(prog="python -m kvserver.tools.compile")
@@ -59,8 +65,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as work:
             extensions(work, annotated=annotated)
         return
-    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC")).split()[0]
-    if not shutil.which(compiler) or not Path(sysconfig.get_path("include"), "Python.h").exists():
+    if not can_compile():
         raise SystemExit("Not compiled: this needs gcc and Python's headers (python3-dev).")
     is_quick = options.quick
     directory = cache_directory()
