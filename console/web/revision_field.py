@@ -5,17 +5,19 @@ A time in a URL is redirected to its revision, so that views, links and guards o
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from django.contrib import messages
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from django.utils.timezone import localtime
+from django.utils.timezone import get_current_timezone, now
 
 from console.cluster_api import ClusterError, Reader
-from console.domain.history.times import parse_time
 from console.domain.paging import EVERYTHING
 from console.monitoring.time_lookup import NoRevisionAtTime, RevisionAtTime, revision_at_time
 from console.web.errors import plain
-from console.web.key_urls import number_of
+from console.web.key_urls import BadAddress, number_of
+from kvserver.platform.times import BadTime, parse_time
 
 PARAMETERS = {
     **dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev"),
@@ -35,9 +37,11 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
     query = request.GET.copy()
     try:
         found = _look_up(request.reader, query.get(name, ""))  # type: ignore[attr-defined]
-    except NoRevisionAtTime as error:
+    except (BadAddress, NoRevisionAtTime) as error:
         del query[name]
         back = f"{request.path}?{query.urlencode(safe='/:')}"
+        if isinstance(error, BadAddress):
+            return plain(request, "Enter a revision or a time", str(error), 400, back=back)
         return plain(request, "No revision is known for this time", str(error), 422, back=back)
     if found is None:
         return None
@@ -60,13 +64,23 @@ def revision_of(request: HttpRequest, reader: Reader, text: str) -> int:
     return found.revision
 
 
+def time_of(text: str, *, is_since: bool = False) -> datetime | None:
+    """Parse a field in the user's zone. Returns None if it is empty or a number, which is a
+    revision. Raises BadAddress."""
+    if not text.strip() or text.strip().isdecimal():
+        return None
+    try:
+        return parse_time(text, now(), get_current_timezone(), is_since=is_since)
+    except BadTime as error:
+        raise BadAddress(f"{error}.") from None
+
+
 def _look_up(reader: Reader, text: str) -> RevisionAtTime | None:
-    now = localtime()
-    requested = parse_time(text, now)
+    requested = time_of(text)
     if requested is None:
         return None
     try:
         newest, compacted = reader.retained(EVERYTHING)
     except ClusterError:
         newest = compacted = 0  # the page itself reports what it can't read
-    return revision_at_time(reader.cluster, requested, now, newest=newest, compacted=compacted)
+    return revision_at_time(reader.cluster, requested, now(), newest=newest, compacted=compacted)

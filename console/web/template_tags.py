@@ -185,6 +185,8 @@ def duration(seconds: float | None) -> str:
 def ago(seconds: float | None) -> str:
     if seconds is None:
         return "not seen"
+    if 60 <= seconds < 3600:  # `3:12 ago` could be hours and minutes
+        return f"{int(seconds // 60)}\N{NO-BREAK SPACE}min {duration(seconds % 60)} ago"
     return "now" if seconds < 3 else f"{duration(seconds)} ago"
 
 

@@ -137,7 +137,10 @@ def test_download_writes_a_private_snapshot_file(client: Client, tmp_path: Path)
         ("backup run file", "can't read file: not a directory"),
         ("backup run new --snapshot-every=0", "--snapshot-every must be at least 1s"),
         ("backup run new --listen-metrics=80", "--listen-metrics needs HOST:PORT"),
-        ("backup download backup new --at=2001-01-01", "is not in the backup, which begins at"),
+        (
+            "backup download backup new --at=2001-01-01T00:00Z",
+            "is not in the backup, which begins at",
+        ),
         ("get k --backup=backup --at=soonish", "'soonish' is not a time"),
         ("get k --backup=backup --at=now --rev=2", "choose a time or a revision, not both"),
         ("snapshot restore backup --rev=99999", "is not in the backup, which ends at revision"),

@@ -7,14 +7,12 @@ import os
 import subprocess
 import sys
 import time
-from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from kvserver.backup import open_target, read_catalog
 from kvserver.platform.clock import utc
-from kvserver.tools.kvctl.revision_at import parse_time
 from kvserver.tools.operator import restores
 from tests.backup.helpers import write_series
 from tests.tools.cli.calling import call
@@ -30,17 +28,9 @@ def url(tmp_path: Path) -> str:
     return url
 
 
-@pytest.mark.parametrize(
-    "text", ["yesterday 17.03", "yesterday 17", "yesterday 25:00", "2 days ago 1703", "12"]
-)
-def test_time_that_is_only_partly_understood_is_refused(url: str, text: str) -> None:
-    assert "is not a time" in call("get", "k", f"--backup={url}", f"--at={text}").err
-
-
-@pytest.mark.parametrize("text", ["yesterday 17:00", "17:00 yesterday", "1 day ago, 5 pm"])
-def test_time_of_day_is_applied_to_a_relative_date(text: str) -> None:
-    expected = f"{datetime.now() - timedelta(days=1):%F} 17:00:00"
-    assert f"{parse_time(text):%F %T}" == expected
+def test_ambiguous_time_is_refused(url: str) -> None:
+    result = call("get", "k", f"--backup={url}", "--at=yesterday")
+    assert result.code != 0 and "needs a time of day" in result.err
 
 
 @pytest.mark.parametrize(

@@ -224,7 +224,7 @@ def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list
     markers = [
         geometry.Mark(
             geometry.x_of(int(row.at.timestamp()), span),
-            f"{localtime(row.at):%m-%d %H:%M:%S} {row.account_name}: {row.action}"
+            f"{localtime(row.at):%Y-%m-%d %H:%M:%S} {row.account_name}: {row.action}"
             # With personal etcd users, the target may be a key that this person can't read.
             + ("" if cluster.asks_sign_in else f" {row.target[:60]}"),
             "audit",
@@ -234,7 +234,7 @@ def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list
     markers += [
         geometry.Mark(
             geometry.x_of(change.second, span),
-            f"{localtime(datetime.fromtimestamp(change.second, UTC)):%m-%d %H:%M:%S} leader: "
+            f"{localtime(datetime.fromtimestamp(change.second, UTC)):%Y-%m-%d %H:%M:%S} leader: "
             f"{change.before} → {change.after}, term {change.term}",
             "leader",
         )

@@ -6,14 +6,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from django.utils.timezone import localtime
+from django.utils.timezone import now
 
 from console.audit_log import etcdctl_for
 from console.cluster_api.timeline import windows
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.timeline import Entry
-from console.domain.history.times import parse_time
 from console.domain.history.versions import window
 from console.domain.values import diff
 from console.models import Cluster
@@ -21,6 +20,7 @@ from console.monitoring.authors import Change, changes_of
 from console.monitoring.time_lookup import revision_bounds
 from console.web.access import ConsoleRequest
 from console.web.key_urls import BadAddress, number_of, page_url, query_url
+from console.web.revision_field import time_of
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
@@ -133,21 +133,20 @@ class Bounds:
 class BadFilter(BadAddress):
     """The text in the form field `name` is neither a revision nor a time."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__("Enter a revision, or a time such as 18:20 or 10 min ago.")
+    def __init__(self, name: str, message: str) -> None:
+        super().__init__(message)
         self.name = name
 
 
 def _bounds(request: ConsoleRequest, name: str, newest: int) -> Bounds | None:
-    text, now = request.GET.get(name, "").strip(), localtime()
+    text = request.GET.get(name, "").strip()
     if not text:
         return None
-    if at := parse_time(text, now):
-        lowest, highest = (
-            revision_bounds(request.cluster, at, newest) if at < now else (newest,) * 2
-        )
-        return Bounds(lowest + 1, highest, lowest == highest)
     try:
-        return Bounds(number_of(text), number_of(text))
-    except BadAddress:
-        raise BadFilter(name) from None
+        at = time_of(text, is_since=name == "since")
+        if at is None:
+            return Bounds(number_of(text), number_of(text))
+    except BadAddress as error:
+        raise BadFilter(name, str(error)) from None
+    lowest, highest = revision_bounds(request.cluster, at, newest) if at < now() else (newest,) * 2
+    return Bounds(lowest + 1, highest, lowest == highest)

@@ -13,14 +13,12 @@ from typing import Any
 
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
-from django.utils.timezone import localtime
 
 from console.audit_log import note
 from console.cluster_api import ClusterError, Reader, continuous_backup
 from console.cluster_api.personal_credentials import recall
 from console.domain.backups.archive import ArchiveError
 from console.domain.byte_text import show
-from console.domain.history.times import parse_time
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
@@ -41,7 +39,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, page_url
-from console.web.revision_field import revision_of
+from console.web.revision_field import revision_of, time_of
 from console.web.visibility import sees_all_results
 from kvserver import backup as backup_library
 from kvserver.client.backup import BackupError
@@ -322,9 +320,9 @@ def _continuous_keys(request: ConsoleRequest, prefix: bytes, when: str) -> tuple
     """Return the keys of the continuous backup at a time or revision, and their description."""
     if not _has_continuous_backup(request):
         raise KeyFileError("this backup is no longer available")
-    time = parse_time(when, localtime())
-    if time is None and not when.strip().isdecimal():
-        raise KeyFileError("enter a revision, or a time such as 18:20 or 10 min ago")
+    if not when.strip():
+        raise KeyFileError("enter a revision, or a time such as yesterday 18:20 or 10 min ago")
+    time = time_of(when)
     moment = continuous_backup.find(request.cluster, time, 0 if time else number_of(when.strip()))
     at = f" of {backup_library.time_text(time.timestamp())}" if time else ""
     return continuous_backup.keys_at(moment, prefix), f"backup{at} at revision {moment.revision}"

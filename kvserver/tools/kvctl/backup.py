@@ -29,7 +29,7 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
-from kvserver.tools.kvctl.revision_at import AT, parse_time
+from kvserver.tools.kvctl.revision_at import AT, time_argument
 
 if TYPE_CHECKING:
     from kvserver.backup import Moment, Period, Runner
@@ -59,7 +59,7 @@ def find_moment(url: str, at: str, revision: int) -> Moment:
 
     if at and revision:
         bad_arguments("choose a time or a revision, not both")
-    time = parse_time(at).timestamp() if at else None
+    time = time_argument(at).timestamp() if at else None
     catalog = read_catalog(open_target(url))
     if not (at or revision):
         catalog.check_order(SystemClock.wall())

@@ -7,11 +7,13 @@ so all members are queried.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime
+from datetime import timedelta
 
 import click
 
 from kvserver.errors import Code
+from kvserver.platform.clock import utc
+from kvserver.platform.times import format_time
 from kvserver.proto import changes_pb2, kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.printing import aligned
@@ -25,13 +27,11 @@ from kvserver.tools.kvctl.history import read_changes
 from kvserver.tools.kvctl.revision_at import (
     NOT_RECORDED,
     connect_to_all_members,
-    format_time,
-    parse_time,
     revision_bounds,
+    time_argument,
 )
 
 REVISIONS_PER_CALL = 5000
-UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
@@ -74,15 +74,14 @@ def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
-@click.option("--since", default="", help="for example 1h, 30m, 2d, or a time")
+@click.option("--since", default="", help="for example 30m, 2d, yesterday or `2026-03-02 17:03`")
 @click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")
 def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
     start = 1
     if since:
-        is_span = since[:-1].isdecimal() and since[-1] in UNITS
-        text = f"{int(since[:-1]) * UNITS[since[-1]] + 1} seconds ago" if is_span else since
+        before = time_argument(since, is_since=True) - timedelta(seconds=1)
         # Changes in a gap of the records are shown: they may be recent enough.
-        start = revision_bounds(settings, parse_time(text))[0] + 1
+        start = revision_bounds(settings, before)[0] + 1
     _show(settings, (prefix,), is_prefix=True, start=start, limit=limit)
 
 
@@ -100,7 +99,7 @@ def _show(
 def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:
     return {
         "revision": event.kv.mod_revision,
-        "time": format_time(datetime.fromtimestamp(author.time)) if author else "",
+        "time": format_time(utc(author.time), None) if author else "",
         "user": author.user if author else "",
         "address": author.address if author else "",
         "request": author.request if author else "",

@@ -12,6 +12,7 @@ from kvserver.client.batches import Change
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.line_diff import hunks
 from kvserver.client.replay import Replay
+from kvserver.platform.times import EXAMPLES
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.output import write_lines
@@ -106,7 +107,7 @@ def _summary(value: bytes) -> str:
 )
 @click.option("--from-rev", type=INTEGER, default=0, help="the earlier revision")
 @click.option("--to-rev", type=INTEGER, default=0, help="the later revision (default: now)")
-@click.option("--at", default="", help="the earlier time, such as `yesterday 17:00`")
+@click.option("--at", default="", help=f"the earlier time, such as {EXAMPLES}")
 @FROM_BACKUP
 def diff(
     settings: CtlSettings,

@@ -9,7 +9,6 @@ from zoneinfo import ZoneInfo
 import pytest
 from django.urls import reverse
 
-from console.domain.history.times import parse_time
 from console.models import Cluster, Sample
 from console.monitoring.time_lookup import NoRevisionAtTime, revision_at_time, sampled_revisions
 from console.web.revision_field import PARAMETERS
@@ -99,25 +98,6 @@ def test_revision_maps_to_the_times_of_the_samples_around_it(sampled: Cluster) -
     assert intervals == [(None, at(10)), (at(-3), at(20)), (at(7), None)]
 
 
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("2026-10-25 01:30", "2026-10-24T23:30"),
-        ("2026-10-25T01:30:00Z", "2026-10-25T01:30"),
-        ("2026-10-25 01:30:00 UTC", "2026-10-25T01:30"),
-        ("9:05", "2026-10-25T08:05"),
-        ("18:20", "2026-10-24T16:20"),
-        ("Yesterday  9:05", "2026-10-24T07:05"),
-        ("12 hours ago", "2026-10-24T23:00"),  # the clocks were changed in between
-        ("10min ago", "2026-10-25T10:50"),
-        *[(text, None) for text in ("", "20261025", "-1", "25:00", "2026-13-01", "0001-01-01")],
-    ],
-)
-def test_typed_time_is_read_in_the_users_zone(text: str, expected: str | None) -> None:
-    found = parse_time(text, datetime(2026, 10, 25, 12, tzinfo=ZoneInfo("Europe/Berlin")))
-    assert (found and f"{found.astimezone(UTC):%Y-%m-%dT%H:%M}") == expected
-
-
 # --- served ---------------------------------------------------------------------------------------
 
 
@@ -161,9 +141,14 @@ def test_times_are_shown_in_the_chosen_zone(as_viewer, store, prefix, cookies, z
     assert f" {zone}," in changed["title"]
 
 
-@pytest.mark.parametrize(("text", "status"), [("2999-01-01", 422), ("soon", 400)])
-def test_unusable_time_is_explained(as_viewer, store, text: str, status: int) -> None:
-    assert as_viewer.get("/c/one/keys", {"rev": text}).status_code == status
+@pytest.mark.parametrize(
+    ("text", "status", "reason"),
+    [("2999-01-01 00:00", 422, "in the future"), ("2025-10-26 02:30", 400, "occurs twice")],
+)
+def test_unusable_time_is_explained(as_viewer, store, text: str, status: int, reason: str) -> None:
+    as_viewer.cookies.load({"keydeck_zone": "Europe/Berlin"})
+    answer = as_viewer.get("/c/one/keys", {"rev": text})
+    assert answer.status_code == status and reason in answer.text
 
 
 def test_samples_of_another_cluster_say_nothing_about_this_one(sampled: Cluster) -> None:

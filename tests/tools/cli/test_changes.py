@@ -89,7 +89,7 @@ def test_at_option_reads_keys_as_of_a_past_time(kvctl: Run, done: Done) -> None:
     assert done("get", "at/a", "--at=0 seconds ago") == "at/a\nnew\n"
     assert "-old\n+new" in done("diff", "at/", f"--at={between}")
     assert '"value": "old"' in done("export", "at/", f"--at={between}")
-    before = kvctl("get", "at/a", "--at=2001-01-01")
+    before = kvctl("get", "at/a", "--at=2001-01-01 00:00")
     assert before.code == 1 and "don't go back" in before.err
     nonsense = kvctl("get", "at/a", "--at=whenever")
     assert nonsense.code != 0 and "is not a time" in nonsense.err

@@ -89,8 +89,8 @@ def test_already_compacted_revision_shows_the_servers_error(
 def test_compaction_at_a_revision_outside_the_history_is_rejected(as_operator, store, url, text):
     newest = store.put(b"/t/window", b"x")
     response = as_operator.get(url, {"revision": text})
-    assert response.status_code == 422
-    assert f"to {newest}." in response.text
+    status, reason = (422, f"to {newest}.") if text.isdecimal() else (400, "is not a time")
+    assert response.status_code == status and reason in response.text
     assert as_operator.post(url, {"step": "start", "revision": text}).status_code == 422
     assert as_operator.post(url, {"step": "start", "revision": ""}).status_code == 422
     assert not AuditRow.objects.exists()

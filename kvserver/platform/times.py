@@ -1,0 +1,167 @@
+"""Parses the times that people type into the tools and the console.
+
+A time often selects the state to restore, so a text with two plausible meanings is refused.
+A `zone` of None is this machine's time zone.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+
+EXAMPLES = "`2026-03-02 17:03`, `2026-03-02T17:03:00Z`, `yesterday 17:03` or `10 min ago`"
+UNIT_SECONDS = {
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86400),
+    **dict.fromkeys(("w", "week", "weeks"), 7 * 86400),
+}
+MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+LENGTH_MAX = 60
+OUT_OF_RANGE = "it isn't between the years 1970 and 2999"
+END = datetime(3000, 1, 1, tzinfo=UTC)
+
+# Patterns for text in lower case. `re` compiles them on first use, not while kvctl starts.
+AMOUNT = r"([0-9]+) ?([a-z]+)"
+DAY = rf"today|yesterday|\d{{4}}-\d\d-\d\d|\d\d? (?:{'|'.join(MONTHS)})(?: \d{{4}})?"
+CLOCK = r"(\d\d?):(\d\d)(?::(\d\d)(?:[.,](\d+))?)?"
+OFFSET = r"[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?"
+DAY_AND_CLOCK = rf"(?:({DAY})(?:t|,? | at ))?{CLOCK} ?({OFFSET}|[a-z]{{1,5}})?"
+IN_FILE_NAME = r"\d{8}t\d{6}z"
+AMBIGUOUS = {
+    r"\d+": "a number has no unit (write Unix seconds as `@1772470980`)",
+    r"\d\d?\.\d\d?\.?": "it can be a date or a time of day",
+    r"\d\d?([/-]\d\d?|[/.-]\d\d?[/.-]\d*)( .*)?": "the order of day and month is ambiguous",
+    r".*\d ?(months?|years?)( ago)?": "months and years differ in length",
+    r"(.*[ t])?\d\d?:\d\d-\d\d:\d\d": "it can be a period (put a space before an offset)",
+    r".*\d ?[ap]m": "it must use the 24-hour clock",
+}
+
+
+class BadTime(ValueError):
+    """The text isn't exactly one time. The message says why, and shows accepted forms."""
+
+
+def parse_time(
+    text: str, now: datetime, zone: tzinfo | None, *, is_since: bool = False
+) -> datetime:
+    """Return the time in UTC. A text that names no zone is in `zone`. Raises `BadTime`.
+
+    With `is_since`, the time begins a period, so a day means its start, and `2h` is a duration."""
+    try:
+        found = _parse(" ".join(text.lower().split()), now, zone, is_since).astimezone(UTC)
+        if found.timestamp() >= 0 and found < END:
+            return found
+        reason = OUT_OF_RANGE
+    except OverflowError:
+        reason = OUT_OF_RANGE
+    except ValueError as error:  # also those of `datetime`, such as "hour must be in 0..23"
+        reason = str(error)
+    raise BadTime(f"{text[:LENGTH_MAX]!r} is not a time: {reason}. Accepted forms: {EXAMPLES}")
+
+
+def format_time(moment: datetime, zone: tzinfo | None) -> str:
+    """Format a time for `parse_time`: with its offset only if the local time occurs twice."""
+    local = moment.astimezone(zone).replace(microsecond=0)
+    is_repeated = len(_occurrences(local.replace(tzinfo=None), zone)) > 1
+    return (local if is_repeated else local.replace(tzinfo=None)).isoformat(" ")
+
+
+def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> datetime:
+    if len(text) > LENGTH_MAX or not text.isascii():
+        raise ValueError("its form is unknown")
+    for pattern, reason in AMBIGUOUS.items():
+        if re.fullmatch(pattern, text):
+            raise ValueError(reason)
+    if text in ("now", "just now"):
+        return now
+    if re.fullmatch(r"@\d+", text):
+        return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=int(text[1:]))
+    if re.fullmatch(IN_FILE_NAME, text):
+        return datetime.fromisoformat(text.upper())
+    if re.fullmatch(DAY, text):
+        if not is_since:
+            raise ValueError("a day needs a time of day")
+        text += " 00:00"
+    if found := re.fullmatch(DAY_AND_CLOCK, text):
+        return _day_and_clock(found, now, zone)
+    if re.fullmatch(r"\d\d? ?h", text) and int(text[:-1]) <= 24 and not is_since:
+        raise ValueError(f"it can be a time of day or `{text} ago`")
+    return now.astimezone(UTC) - _duration(text.removesuffix(" ago"))
+
+
+def _duration(text: str) -> timedelta:
+    amounts = re.findall(AMOUNT, text)
+    if not re.fullmatch(rf"({AMOUNT} ?)+", text) or any(u not in UNIT_SECONDS for _, u in amounts):
+        raise ValueError("its form is unknown")
+    return timedelta(seconds=sum(int(count) * UNIT_SECONDS[unit] for count, unit in amounts))
+
+
+def _day_and_clock(found: re.Match[str], now: datetime, zone: tzinfo | None) -> datetime:
+    day_text, hour, minute, second, fraction, zone_text = found.groups("")
+    clock = time(int(hour), int(minute), int(second or 0), int(fraction[:6].ljust(6, "0")))
+    day = _day(day_text, now.astimezone(zone).date())
+    if not 1969 <= day.year <= END.year:
+        raise ValueError(OUT_OF_RANGE)
+    if named := _fixed_zone(zone_text):
+        if day != _day(day_text, now.astimezone(named).date()):
+            raise ValueError("that zone has another date than yours now, so it needs a full date")
+        moment = datetime.combine(day, clock, named)
+    else:
+        moment = _local_time(datetime.combine(day, clock), zone, zone_text.upper())
+    # Taking yesterday instead would turn a typo or a wrong zone into an error of a whole day.
+    if not day_text and moment.timestamp() > now.timestamp():
+        raise ValueError("it is in the future today, so it needs a day")
+    return moment
+
+
+def _day(text: str, today: date) -> date:
+    if text in ("", "today", "yesterday"):
+        return today - timedelta(days=text == "yesterday")
+    if "-" in text:
+        return date.fromisoformat(text)
+    day_text, month_name, *year = text.split()
+    month, day = MONTHS.index(month_name) + 1, int(day_text)
+    most_recent_year = today.year - ((month, day) > (today.month, today.day))
+    return date(int(year[0]) if year else most_recent_year, month, day)
+
+
+def _fixed_zone(text: str) -> tzinfo | None:
+    if text in ("z", "utc"):
+        return UTC
+    if not re.fullmatch(OFFSET, text):
+        return None
+    offset = timedelta(hours=int(text[1:3]), minutes=int(text[3:].lstrip(":") or 0))
+    return timezone(-offset if text[0] == "-" else offset)
+
+
+def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> datetime:
+    """Abbreviations aren't unique: CST is used in Chicago, Havana and Shanghai. Only the one that
+    `zone` has at that time is accepted, because the console prints it."""
+    found = _occurrences(naive, zone)
+    if not found:
+        raise ValueError("the clocks skipped it in your zone, so it needs an offset such as +01:00")
+    found = [moment for moment in found if abbreviation in ("", (moment.tzname() or "").upper())]
+    if not found:
+        raise ValueError(
+            f"{abbreviation} isn't your zone at that time, and abbreviations aren't unique, so it "
+            "needs UTC or an offset such as +01:00"
+        )
+    if len(found) > 1:
+        choices = " or ".join(f"`{moment.isoformat(' ')}`" for moment in found)
+        raise ValueError(f"it occurs twice in your zone, so it needs an offset: {choices}")
+    return found[0]
+
+
+def _occurrences(naive: datetime, zone: tzinfo | None) -> list[datetime]:
+    """Return the times at which clocks in `zone` show `naive`. If they are changed around then,
+    there can be none or two."""
+    whole = naive.replace(microsecond=0)  # floats would round the fraction
+    seconds = {whole.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1)}
+    moments = [datetime.fromtimestamp(second, UTC).astimezone(zone) for second in sorted(seconds)]
+    return [
+        moment.replace(microsecond=naive.microsecond)
+        for moment in moments
+        if moment.replace(tzinfo=None) == whole
+    ]
