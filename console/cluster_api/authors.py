@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from console.cluster_api.client_pool import clients
 from console.models import Cluster
+from kvserver.client.changes_service import revision_bounds
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
 
@@ -69,11 +70,4 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
 
 def recorded_bounds(cluster: Cluster, at: datetime) -> tuple[int, int]:
     """Return bounds for the revision that was current at a time. An unknown bound is 0."""
-    client = clients.of(cluster)
-    request = changes_pb2.RevisionAtRequest(time=int(at.timestamp()))
-    answers = client.fan_out(
-        client.config.endpoints, lambda stubs: stubs.changes.RevisionAt, request, LOOKUP_SECONDS
-    )
-    known = [answer.response for answer in answers if answer.response]
-    highest = min((bounds.revision_max for bounds in known if bounds.revision_max), default=0)
-    return max((bounds.revision_min for bounds in known), default=0), highest
+    return revision_bounds(clients.of(cluster), at.timestamp(), LOOKUP_SECONDS) or (0, 0)

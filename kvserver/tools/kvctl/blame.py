@@ -27,7 +27,7 @@ from kvserver.tools.kvctl.history import read_changes
 from kvserver.tools.kvctl.revision_at import (
     NOT_RECORDED,
     connect_to_all_members,
-    revision_bounds,
+    recorded_bounds,
     time_argument,
 )
 
@@ -81,7 +81,7 @@ def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
     if since:
         before = time_argument(since, is_since=True) - timedelta(seconds=1)
         # Changes in a gap of the records are shown: they may be recent enough.
-        start = revision_bounds(settings, before)[0] + 1
+        start = recorded_bounds(settings, before)[0] + 1
     _show(settings, (prefix,), is_prefix=True, start=start, limit=limit)
 
 

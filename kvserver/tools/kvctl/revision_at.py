@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import click
 
+from kvserver.client.changes_service import revision_bounds
 from kvserver.platform.times import EXAMPLES, BadTime, format_time, parse_time
-from kvserver.proto import changes_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, endpoint_texts
 
@@ -45,7 +45,7 @@ def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
     current = Connection(settings).client.revision(key or b"\0")
     if moment >= now:
         return current
-    lowest, highest = revision_bounds(settings, moment)
+    lowest, highest = recorded_bounds(settings, moment)
     shown = format_time(moment, None)
     if not lowest:
         raise CommandFailed(f"the records of the cluster don't go back to {shown}")
@@ -58,18 +58,13 @@ def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
     return lowest
 
 
-def revision_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
-    """Ask all members which revision was current at the time `moment`. Return a lower and an upper
-    bound for that revision; an unknown bound is 0."""
-    request = changes_pb2.RevisionAtRequest(time=int(moment.timestamp()))
-    results = connect_to_all_members(settings).fan_out(
-        lambda stubs: stubs.changes.RevisionAt, request
-    )
-    known = [result.response for result in results if result.response is not None]
-    if not known:
+def recorded_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
+    """Return the `revision_bounds` of all members. Raises `CommandFailed` if none has records."""
+    connection = connect_to_all_members(settings)
+    bounds = revision_bounds(connection.client, moment.timestamp(), connection.seconds)
+    if bounds is None:
         raise CommandFailed(NOT_RECORDED)
-    highest = min((bounds.revision_max for bounds in known if bounds.revision_max), default=0)
-    return max(bounds.revision_min for bounds in known), highest
+    return bounds
 
 
 def time_argument(text: str, *, is_since: bool = False) -> datetime:
