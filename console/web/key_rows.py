@@ -20,7 +20,7 @@ from console.domain.keys.tree import Node
 from console.domain.records import Key
 from console.domain.values.value_summary import summary_of
 from console.monitoring.authors import Change
-from console.web.template_tags import age, key_name, key_url, num, prefix_url, summary_html, tree_id
+from console.web.template_tags import age, key_name, key_url, num, path_id, prefix_url, summary_html
 
 register = template.Library()
 
@@ -54,7 +54,7 @@ def key_row(context: Context, item: Key) -> SafeString:
         value = f'<td class="value"{label}>{text}</td>'
         size = f'<td class="n muted">{bytesize(len(item.value))}</td>'
     return mark_safe(
-        f'<tr data-row="{name}" data-revision="{item.mod_revision}"><td class="pick">'
+        f'<tr id="{path_id(item.key)}-row" data-revision="{item.mod_revision}"><td class="pick">'
         f'<input type="checkbox" form="selection" name="key" value="{name}" '
         f'aria-label="Select {name}"></td>\n'
         f'<th scope="row"><a class="mono" href="{url}" title="{name}" aria-label="{name}">'
@@ -70,7 +70,7 @@ def tree_row(
     """A row of the tree. The caller closes its `li`, after the rows of an open folder."""
     name = escape(show(node.name)) or '<i data-state="same-name">(same name)</i>'
     if node.is_folder:
-        url, group = prefix_url(context, context["cluster"], node.path), tree_id(node.path)
+        url, group = prefix_url(context, context["cluster"], node.path), path_id(node.path)
         state = f'true" aria-owns="{group}' if is_open else "false"
         attributes = f' aria-expanded="{state}" data-group="{group}"'
         chip = '<span class="chip" title="A key with this exact name also exists">Key</span>\n'
@@ -81,8 +81,9 @@ def tree_row(
         details = '<span class="chip info">Lease</span>' if node.key and node.key.lease else ""
     classes = "mono" + " folder" * node.is_folder + " current" * is_current
     attributes += ' aria-current="true"' * is_current
+    row_id = f"{path_id(node.path)}-{'folder' if node.is_folder else 'key'}"
     return mark_safe(
-        f'<li role="none" data-path="{escape(show(node.path))}">'
+        f'<li role="none" id="{row_id}" data-path="{escape(show(node.path))}">'
         f'<a role="treeitem" class="{classes}" href="{escape(url)}" aria-level="{level}"'
         f'{attributes}><span class="tw" aria-hidden="true"></span>'
         f'<span class="nm">{name}</span>\n{details}</a>'

@@ -69,8 +69,8 @@ def highlight(found: Excerpt, is_value: bool = False) -> SafeString:
 
 
 @register.filter
-def tree_id(path: bytes) -> str:
-    """The id of a folder's rows in the tree."""
+def path_id(path: bytes) -> str:
+    """The id of a folder's rows in the tree, and the start of other ids for this key or folder."""
     return f"t{blake2s(path, digest_size=8).hexdigest()}"
 
 

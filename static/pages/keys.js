@@ -74,26 +74,21 @@
     rows.innerHTML = await response.text();
     return rowsOf(rows);
   }
-  /** Show these rows. Existing rows stay, with their focus and their open folders. */
-  function merge(list, rows) {
-    const name = (row) => row.dataset.path ?? row.textContent;
-    const existing = new Map(rowsOf(list).map((row) => [name(row), row]));
-    const names = new Set(rows.map(name));
-    for (const [path, row] of existing) {
-      if (names.has(path)) continue;
-      // The open folder or key may be on a page that isn't loaded.
-      if (moreOf(rows) && row.querySelector("[aria-current]")) rows.splice(-1, 0, row);
-      else row.remove();
-    }
-    let next = list.firstElementChild;
-    for (const fresh of rows) {
-      const row = existing.get(name(fresh)) ?? fresh;
-      const [item, freshItem] = [row.firstElementChild, fresh.firstElementChild];
-      if (item.innerHTML !== freshItem.innerHTML) item.innerHTML = freshItem.innerHTML;
-      if (item.href !== freshItem.href) item.href = freshItem.href;
-      if (row === next) next = next.nextElementSibling;
-      else list.insertBefore(row, next);
-    }
+  const callbacks = {
+    beforeNodeMorphed: (node, fresh) => !node.isEqualNode(fresh),
+    beforeNodeRemoved: (node) => node.role !== "group",
+    // This script owns the state of an item: expanded, current, tab stop.
+    beforeAttributeUpdated: (name, element) => element.role !== "treeitem" || name === "href",
+  };
+  /** Show these rows. Rows with the same id stay, with their focus and their open folders. */
+  function showRows(list, rows) {
+    // The open folder or key may be on a page that isn't loaded.
+    const current = rowsOf(list).find((row) => row.querySelector("[aria-current]"));
+    if (current && moreOf(rows) && !rows.some((row) => row.id === current.id))
+      rows.splice(-1, 0, current);
+    // Idiomorph would take rows that are already shown out of the page.
+    const content = rows.map((row) => (row.isConnected ? row.cloneNode(true) : row));
+    Idiomorph.morph(list, content, { morphStyle: "innerHTML", callbacks });
   }
   /** Read a level again, then the folders in it that are or should be open. */
   async function load(list) {
@@ -101,7 +96,7 @@
       let rows = await fetchRows(list);
       for (let page = 1; page < pagesOf(list.dataset.prefix) && moreOf(rows); page++)
         rows = [...rows.slice(0, -1), ...(await fetchRows(list, moreOf(rows)))];
-      merge(list, rows);
+      showRows(list, rows);
     }
     delete list.dataset.fresh;
     const shown = foldersOf(list).filter((item) => group(item) || pagesOf(pathOf(item)));
@@ -145,7 +140,7 @@
     if (!rows) return;
     const paths = new Set(rows.map((row) => row.dataset.path));
     const earlier = rowsOf(list).filter((row) => row.dataset.path && !paths.has(row.dataset.path));
-    merge(list, [...earlier, ...rows]);
+    showRows(list, [...earlier, ...rows]);
     rememberPages(list.dataset.prefix, (pagesOf(list.dataset.prefix) || 1) + 1);
     focus(list.children[earlier.length].firstElementChild);
     markCurrent();

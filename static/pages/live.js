@@ -6,38 +6,26 @@
   const POLL_MS = 1000;
   const PAUSE_MS_MAX = 15000;
   const PAUSE_FACTOR = 5; // a slow cluster is asked less often
+  const USER_INPUT = "input:not([type=hidden]), textarea, option";
 
   // --- change only what differs, so that focus, selection and scroll positions stay ---------------
-  const USER_STATE = new Set(["open", "hidden", "tabindex"]);
-  const identity = (node) =>
-    [node.nodeName, node.id, node.dataset?.row, node.classList?.[0]].join("\n");
-
-  function patch(node, fresh) {
-    if (node.isEqualNode(fresh)) return;
-    if (node.dataset.revision !== fresh.dataset.revision) flash(node);
-    for (const name of new Set([...node.getAttributeNames(), ...fresh.getAttributeNames()])) {
-      const value = fresh.getAttribute(name);
-      if (USER_STATE.has(name) || value === node.getAttribute(name)) continue;
-      if (value === null) node.removeAttribute(name);
-      else node.setAttribute(name, value);
-    }
-    const unused = new Map();
-    for (const child of node.children)
-      unused.set(identity(child), [...(unused.get(identity(child)) ?? []), child]);
-    const pairs = [...fresh.childNodes].map((child) => [
-      unused.get(identity(child))?.shift(),
-      child,
-    ]);
-    const texts = [...node.childNodes].filter((child) => !(child instanceof Element));
-    for (const child of [...texts, ...[...unused.values()].flat()]) child.remove();
-    let next = node.firstChild;
-    for (const [old, child] of pairs) {
-      if (old && old === next) next = next.nextSibling;
-      else node.insertBefore(old ?? child, next);
-      if (old) patch(old, child);
-      else if (child.dataset?.revision) flash(child);
-    }
-  }
+  // Idiomorph pairs elements by id, and others by tag. So an element needs an id if it must never
+  // become another one: a row with a checkbox, or a link that htmx handles.
+  const callbacks = {
+    beforeNodeMorphed(node, fresh) {
+      if (node.dataset?.revision !== fresh.dataset?.revision) flash(node);
+      return !node.isEqualNode(fresh);
+    },
+    afterNodeAdded(node) {
+      if (node.dataset?.revision) flash(node);
+    },
+    beforeAttributeUpdated(name, element, change) {
+      if (["value", "checked", "selected"].includes(name)) return !element.matches(USER_INPUT);
+      if (name === "hidden") return change === "remove"; // scripts show their controls
+      if (name === "tabindex") return change === "update"; // keys.js makes the title focusable
+      return name !== "open";
+    },
+  };
   function flash(element) {
     if (matchMedia("(prefers-reduced-motion: reduce)").matches) return;
     const color = getComputedStyle(element).getPropertyValue("--warn-soft");
@@ -59,7 +47,7 @@
     const fresh = page.getElementById("pane");
     if (!chip.isConnected || url !== location.href || !fresh) return; // the user has opened something else
     const pane = document.getElementById("pane");
-    patch(pane, fresh);
+    Idiomorph.morph(pane, fresh, { callbacks });
     const [bar, freshBar] = [document, page].map((root) => root.getElementById("reveal"));
     if (bar && freshBar && bar.hidden !== freshBar.hidden) bar.replaceWith(freshBar);
     htmx.process(pane);

@@ -99,6 +99,49 @@ def test_list_and_tree_follow_writes_and_keep_the_selection(tab: Visit, keys: St
     expect(page.locator("li[data-path='/live/'] li .nm")).to_have_text(["a/", "b"])
 
 
+def test_update_keeps_open_menus_typed_text_and_choices(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    keys.put_all({b"/typed/a": b"checked", b"/typed/c": b"stays"})
+    tab.open("/c/local/keys?prefix=/typed/")
+    page.get_by_label("Select /typed/a").check()
+    page.locator("details.command summary").click()
+    page.locator("details.command").get_by_label("curl", exact=True).check()
+    page.locator(".view-options summary").click()
+    page.locator("[name=read]").select_option("serializable")
+    field = page.locator("#rev")
+    field.fill("10 min")
+    field.evaluate("field => field.setSelectionRange(1, 4)")
+    # Stale markup, so that the fields are updated and not skipped as equal.
+    page.evaluate("document.querySelectorAll('#pane *').forEach(each => each.dataset.stale = '')")
+    keys.delete(b"/typed/a")
+    keys.put(b"/typed/b", b"takes the first row")
+    expect(page.locator(".keys td.value")).to_have_text(["takes the first row", "stays"])
+    expect(page.locator(".keys tbody :checked")).to_have_count(0)
+    expect(page.locator("#pane details[open]")).to_have_count(2)
+    expect(page.locator("details.command :checked")).to_have_value("curl")
+    expect(page.locator("[name=read]")).to_have_value("serializable")
+    expect(field).to_be_focused()
+    expect(field).to_have_value("10 min")
+    assert field.evaluate("field => [field.selectionStart, field.selectionEnd]") == [1, 4]
+
+
+def test_tree_update_keeps_open_folders_focus_and_scroll_position(tab: Visit, keys: Store) -> None:
+    page, tree = tab.page, tab.page.locator("#tree")
+    tab.open("/c/local/key?key=/tree/wide/129/v")  # not on the first page of its folder
+    wait_for_tree(page)
+    row(page, "090/").locator(".tw").click()
+    expect(row(page, "v")).to_have_count(2)
+    top = tree.evaluate("tree => tree.scrollTop")
+    keys.put(b"/tree/wide/090/w", b"v")
+    expect(row(page, "w")).to_be_visible()
+    keys.delete(b"/tree/wide/090/w")
+    expect(row(page, "w")).to_have_count(0)
+    expect(row(page, "090/")).to_be_focused()
+    expect(row(page, "090/")).to_have_attribute("aria-expanded", "true")
+    expect(row(page, "v").last).to_have_attribute("aria-current", "true")
+    expect(tree).to_have_js_property("scrollTop", top)
+
+
 def test_open_key_follows_writes_and_says_when_it_cannot(tab: Visit, keys: Store) -> None:
     page = tab.page
     keys.put(b"/followed", b"one")
