@@ -30,6 +30,7 @@ from tests.storage.wal.logs_for_tests import (
     entries,
     entry,
     open_at,
+    patch,
     segments,
     written,
 )
@@ -95,6 +96,15 @@ def test_full_wal_segment_is_closed_and_a_new_segment_is_started() -> None:
     assert all_entries[first - 2].data in before
     assert content(fs, names[1])[8:12] == b"\x08\x04\x10" + content(fs, names[1])[11:12]
     assert METADATA in content(fs, names[1])[:80]
+
+
+@pytest.mark.parametrize("zero_bytes", [8, SEGMENT_BYTES])
+def test_full_segment_whose_truncation_was_lost_is_read_completely(zero_bytes: int) -> None:
+    """The truncation removes only preallocated zeros, so it doesn't have to survive a crash."""
+    fs, all_entries = written(60)
+    first = segments(fs)[0]
+    patch(fs, first, len(content(fs, first)), bytes(zero_bytes))
+    assert open_at(fs).read_all().entries == all_entries
 
 
 def test_preallocated_segments_alternate_between_two_temporary_file_names() -> None:
