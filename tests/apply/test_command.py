@@ -13,7 +13,7 @@ from kvserver.errors import FatalError
 from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
 from kvserver.proto.membership_pb2 import ClusterVersionSetRequest
 from kvserver.wire.internal_request import RequestHeaderEncoder
-from kvserver.wire.plain_requests import PlainPut
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 from kvserver.wire.varint import varint
 
 PUT_ID = 0x8973A207AA4CC104
@@ -93,11 +93,38 @@ def test_command_with_any_id_and_body_round_trips(
     assert parsed.SerializeToString(deterministic=True) == data
 
 
-def test_reused_header_encoder_encodes_each_new_request_id_correctly() -> None:
+request_ids = st.integers(PUT_ID, PUT_ID + 2**15) | st.integers(2**14, 2**64 - 1)
+names = st.sampled_from(["", "u", "é", "n" * 110, "n" * 130])
+auth_revisions = st.integers(1, 2**64 - 1)
+
+
+@given(st.lists(st.tuples(request_ids, names, auth_revisions), min_size=2, max_size=5))
+def test_reused_header_encoder_writes_the_same_bytes_as_protobuf(
+    headers: list[tuple[int, str, int]],
+) -> None:
     encoder = RequestHeaderEncoder()
-    for request_id in (PUT_ID, PUT_ID + 1, PUT_ID + 2**14, 2**63, PUT_ID):
-        header = internal_pb2.InternalRaftRequest.FromString(encoder.encode(request_id)).header
-        assert request_id == header.ID
+    for request_id, name, revision in headers:
+        expected = internal_pb2.InternalRaftRequest(
+            header={"ID": request_id, "username": name, "auth_revision": revision if name else 0}
+        )
+        assert encoder.encode(request_id, name, revision) == expected.SerializeToString()
+
+
+@given(request_ids, names, auth_revisions, st.sampled_from([0, 1, 120, 16_360]), st.booleans())
+def test_txn_entry_is_decoded_to_the_same_request_and_user_as_by_the_protobuf_library(
+    request_id: int, name: str, revision: int, value_bytes: int, prev_kv: bool
+) -> None:
+    txn = rpc_pb2.TxnRequest(
+        compare=[{"target": "MOD", "key": b"k", "mod_revision": 5}],
+        success=[{"request_put": {"key": b"k", "value": bytes(value_bytes), "prev_kv": prev_kv}}],
+    )
+    header = {"ID": request_id, "username": name, "auth_revision": revision}
+    data = internal_pb2.InternalRaftRequest(header=header, txn=txn).SerializeToString()
+    kind, decoded, identity = decode_command(data, 1)
+    if isinstance(decoded, PlainTxn):
+        decoded = decoded.message()
+    assert (kind, decoded) == (Kind.TXN, txn)
+    assert identity == (Identity(name, revision) if name else NOBODY)
 
 
 def test_v2_member_attribute_requests_are_distinguished_from_v3_requests() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,6 +18,7 @@ from kvserver.lease.lessor import Lessor
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.store import Store
+from kvserver.wire.plain_requests import plain_put, plain_txn
 from tests.auth.fakes import AuthSetup, DictTables
 from tests.support.memory_backend import MemoryBackend
 
@@ -30,8 +32,7 @@ WRITES = [
 ]
 
 
-@pytest.fixture
-def applier() -> Applier:
+def new_applier(quota_bytes: int) -> Applier:
     """An applier over a store in memory, without auth."""
     lessor = Lessor(ttl_min=1)
     backend: Any = MemoryBackend()
@@ -46,9 +47,14 @@ def applier() -> Applier:
         alarms=Alarms(DictTables()),
         membership=membership,
         auth=AuthApplier(setup.store, setup.checker),
-        quota_bytes=0,
+        quota_bytes=quota_bytes,
         on_compaction=lambda job: None,
     )
+
+
+@pytest.fixture
+def applier() -> Applier:
+    return new_applier(0)
 
 
 def set_room(applier: Applier, room_bytes: int) -> None:
@@ -78,3 +84,34 @@ def test_write_that_exceeds_the_quota_is_applied_and_reported_as_out_of_space(
     assert applier.is_over_quota
     assert applier.store.revision == (1 if kind is Kind.LEASE_GRANT else 2)
     assert (applier.lessor.granted_total == 1) is (kind is Kind.LEASE_GRANT)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_skipping_the_check_far_from_the_quota_rejects_the_same_writes_as_checking_each(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The skipping applier also gets plain requests. A batch is smaller than NEAR_QUOTA_BYTES."""
+    monkeypatch.setattr("kvserver.apply.applier.NEAR_QUOTA_BYTES", 8000)
+    rng = random.Random(seed)
+    skipping, checking = new_applier(30_000), new_applier(30_000)
+
+    def outcome(applier: Applier, kind: Kind, request: Any) -> Any:
+        try:
+            return applier.apply(kind, request, 0.0)
+        except errors.NoSpace:
+            return errors.NoSpace
+
+    skipped = []
+    while not checking.is_over_quota:
+        skipping.refresh_quota()
+        skipped.append(not skipping.is_near_quota)
+        for _ in range(rng.randint(1, 5)):
+            put = rpc_pb2.PutRequest(key=b"key", value=bytes(rng.randint(1, 1000)))
+            txn = rpc_pb2.TxnRequest(success=[{"request_put": put}])
+            txn.compare.add(target="MOD", key=b"absent", mod_revision=rng.randrange(2))
+            kind, request, decode = rng.choice(
+                [(Kind.PUT, put, plain_put), (Kind.TXN, txn, plain_txn)]
+            )
+            plain = decode(request.SerializeToString())
+            assert outcome(skipping, kind, plain) == outcome(checking, kind, request)
+    assert any(skipped)

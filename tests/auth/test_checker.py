@@ -16,6 +16,7 @@ from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.required_permissions import RequiredPermission, required_permissions
 from kvserver.auth.store import NoPasswordUser
 from kvserver.proto import rpc_pb2
+from kvserver.wire.plain_requests import plain_put, plain_txn
 from tests.auth.fakes import AuthSetup, permission
 
 READ, WRITE, READWRITE = 0, 1, 2
@@ -287,6 +288,52 @@ def test_transaction_is_allowed_if_all_its_operations_are_allowed(
     permissions = setup.store.user_permissions(setup.identity("u"))
     assert allows(setup, request) is all(permissions.allows(*item) for item in required)
     assert allows(setup, request, "root")
+
+
+# Fast paths
+
+ALL_KEYS = [b"a", b"b", b"c", b"d"]
+permission_of_each_key = st.lists(
+    st.sampled_from([READWRITE, READWRITE, READ, WRITE, None]), min_size=4, max_size=4
+)
+
+
+def user_with(kinds: list[int | None]) -> AuthSetup:
+    """Return a setup in which user u has these permissions for `ALL_KEYS`."""
+    pairs = zip(kinds, ALL_KEYS, strict=True)
+    grants = [permission(kind, key) for kind, key in pairs if kind is not None]
+    return AuthSetup([permission(READ, b"unused"), *grants])
+
+
+@given(permission_of_each_key, st.sets(keys, max_size=3))
+def test_check_of_two_keys_of_a_lease_gives_the_same_result_as_checking_every_key(
+    kinds: list[int | None], unattached: set[bytes]
+) -> None:
+    setup = user_with(kinds)
+    setup.leases = {7: sorted(set(ALL_KEYS) - unattached)}
+    permissions = setup.store.user_permissions(setup.identity("u"))
+    for request in (
+        rpc_pb2.LeaseTimeToLiveRequest(ID=7, keys=True),
+        rpc_pb2.LeaseKeepAliveRequest(ID=7),
+        rpc_pb2.LeaseRevokeRequest(ID=7),
+        Put(key=b"a", lease=7),
+    ):
+        required = required_permissions(request, setup.leases.__getitem__)
+        assert allows(setup, request) is all(permissions.allows(*item) for item in required)
+
+
+@given(keys, keys, keys | st.none(), st.integers(0, 2), st.booleans())
+def test_plain_requests_require_the_same_permissions_as_their_protobuf_messages(
+    compared: bytes, changed: bytes, read: bytes | None, lease: int, is_delete: bool
+) -> None:
+    put = Put(key=changed, value=b"v", lease=lease)
+    swap = txn(
+        Delete(key=changed) if is_delete else put, failure=(Range(key=read),) if read else ()
+    )
+    swap.compare.add(target=rpc_pb2.Compare.MOD, key=compared, mod_revision=3)
+    for request, decode in ((put, plain_put), (swap, plain_txn)):
+        required = required_permissions(decode(request.SerializeToString()), LEASES.__getitem__)
+        assert set(required) == set(required_by_leaves(request))
 
 
 # At apply

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import random
 from collections.abc import Callable
 from typing import Any
 
@@ -212,6 +213,32 @@ def test_cache_of_verified_jwt_signatures_is_bounded(
         token = tokens.sign(f"u{number}", 1)
         assert token is not None and tokens.resolve(token, 1, 0).username == f"u{number}"
         assert len(tokens._checked) <= 3
+
+
+def test_cached_jwt_is_resolved_like_one_that_is_verified_again(
+    make: Make, now: FakeClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tokens expire, are ahead of the auth revision, or mix the parts of two other tokens."""
+    monkeypatch.setattr("kvserver.auth.jwt_tokens.JWT_CHECKED_MAX", 8)
+    flag = "jwt,sign-method=HS256,priv-key=secret,ttl=10s"
+    rng, caching = random.Random(1), make(flag)
+    issued: list[str] = []
+
+    def outcome(tokens: Tokens, token: str, revision: int) -> Identity | type:
+        try:
+            return tokens.resolve(token, revision, 0)
+        except errors.InvalidAuthToken as error:
+            return type(error)
+
+    for _ in range(60):
+        issued.append(str(caching.sign(rng.choice("uv"), rng.randint(1, 3))))
+        now.seconds += rng.randint(0, 5)
+        for _ in range(10):
+            token, other = rng.choices(issued[-4:], k=2)
+            if rng.random() < 0.3:
+                token = f"{token.rpartition('.')[0]}.{other.rpartition('.')[2]}"
+            revision = rng.randint(1, 4)
+            assert outcome(caching, token, revision) == outcome(make(flag), token, revision)
 
 
 @pytest.mark.parametrize(

@@ -190,6 +190,16 @@ def test_json_output_equals_that_of_the_protobuf_library(
     assert json.loads(encode(message)) == library
 
 
+@given(data=st.data())
+def test_json_of_the_protobuf_library_is_decoded_to_the_original_request(
+    data: st.DataObject,
+) -> None:
+    kind = data.draw(st.sampled_from([rpc_pb2.TxnRequest, rpc_pb2.WatchRequest]))
+    message = data.draw(messages(kind.DESCRIPTOR, 2))
+    text = json_format.MessageToJson(message, preserving_proto_field_name=data.draw(st.booleans()))
+    assert decode(kind, text.encode()) == message
+
+
 async def test_large_response_is_written_in_parts() -> None:
     """Encoding pauses, so that it doesn't block the event loop."""
     response = rpc_pb2.RangeResponse(kvs=[{"key": b"k", "version": 1}] * MESSAGES_PER_PAUSE * 3)

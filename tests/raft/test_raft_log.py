@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import accumulate
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from kvserver.raft.errors import InvariantViolation
 from kvserver.raft.log import RaftLog
@@ -323,3 +327,21 @@ class TestRestore:
     def test_restoring_a_snapshot_at_the_commit_index_is_fatal(self) -> None:
         with pytest.raises(InvariantViolation, match="old"):
             log(1, 1, commit=2).restore(Snapshot(2, 1, CONF))
+
+
+term_steps = st.lists(st.integers(0, 1), max_size=4)
+
+
+@given(term_steps, term_steps, st.integers(0, 4), st.integers(0, 4))
+def test_merged_log_equals_the_log_that_the_rule_of_the_paper_gives(
+    common_steps: list[int], new_steps: list[int], repeated: int, stale: int
+) -> None:
+    """The leader repeats some entries, and the follower may have stale ones after them."""
+    common = list(accumulate(common_steps, initial=1))
+    new = list(accumulate(new_steps, initial=common[-1] + 1))[1:]
+    follower = log(*common, *[common[-1]] * stale)
+    expected = common + new if new else terms(follower)
+    prev_index = max(len(common) - repeated, 0)
+    sent = entries(*common, *new)[prev_index:]
+    assert follower.merge(prev_index, sent) == len(common + new)
+    assert (terms(follower), follower.last_index) == (expected, len(expected))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterator
 
 import pytest
 
 from kvserver.limits import PEER_FRAME_BYTES_MAX
+from kvserver.raft.codec import encode_message
 from kvserver.raft.errors import MalformedMessage
 from kvserver.raft.types import EARLY_COMMIT, Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.frames import (
@@ -153,3 +155,28 @@ def test_entries_sent_to_several_peers_are_encoded_once() -> None:
     entries = (entry(4), entry(5, data=b"x"))
     assert cache.encode(entries) is cache.encode(tuple(entries))
     assert cache.encode((entry(4), entry(5, data=b"y"))) != cache.encode(entries)
+
+
+def test_streams_that_share_an_entry_cache_deliver_the_messages_that_were_sent() -> None:
+    """A leader sends overlapping parts of its log to two followers. New terms replace its end."""
+    rng, cache = random.Random(1), EntryCache()
+    streams = [(AppendWriter(cache), AppendReader(B, C)) for _ in range(2)]
+    log, term, sent, frame_types = [entry(0)], 2, [0, 0], set()
+    for _ in range(2000):
+        if rng.random() < 0.2 and len(log) > 1:
+            term += 1
+            log[-1] = entry(len(log) - 1, term)
+        if rng.random() < 0.3:
+            log.append(entry(len(log), term, rng.randbytes(3)))
+        follower = rng.randrange(2)
+        index = sent[follower] - rng.choice([0, 0, 0, 1, 2])
+        index = min(max(index, 0), len(log) - 1)
+        entries = tuple(log[index + 1 : index + 1 + rng.randrange(4)])
+        sent[follower] = index + len(entries)
+        message = append(index, log[index].term, term, entries, commit=rng.randrange(2))
+        writer, reader = streams[follower]
+        frame = writer.encode(message)
+        frame_types.add(frame[0])
+        assert reader.feed(frame) == [message]
+        assert MessageWriter(cache).encode(message)[LENGTH.size :] == encode_message(message)
+    assert frame_types == {1, 2}

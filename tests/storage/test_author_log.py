@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
@@ -171,3 +172,25 @@ def test_author_log_keeps_little_memory_for_many_connections(tmp_path: Path, tim
     assert [author.address for author in log.find(revisions)] == [
         f"10.0.0.1:{revision % 25_000}" for revision in revisions
     ]
+
+
+def test_cached_authors_give_the_same_records_as_a_list_of_every_write(
+    tmp_path: Path, time: Time, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Connections change their user and request type, while files fill up and caches are reset."""
+    monkeypatch.setattr("kvserver.storage.author_log.CACHED_AUTHORS_MAX", 8)
+    rng, log = random.Random(1), opened(tmp_path, time, entries=300)
+    remotes = {address: peer(address) for address in ("", "10.0.0.1:5", "10.0.0.2:5")}
+    written, revision = [], 1
+    for _ in range(600):
+        revision += 1 if rng.random() < 0.95 else 2
+        address, user, kind = rng.choice(list(remotes)), rng.choice("uuv"), rng.choice([1, 1, 2])
+        log.record(revision, remotes[address], user, kind)
+        written.append(
+            Author(revision, int(time.now), address, user, "Put" if kind == 1 else "Txn")
+        )
+        if rng.random() < 0.1:
+            time.pass_(1)
+    log.flush()
+    assert len(list(tmp_path.glob("*.log"))) > 1
+    assert log.find(range(revision + 1)) == written

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import random
+
+import pytest
+
 from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.watch.hub import WatchHub
 from tests.watch.fakes import HubHarness
 
 PUT, DELETE = kv_pb2.Event.PUT, kv_pb2.Event.DELETE
@@ -161,3 +166,23 @@ def test_sent_watch_events_are_counted_in_the_metrics(harness: HubHarness) -> No
     harness.create(b"a", b"b")
     harness.put(b"a")
     assert harness.hub.events_sent == 2
+
+
+def test_revision_with_one_event_is_sent_as_by_the_code_for_several_events(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Watchers with overlapping ranges and different options share the event's encodings."""
+
+    def responses() -> list[rpc_pb2.WatchResponse]:
+        rng, harness, keys = random.Random(1), HubHarness(), [b"a", b"b", b"c"]
+        for _ in range(20):
+            end, filters = rng.choice([b"", b"d", b"\0"]), rng.sample([0, 1], rng.randrange(3))
+            harness.create(rng.choice(keys), end, prev_kv=rng.random() < 0.5, filters=filters)
+            for key in rng.choices(keys, k=5):
+                is_delete = rng.random() < 0.3 and key in set(harness.history.keys())
+                harness.commit((key, None if is_delete else rng.randbytes(2)))
+        return sorted(harness.take(), key=lambda response: response.watch_id)
+
+    fast = responses()
+    monkeypatch.setattr(WatchHub, "_send_event", lambda hub, event: hub._send_events([event]))
+    assert fast == responses()

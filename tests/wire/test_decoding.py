@@ -16,7 +16,7 @@ from kvserver.auth.required_permissions import WRITE, required_permissions
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.tools.kvutl.message_text import message_text
-from kvserver.wire.decoding import decode_request, decode_trusted
+from kvserver.wire.decoding import _merge, decode_request, decode_trusted
 from kvserver.wire.internal_request import RequestHeaderEncoder
 from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
 
@@ -99,6 +99,33 @@ def test_python_decoder_agrees_with_protobuf(data: st.DataObject) -> None:
     expected = rpc_pb2.TxnRequest.FromString(body)
     expected.DiscardUnknownFields()
     assert decode_request(rpc_pb2.TxnRequest, body + groups(101)) == expected
+
+
+PUT_FIELDS = [
+    PUT,
+    delimited(2, b"v" * 300),
+    delimited(2, OVERFLOWING),
+    b"\x18\x05",  # the lease
+    b"\x18" + b"\xff" * 9 + b"\x01",
+    b"\x18" + OVERFLOWING,
+    b"\x78\x01",
+    b"\x78" + OVERFLOWING,
+    b"\x7b\x74",
+]
+
+
+@given(st.lists(st.sampled_from(PUT_FIELDS), max_size=4).map(b"".join))
+def test_request_that_skips_the_python_decoder_would_get_the_same_result_from_it(
+    body: bytes,
+) -> None:
+    expected = rpc_pb2.PutRequest()
+    try:
+        _merge(expected, body, is_request=True)
+    except DecodeError:
+        with pytest.raises(DecodeError):
+            decode_request(rpc_pb2.PutRequest, body)
+    else:
+        assert decode_request(rpc_pb2.PutRequest, body) == expected
 
 
 @pytest.mark.parametrize("header", [HEADER, RequestHeaderEncoder().encode(2**60, "u", 2)])

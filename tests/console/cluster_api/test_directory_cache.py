@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 from typing import Any
 
@@ -97,3 +98,23 @@ def test_user_caches_are_per_connection_and_limited_in_number(fake: FakeAuth, mo
         reader: Any = SimpleNamespace(cluster=cluster)
         directories.read(reader, calls_max=100)
     assert len(fake.requested) == 120
+
+
+def test_cached_directory_equals_one_that_is_read_again(fake: FakeAuth, monkeypatch) -> None:
+    """Users change between partial reads, and every change advances a part of the revision."""
+    rng, directories = random.Random(1), DirectoryCache()
+    roles_of = dict.fromkeys(fake.users, ())
+
+    def get(get: Any, reader: Any, name: str) -> EtcdUser | EtcdRole:
+        return EtcdUser(name, roles_of[name]) if get is auth.user else EtcdRole(name)
+
+    monkeypatch.setattr(auth, "get_or_none", get)
+    for number in range(200):
+        if rng.random() < 0.3:
+            roles_of[rng.choice(fake.users)] = (rng.choice(fake.roles),)
+            fake.revision = rng.choice([(8 + number, 0), (fake.revision[0], 1 + number)])
+        cached = directories.read(READER, calls_max=rng.randint(1, 20))
+        fresh = DirectoryCache().read(READER)
+        assert set(cached.users) <= set(fresh.users)
+        assert cached.users_total == fresh.users_total
+        assert cached == fresh or not cached.is_complete

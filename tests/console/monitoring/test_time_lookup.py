@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from datetime import UTC, datetime
 from time import time
 from zoneinfo import ZoneInfo
@@ -10,7 +11,12 @@ import pytest
 from django.urls import reverse
 
 from console.models import Cluster, Sample
-from console.monitoring.time_lookup import NoRevisionAtTime, revision_at_time, sampled_revisions
+from console.monitoring.time_lookup import (
+    NoRevisionAtTime,
+    SampledRevisions,
+    revision_at_time,
+    sampled_revisions,
+)
 from console.web.revision_field import PARAMETERS
 from tests.console.support.pages import fact, numbers, select, toast
 from tests.console.support.store import Store
@@ -59,6 +65,23 @@ def test_time_between_two_samples_maps_to_a_range_of_revisions(sampled: Cluster)
     sample(sampled, 50, 20)
     assert moment(sampled, 45).is_exact
     assert moment(sampled, 5000).latest == 900
+
+
+def test_cached_samples_give_the_same_bounds_as_reading_all_samples_again(sampled: Cluster) -> None:
+    """The cluster is sometimes down, restored to a lower revision, or replaced by another."""
+    rng, revision, member = random.Random(1), 5, "a"
+    for second in range(0, 600, 10):
+        revision = max(revision + rng.choice([0, 0, 1, 7, 7, -10]), 1)
+        if rng.random() < 0.05:
+            member += "a"
+        sample(sampled, second, 0 if rng.random() < 0.1 else revision, member=member)
+        if rng.random() < 0.5:
+            cached, fresh = sampled_revisions(sampled), SampledRevisions()
+            fresh.update(sampled)
+            for past in range(0, second + 20, 5):
+                assert cached.bounds(at(past)) == fresh.bounds(at(past))
+            for written in range(1, revision + 2):
+                assert cached.interval(written) == fresh.interval(written)
 
 
 def test_revision_of_a_thinned_sample_applies_only_from_its_end(sampled: Cluster) -> None:

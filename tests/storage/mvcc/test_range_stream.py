@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
@@ -35,7 +36,7 @@ def stream(kv_store: MemoryStore, **fields: Any) -> list[rpc_pb2.RangeResponse]:
     return [
         rpc_pb2.RangeStreamResponse.FromString(body).range_response
         for body in range_stream(kv_store.store, request, header)
-        if body
+        if body and isinstance(body, bytes)
     ]
 
 
@@ -76,6 +77,30 @@ def test_range_stream_chunks_together_equal_the_unary_range_response(
     merged.ClearField("header")
     expected.ClearField("header")
     assert merged == expected
+
+
+def test_random_range_streams_equal_the_unary_range_responses(kv_store: MemoryStore) -> None:
+    rng = random.Random(1)
+    for _ in range(200):
+        key, end = (b"k%03d" % rng.randrange(105) for _ in range(2))
+        if rng.random() < 0.2:
+            kv_store.delete(key)
+        kv_store.backend.set_reads_ahead(rng.random() < 0.5)
+        fields = {
+            "key": key,
+            "range_end": rng.choice([end, b"", b"\0", b"\0"]),
+            "limit": rng.choice([0, rng.randrange(40)]),
+            "revision": rng.choice([0, rng.randint(1, kv_store.store.revision)]),
+            "sort_target": rng.choice([Range.KEY, rng.choice(TARGETS)]),
+            "keys_only": rng.random() < 0.3,
+            "count_only": rng.random() < 0.1,
+        }
+        merged = rpc_pb2.RangeResponse()
+        for chunk in stream(kv_store, **fields):
+            merged.MergeFrom(chunk)
+        merged.header.ClearField("member_id")
+        kv_store.backend.set_reads_ahead(False)
+        assert merged == kv_store.range(**fields), fields
 
 
 def test_range_stream_chunks_start_small_and_grow(kv_store: MemoryStore) -> None:

@@ -323,6 +323,10 @@ class StoreMachine(RuleBasedStateMachine):
         found = self.store.kv_at(key, revision)
         assert found == (None if expected is None else expected.SerializeToString())
 
+    @rule(is_active=st.booleans())
+    def read_ahead(self, is_active: bool) -> None:
+        self.backend.set_reads_ahead(is_active)
+
     @rule()
     def flush(self) -> None:
         flush(self.backend)
