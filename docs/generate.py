@@ -27,7 +27,6 @@ from kvserver.testing.ports import free_ports
 from kvserver.tools.kvctl.main import kvctl
 from kvserver.tools.kvutl.main import kvutl
 from kvserver.tools.operator.__main__ import main as operator
-from kvserver.tools.proxy.command import gateway, grpc_proxy
 
 PLACEHOLDER = "*`make docs` generates the rest of this page from the code.*"
 RESOURCES = Path(__file__).parent.parent / "deploy" / "chart" / "crds"
@@ -104,11 +103,6 @@ def tool(root: Any) -> Iterator[str]:
     yield from (option_entry(option, click.Context(root)) for option in root.global_options)
     for word, child in root.commands.items():
         yield from command(child, f"{root.name} {word}")
-
-
-def proxies() -> Iterator[str]:
-    for proxy in (gateway, grpc_proxy):
-        yield from command(proxy.commands["start"], f"kvserver {proxy.name} start")
 
 
 def console_settings() -> Iterator[str]:
@@ -217,7 +211,6 @@ def python_api() -> Iterator[str]:
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "server": server_flags,
-    "proxies": proxies,
     "kvctl": lambda: tool(kvctl),
     "kvutl": lambda: tool(kvutl),
     "console-settings": console_settings,

@@ -5,17 +5,15 @@ import sys
 
 from kvserver.platform.compiled import use_compiled_modules
 
-PROXIES = ("gateway", "grpc-proxy")
+ETCD_PROXIES = ("gateway", "grpc-proxy")
 
 
 def main() -> None:
-    """Run a cluster member, or a proxy if the first command-line argument names a proxy. Compiled
-    versions of the modules are used if they exist (`platform/compiled.py`)."""
+    """Run a cluster member. Compiled versions of the modules are used if they exist
+    (`platform/compiled.py`)."""
+    if sys.argv[1:2] and (name := sys.argv[1]) in ETCD_PROXIES:
+        sys.exit(f"kvserver has no {name}; etcd's own `etcd {name}` works in front of Keydeck.")
     use_compiled_modules()
-    if sys.argv[1:2] and sys.argv[1] in PROXIES:
-        from kvserver.tools.proxy.command import main as run_proxy
-
-        run_proxy(sys.argv[1:])
     gc.disable()  # collections would take a tenth of the time and find nothing
     from kvserver.app.command import main  # imports the modules that may be compiled
 

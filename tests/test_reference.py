@@ -40,7 +40,6 @@ def test_server_page_has_every_flag() -> None:
     [
         ("kvctl", "kvserver/tools/kvctl/*.py"),
         ("kvutl", "kvserver/tools/kvutl/*.py"),
-        ("proxies", "kvserver/tools/proxy/*.py"),
         ("custom-resources", "kvserver/tools/operator/__main__.py"),
     ],
 )

@@ -87,8 +87,8 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
         return "the stream ended without an answer"
 
 
-def channel_options(config: ClientConfig) -> tuple[tuple[str, Any], ...]:
-    return (
+def open_channel(endpoint: Endpoint, config: ClientConfig) -> grpc.Channel:
+    options = (
         *OPTIONS,
         ("grpc.max_receive_message_length", config.receive_bytes_max),
         ("grpc.max_send_message_length", config.send_bytes_max),
@@ -96,18 +96,11 @@ def channel_options(config: ClientConfig) -> tuple[tuple[str, Any], ...]:
         ("grpc.keepalive_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
         *([("grpc.ssl_target_name_override", name)] if (name := config.tls_server_name) else []),
     )
-
-
-def open_channel(endpoint: Endpoint, config: ClientConfig) -> grpc.Channel:
-    options = channel_options(config)
     if not endpoint.is_tls:
         return grpc.insecure_channel(endpoint.target, options=options)
-    return grpc.secure_channel(endpoint.target, channel_credentials(config), options=options)
-
-
-def channel_credentials(config: ClientConfig) -> grpc.ChannelCredentials:
-    return grpc.ssl_channel_credentials(
+    credentials = grpc.ssl_channel_credentials(
         root_certificates=config.tls_ca,
         private_key=config.tls_key,
         certificate_chain=config.tls_certificate,
     )
+    return grpc.secure_channel(endpoint.target, credentials, options=options)

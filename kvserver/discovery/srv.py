@@ -22,8 +22,6 @@ class SrvRecord(NamedTuple):
 
     target: str
     port: int
-    priority: int = 0
-    weight: int = 0
 
 
 class SrvLookup(Protocol):
@@ -43,24 +41,15 @@ class SystemDns:
             answer = resolver.resolve(name, "SRV", lifetime=LOOKUP_SECONDS_MAX)
         except dns.exception.DNSException as error:
             raise LookupError(f"lookup {name}: {error}") from None
-        records: list[Any] = sorted(answer, key=lambda record: (record.priority, -record.weight))
-        return [
-            SrvRecord(
-                record.target.to_text(omit_final_dot=True),
-                record.port,
-                record.priority,
-                record.weight,
-            )
-            for record in records
-        ]
+        rows: list[Any] = sorted(answer, key=lambda row: (row.priority, -row.weight))
+        return [SrvRecord(row.target.to_text(omit_final_dot=True), row.port) for row in rows]
 
 
 def client_endpoints(
     domain: str, suffix: str, lookup: SrvLookup, *, accepts_http: bool, warn: Callable[[str], None]
-) -> list[tuple[str, SrvRecord]]:
-    """Return (URL, record) for each client endpoint of a domain. Raises `LookupError` if there is
-    none."""
-    found: list[tuple[str, SrvRecord]] = []
+) -> list[str]:
+    """Return the client URLs of a domain. Raises `LookupError` if there is none."""
+    found: list[str] = []
     reason = f"no usable records for {domain}"
     for scheme, service in CLIENT_SERVICES:
         label = f"{service}-{suffix}" if suffix else service
@@ -74,7 +63,7 @@ def client_endpoints(
             if scheme == "http" and not accepts_http:
                 warn(f'ignoring discovered insecure endpoint "{url}"')
             else:
-                found.append((url, record))
+                found.append(url)
     if not found:
         raise LookupError(reason)
     return found
@@ -104,7 +93,7 @@ def cluster_from_srv(
         except LookupError as failure:
             failures.append(str(failure.args[0]))
             continue
-        for target, port, *_ in records:
+        for target, port in records:
             url = f"{scheme}://{target}:{port}"
             address = _address(url, resolve)
             if not address:

@@ -133,18 +133,14 @@ class TlsSettings(NamedTuple):
             raise TlsError(f"cannot use the CA file {path!r}: {error}") from None
 
 
-def client_context(cafile: str = "") -> ssl.SSLContext:
-    """Create a client context that trusts the CAs in `cafile`, or the system's. Raises `OSError`,
-    which includes `ssl.SSLError`.
+def client_context() -> ssl.SSLContext:
+    """Create a client context that trusts the system's CAs.
 
     Unlike `ssl.create_default_context` from Python 3.13 on, it accepts certificates without an
     Authority Key Identifier, as Go does.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if cafile:
-        context.load_verify_locations(cafile)
-    else:
-        context.load_default_certs()
+    context.load_default_certs()
     return context
 
 

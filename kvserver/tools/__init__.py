@@ -1,1 +1,1 @@
-"""Programs other than the server: kvctl, kvutl, the operator, the proxies and the compiler."""
+"""Programs other than the server: kvctl, kvutl, the operator and the compiler."""

@@ -1,5 +1,5 @@
 """Three members on loopback: writes through each member, leader loss, restarts, membership changes,
-and equal HashKV at the end (spec/cluster.md §13, spec/peer.md §11)."""
+and equal HashKV at the end (spec/cluster.md §11, spec/peer.md §11)."""
 
 from __future__ import annotations
 

@@ -120,6 +120,15 @@ def test_version_flag_prints_the_version_without_starting_a_member() -> None:
     assert "etcd Version: " in done.stdout
 
 
+@pytest.mark.parametrize("name", ["gateway", "grpc-proxy"])
+def test_proxy_subcommand_fails_and_refers_to_etcds_own(name: str) -> None:
+    done = subprocess.run(
+        [*KEYDECK_COMMAND, name, "start"], capture_output=True, text=True, timeout=30
+    )
+    assert done.returncode == 1
+    assert done.stderr.endswith(f"`etcd {name}` works in front of Keydeck.\n")
+
+
 def test_data_directory_is_accessible_to_its_owner_only(member: ServerProcess) -> None:
     """Directories have mode 0700 and files 0600."""
     for path in (member.data_dir, *member.data_dir.rglob("*")):

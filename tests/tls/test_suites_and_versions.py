@@ -80,6 +80,6 @@ def test_handshake_failures_have_the_error_texts_of_go(files: Files, tmp_path: P
     assert explain(ConnectionResetError()) == "EOF"
 
 
-def test_certificates_without_key_identifiers_are_accepted(files: Files) -> None:
+def test_certificates_without_key_identifiers_are_accepted() -> None:
     """Go accepts them too; Python's default contexts reject them from 3.13 on."""
-    assert not client_context(str(files.ca)).verify_flags & ssl.VERIFY_X509_STRICT
+    assert not client_context().verify_flags & ssl.VERIFY_X509_STRICT

@@ -110,21 +110,6 @@ INTEGER = ParsedType("int", _parse_integer)
 DURATION = ParsedType("duration", parse_duration)
 
 
-class Strings(click.Option):
-    """A repeatable option whose value is a comma-separated list (CSV). Empty items are dropped."""
-
-    def __init__(self, names: Sequence[str], **settings: Any) -> None:
-        super().__init__(names, multiple=True, metavar="STRINGS", **settings)
-
-    def value_from_envvar(self, ctx: click.Context) -> Any:
-        text = self.resolve_envvar_value(ctx)
-        return [text] if text else None
-
-    def type_cast_value(self, ctx: click.Context, value: Any) -> tuple[str, ...]:
-        rows = csv.reader(line for text in value or () for line in text.splitlines())
-        return tuple(item.strip() for row in rows for item in row if item.strip())
-
-
 class Switch(click.Option):
     """A boolean command-line option: `--name`, `--name=true` or `--name=false`."""
 
@@ -169,8 +154,20 @@ class GlobalSwitch(GlobalOption, Switch):
     """A boolean option that every command accepts."""
 
 
-class GlobalStrings(GlobalOption, Strings):
-    """A list option that every command accepts."""
+class GlobalStrings(GlobalOption):
+    """A repeatable global option whose value is a comma-separated list (CSV). Empty items are
+    dropped."""
+
+    def __init__(self, names: Sequence[str], **settings: Any) -> None:
+        super().__init__(names, multiple=True, metavar="STRINGS", **settings)
+
+    def value_from_envvar(self, ctx: click.Context) -> Any:
+        text = self.resolve_envvar_value(ctx)
+        return [text] if text else None
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> tuple[str, ...]:
+        rows = csv.reader(line for text in value or () for line in text.splitlines())
+        return tuple(item.strip() for row in rows for item in row if item.strip())
 
 
 def _store_global(ctx: click.Context, option: click.Parameter, value: object) -> None:

@@ -211,7 +211,7 @@ def endpoint_texts(settings: CtlSettings) -> list[str]:
     from kvserver.discovery.srv import SystemDns, client_endpoints  # a slow import
 
     try:
-        found = client_endpoints(
+        return client_endpoints(
             settings.discovery_srv,
             settings.discovery_srv_name,
             SystemDns(),
@@ -220,7 +220,6 @@ def endpoint_texts(settings: CtlSettings) -> list[str]:
         )
     except LookupError as error:
         raise CommandFailed(str(error.args[0])) from None
-    return [url for url, _ in found]
 
 
 def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConfig:

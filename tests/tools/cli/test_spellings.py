@@ -1,4 +1,4 @@
-"""`kvctl`, `kvutl` and the proxies accept the same command-line syntax as etcd's programs."""
+"""`kvctl` and `kvutl` accept the same command-line syntax as etcd's programs."""
 
 from __future__ import annotations
 
@@ -13,11 +13,9 @@ import click
 import pytest
 
 from kvserver.client import Endpoint
-from kvserver.tools.cli.arguments import Settings, run
 from kvserver.tools.kvctl.main import kvctl, run_kvctl
 from kvserver.tools.kvutl.main import kvutl
 from kvserver.tools.kvutl.main import run as run_kvutl
-from kvserver.tools.proxy.command import proxies
 from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import ServerProcess
 from tests.tools.cli.calling import call
@@ -61,8 +59,6 @@ def missing_from(
 
 def test_every_command_and_flag_of_etcds_tools_exists_except_two_migrate_flags() -> None:
     found = {*missing_from(["etcdctl"], kvctl), *missing_from(["etcdutl"], kvutl)}
-    for name, command in proxies.commands.items():
-        found |= set(missing_from(["etcd", name], command))
     assert found == NOT_OFFERED
 
 
@@ -131,18 +127,6 @@ def test_snapshot_status_matches_etcdutl(
     done("snapshot", "save", path)
     for words in (["-w=json", "s", "status", path], ["--rev", "3", "hashkv", path]):
         assert call(*words, program=run_kvutl).out == etcd_tool("etcdutl", *words).stdout != ""
-
-
-@pytest.mark.parametrize(
-    ("line", "error"),
-    [
-        ("gateway --endpoints=foo start --endpoints=a:1,", 'error parsing endpoint "foo"'),
-        ("grpc-proxy --resolver-ttl 5 start", 'invalid resolver-prefix ""'),
-    ],
-)
-def test_proxy_accepts_flags_before_the_subcommand(line: str, error: str) -> None:
-    result = call(*line.split(), program=lambda words: run(proxies, "kvserver", words, Settings()))
-    assert result.err == f"Error: {error}\n"
 
 
 @pytest.mark.parametrize(

@@ -1,1 +1,0 @@
-"""Proxies in front of a cluster: `kvserver gateway` and `kvserver grpc-proxy`."""
