@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 
-from kvserver.errors import Code
+from kvserver.errors import Code, PermissionDenied
 
 TRANSIENT_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
@@ -34,7 +34,8 @@ TOKEN_FAILURES = (
     "revision in header is old",
 )
 """The errors for a token that is no longer valid. etcd 3.4 and 3.5 report some as UNKNOWN."""
-DENIALS = (*SIGN_IN_FAILURES, *TOKEN_FAILURES, "auth: permission denied")
+DENIALS = (*SIGN_IN_FAILURES, *TOKEN_FAILURES, "auth: permission denied", PermissionDenied.message)
+"""The errors that mean `Denied` whatever their code. etcd's gRPC proxy reports them as UNKNOWN."""
 
 
 class ClientError(Exception):
