@@ -84,6 +84,7 @@ check: $(STAMP) ## Check formatting, lint, types, imports and the documentation
 	$(BIOME) format
 	$(VENV)/bin/mypy
 	PYTHONPATH=. $(VENV)/bin/lint-imports --no-logo
+	$(VENV)/bin/deptry kvserver console
 	@$(MAKE) --no-print-directory docs
 
 # Always a full build, because Sphinx doesn't know which code the reference is generated from.

@@ -6,13 +6,13 @@ stored: every member verifies them with the shared keys."""
 
 from __future__ import annotations
 
+from base64 import urlsafe_b64decode
 from collections.abc import Callable
 from typing import Any
 
 import jwt
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509 import load_pem_x509_certificate
-from jwt.utils import base64url_decode
 
 from kvserver import errors
 from kvserver.auth.identity import Identity
@@ -83,8 +83,9 @@ class JwtTokens:
         try:
             # PyJWT parses before it verifies, and a forged megabyte would block the event loop.
             signed, _, signature = token.encode().rpartition(b".")
+            signature = urlsafe_b64decode(signature + b"=" * (-len(signature) % 4))
             algorithm = jwt.get_algorithm_by_name(self._method)
-            if not algorithm.verify(signed, self._verify_key, base64url_decode(signature)):
+            if not algorithm.verify(signed, self._verify_key, signature):
                 raise errors.InvalidAuthToken
             claims = self._jwt.decode(token, self._verify_key, algorithms=[self._method])
         except (jwt.PyJWTError, ValueError, RecursionError):
