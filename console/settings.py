@@ -71,7 +71,7 @@ MIDDLEWARE = [
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
     "django_htmx.middleware.HtmxMiddleware",
-    "console.web.time_zone.TimeZoneMiddleware",
+    "console.web.middleware.TimeZoneMiddleware",
     "console.web.middleware.AccessMiddleware",
     "console.web.errors.ErrorPagesMiddleware",
 ]

@@ -24,7 +24,8 @@ from console.domain.users.directory import readable
 from console.domain.users.roots import roots_of
 from console.domain.users.spans import Span, earlier, span_of
 from console.models import Cluster
-from kvserver.client.key_ranges import FROM_NUL, KeyRange
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
+from kvserver.client.locks import Lock
 from kvserver.proto import rpc_pb2
 
 LEASED_KEYS_MAX = 20_000
@@ -130,6 +131,13 @@ class LimitedReader(Reader):
         )
         alive = tuple(lease for lease in found if not lease.is_gone)
         return LeaseList(alive, len(attached), 0, "", is_partial=next(keys, None) is not None)
+
+    def locks(self, prefix: bytes) -> list[Lock]:
+        prefixes = self.prefixes(prefix_range(prefix))
+        if prefix and not prefixes:
+            prefixes = [prefix]  # the server rejects it
+        locks = super().locks
+        return [lock for start in prefixes for lock in locks(start)]
 
 
 class _MergedScan(Scan):

@@ -1,4 +1,4 @@
-"""Sends maintenance requests to a cluster: defragment, compact, disarm an alarm, get hashes.
+"""Sends maintenance requests to a cluster: defragment, compact, disarm an alarm, compare members.
 
 Before a request goes to one particular member, the member ID at its endpoint is verified."""
 
@@ -6,12 +6,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from console.cluster_api import conversion
 from console.cluster_api.errors import ClusterError, domain_error
 from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import Writer
+from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.client import Endpoint
 from kvserver.client.diagnosis import Health
+from kvserver.client.fan_out import EndpointResult
 from kvserver.client.observation import Member, MemberStatus
 from kvserver.client.observer import status_of
 from kvserver.proto import rpc_pb2
@@ -23,6 +26,10 @@ COMPACT_SECONDS_MAX = 300.0
 """The timeout of a physical compaction, which returns after the last record is deleted."""
 
 HASH_SECONDS_MAX = 60.0
+
+COMPARISON_SECONDS_MAX = 2.0
+"""The timeout of a read on one member. Without a quorum, it would take seven seconds
+(spec/kv.md E1)."""
 
 
 def defragment(writer: Writer, member: Member) -> Sizes | None:
@@ -104,3 +111,42 @@ def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
     members = [row.member for row in health.rows]
     revision = min((m.status.revision for m in members if m.status), default=0)
     return hashes(reader, members, revision), revision
+
+
+def read_on_members(
+    reader: Reader, members: Sequence[Member], key: bytes
+) -> tuple[list[Reading], int]:
+    """Read a key from each member. Returns the readings in the order of `members`, and the revision
+    at which they are compared."""
+    endpoints = [Endpoint.parse(member.reached_at) for member in members if member.reached_at]
+    linearizable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key))
+    serializable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True))
+    at = min((answer.revision for answer in serializable if answer.is_answer), default=0)
+    pinned = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
+    answers = zip(linearizable, serializable, pinned, strict=True)
+    readings = []
+    for member in members:
+        if member.reached_at:
+            readings.append(Reading(member.label, *next(answers)))
+        else:
+            no_response = MemberAnswer(failure=member.failure or "no answer")
+            readings.append(Reading(member.label, no_response, no_response, no_response))
+    return readings, at
+
+
+def _ask(
+    reader: Reader, endpoints: list[Endpoint], request: rpc_pb2.RangeRequest
+) -> list[MemberAnswer]:
+    answers = reader._client.fan_out(
+        endpoints, lambda stubs: stubs.kv.Range, request, COMPARISON_SECONDS_MAX
+    )
+    return [_member_answer(answer) for answer in answers]
+
+
+def _member_answer(answer: EndpointResult) -> MemberAnswer:
+    if answer.response is None:
+        assert answer.failure is not None
+        return MemberAnswer(failure=f"{answer.failure.code.name}: {answer.failure.message}")
+    kvs = answer.response.kvs
+    key = conversion.key(kvs[0], has_value=True) if kvs else None
+    return MemberAnswer(answer.response.header.revision, key)

@@ -20,6 +20,7 @@ from console.models import Cluster
 from kvserver.client import Client, Endpoint
 from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.key_ranges import KeyRange
+from kvserver.client.locks import Lock, find_locks
 from kvserver.client.metrics import LATENCIES, Metrics, read_metrics
 from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
@@ -201,6 +202,10 @@ class Reader:
             if not lease_time.is_gone:
                 found.append(lease_time)
         return LeaseList(tuple(found), len(ids), unseen, why)
+
+    def locks(self, prefix: bytes) -> list[Lock]:
+        """List the locks and elections under a prefix. Also raises `TooManyLeases`."""
+        return self._read(lambda client: find_locks(client, prefix, READ_SECONDS))
 
     def health(self) -> Health:
         """Poll all members and return a diagnosis of the cluster's health."""

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from console.cluster_api.conversion import txn_result
 from console.cluster_api.errors import ClusterError, OutcomeUnknown, cluster_errors
 from console.cluster_api.reader import Reader
-from console.cluster_api.txns import txn_result
 from console.domain.keys.txn import TxnResult
 from console.domain.records import LeaseTime, Written
 from console.models import Cluster

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from time import monotonic, time
 
 from django.core.management import call_command
 from django.db import connections
+from django.utils.timezone import localtime
 
 from console.cluster_api import Reader
 from console.cluster_api.personal_credentials import monitored_clusters
@@ -27,6 +29,7 @@ from kvserver.client.metrics import Metrics
 SAMPLE_SECONDS = 10
 THIN_EVERY_SECONDS = 300.0
 CLUSTERS_AT_ONCE = 8
+HOUR, DAY = 3600, 24 * 3600
 
 
 class SamplingTask:
@@ -153,3 +156,22 @@ def _rows(cluster: Cluster, health: Health, second: int) -> Iterable[Sample]:
             sample.commit_ms = slowest.get("commit")
             sample.apply_ms = slowest.get("apply")
         yield sample
+
+
+def leader_tenure(cluster: Cluster, health: Health, now: float | None = None) -> str:
+    """Describe how long the leader has been leading, or return "" if that is unknown.
+
+    Examples: "since 13:20 UTC" in the first hour, then "for 6 d", or "for at least 3 h" if the
+    console didn't observe the election. The text changes at most once an hour.
+    """
+    if health.leader is None:
+        return ""
+    change = LeaderChange.objects.filter(cluster=cluster).first()
+    if change is None or change.after != health.leader.label or change.term != health.term:
+        return ""
+    seconds = (time() if now is None else now) - change.second
+    if seconds < HOUR:
+        since = localtime(datetime.fromtimestamp(change.second, UTC))
+        return f"since {since:%H:%M %Z}" if change.before else ""
+    length = f"{int(seconds // DAY)} d" if seconds >= DAY else f"{int(seconds // HOUR)} h"
+    return f"for {length}" if change.before else f"for at least {length}"

@@ -1,7 +1,8 @@
-"""Keeps HTTP request bodies in files and limits their size. By default daphne holds them in memory.
+"""Limits the size of HTTP requests, and keeps their bodies in files instead of daphne's buffers.
 
-The limit depends on the session: a visitor who isn't signed in may only send a small form. A body
-that is too large is read to its end and discarded, so that the browser can receive the error."""
+A body's limit depends on the session: a visitor who isn't signed in may only send a small form. A
+body that is too large is read to its end and discarded, so that the browser can receive the error.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +15,9 @@ from typing import IO, Any
 from channels.db import database_sync_to_async
 from daphne.http_protocol import HTTPFactory, WebRequest
 from django.conf import settings
+from django.http import response
 
 from console.domain.roles import Role
-from console.serving.long_urls import allow_long_urls
 from console.web.live import account_of, admit
 
 MIB = 2**20
@@ -32,6 +33,18 @@ FORM_BYTES = 64 * 1024
 
 UPLOADS_AT_ONCE = 2
 """All request bodies in progress together may be as large as this many maximum-size uploads."""
+
+URL_BYTES_MAX = 256 * 1024
+"""URLs contain keys. By default, twisted drops the connection without a response if a request line
+exceeds 16 KiB."""
+
+# Saving a key redirects to its page. Django has no setting for this limit of 16 KiB.
+response.MAX_URL_REDIRECT_LENGTH = URL_BYTES_MAX  # type: ignore[attr-defined]
+
+TOO_LONG = (
+    b"HTTP/1.1 414 URI Too Long\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
+    b"This address is longer than %d KiB. Use kvctl or etcdctl for keys with such long names.\n"
+) % (URL_BYTES_MAX // 1024)
 
 log = logging.getLogger(__name__)
 
@@ -161,3 +174,17 @@ class BodyFactory(HTTPFactory):
         protocol.requestFactory = BodyRequest
         allow_long_urls(protocol._channel)
         return protocol
+
+
+def allow_long_urls(channel: Any) -> None:
+    """Raise the limits of an HTTP/1.1 connection, and answer longer lines with an error."""
+
+    def refuse(line: bytes) -> None:
+        # Closing with unread data would reset the connection before the response is read.
+        channel.dataReceived = lambda data: None
+        channel.transport.write(TOO_LONG)
+        channel.setTimeout(1)
+
+    channel.MAX_LENGTH = URL_BYTES_MAX
+    channel.totalHeadersSize = 3 * URL_BYTES_MAX  # Referer and HX-Current-URL repeat the URL
+    channel.lineLengthExceeded = refuse

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 
+from django.conf import settings
 from django.core.management import CommandError
 from django.db import OperationalError
 
 from console.cluster_api.client_pool import clients
+from console.encryption import decrypt, encrypt
 from console.jobs import runner
 from console.jobs.backups.continuous import ContinuousBackups
 from console.jobs.scheduler import scheduler
+from console.models import LOCAL, Cluster
 from console.monitoring.alerts import alert_checks
-from console.monitoring.background import lease, lease_renewal
+from console.monitoring.background import exclusive, lease, lease_renewal
 from console.monitoring.deliveries import alert_deliveries
 from console.monitoring.recorder import health_polls, recorder
-from console.serving.certificate_files import certificate_files, read_certificates
 from console.serving.first_start import (
     bootstrap_admin,
     check_keys,
@@ -25,6 +28,9 @@ from console.serving.first_start import (
     setup_lock,
 )
 from kvserver.platform.memory import return_freed_memory
+
+CERTIFICATES_RELOAD_SECONDS = 60.0
+CA, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
 
 
 def serve(
@@ -75,7 +81,7 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         health_polls(),
         alert_checks(),
         alert_deliveries(),
-        certificate_files(),
+        exclusive("certificates", lambda: CERTIFICATES_RELOAD_SECONDS, read_certificates),
     )
     lease.renew()
     for ticker in tickers:
@@ -99,3 +105,18 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         with suppress(OperationalError):  # then the heartbeats and the lease expire instead
             runner.interrupt_all()
             lease.release()
+
+
+def read_certificates() -> None:
+    """Copy changed certificate files into the stored cluster connection. Another program renews
+    them, for example in a mounted Kubernetes Secret. Raises OSError."""
+    directory = settings.CLUSTER_CERTIFICATES
+    if not directory:
+        return
+    ca, certificate, key = (Path(directory, name).read_text() for name in (CA, CERTIFICATE, KEY))
+    cluster = Cluster.objects.get(slug=LOCAL)
+    known = (cluster.tls_ca, cluster.tls_certificate, decrypt(cluster.tls_key_encrypted))
+    if known != (ca, certificate, key):
+        cluster.tls_ca, cluster.tls_certificate = ca, certificate
+        cluster.tls_key_encrypted = encrypt(key)
+        cluster.save()

@@ -26,7 +26,7 @@ from django.utils import timezone
 from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
 from console.models import Account, Cluster
-from console.web.time_zone import zone_of
+from console.web.middleware import zone_of
 
 # The WebSocket library can't send codes from 1001 to 2999, so the console defines its own. The
 # browser reconnects after codes from 4500 on.

@@ -1,16 +1,21 @@
-"""Django middleware that adds security headers, compresses responses, serves static files, and
-rejects views that declare no access rule."""
+"""Django middleware that adds security headers, compresses responses, serves static files, sets the
+time zone, and rejects views that declare no access rule."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from datetime import UTC, tzinfo
+from functools import cache
 from typing import Any
+from urllib.parse import unquote
+from zoneinfo import ZoneInfo, available_timezones
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.middleware.gzip import GZipMiddleware
+from django.utils import timezone
 from django.utils.deprecation import MiddlewareMixin
 from whitenoise.middleware import WhiteNoiseMiddleware
 
@@ -39,6 +44,11 @@ HEADERS = {
 COMPRESSED_TYPES = {"text/html", "text/css", "text/javascript", "application/json", "image/svg+xml"}
 
 GetResponse = Callable[[HttpRequest], HttpResponseBase]
+
+ZONE_COOKIE = "keydeck_zone"
+UTC_COOKIE = "keydeck_utc"
+
+_zone_names = cache(available_timezones)
 
 
 class SecurityHeadersMiddleware:
@@ -98,3 +108,20 @@ class AccessMiddleware(MiddlewareMixin):
     ) -> None:
         if not hasattr(view, "access_rule"):
             raise ImproperlyConfigured(f"{view.__module__}.{view.__name__} has no access rule")
+
+
+def zone_of(cookies: Mapping[str, str]) -> tzinfo:
+    """Return the time zone in which pages show times: the browser's, or UTC if the user has chosen
+    it. static/console.js sets both cookies."""
+    name = unquote(cookies.get(ZONE_COOKIE, ""))
+    is_local = name and not cookies.get(UTC_COOKIE) and name in _zone_names()
+    return ZoneInfo(name) if is_local else UTC
+
+
+class TimeZoneMiddleware:
+    def __init__(self, get_response: GetResponse) -> None:
+        self.get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponseBase:
+        with timezone.override(zone_of(request.COOKIES)):
+            return self.get_response(request)

@@ -29,7 +29,7 @@ from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.alerts import console_verdict
 from console.monitoring.authors import Change, changes_of
-from console.monitoring.leader_tenure import leader_tenure
+from console.monitoring.recorder import leader_tenure
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
 from console.web import key_urls

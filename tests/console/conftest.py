@@ -31,7 +31,7 @@ TIMEOUTS = (
     "cluster_api.authors.CALL_SECONDS",
     "cluster_api.authors.LOOKUP_SECONDS",
     "cluster_api.events.HISTORY_SECONDS",
-    "cluster_api.member_comparison.COMPARISON_SECONDS_MAX",
+    "cluster_api.maintenance.COMPARISON_SECONDS_MAX",
     "cluster_api.reader.READ_SECONDS",
     "cluster_api.reader.STATUS_SECONDS",
     "cluster_api.timeline.SEARCH_SECONDS",

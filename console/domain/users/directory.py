@@ -260,3 +260,30 @@ def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
     merged."""
     permissions = [permission for role in roles for permission in role.permissions]
     return [(right, union(p.span for p in permissions if right in p.rights)) for right in RIGHTS]
+
+
+@dataclass(frozen=True, slots=True)
+class Losses:
+    """User names, grouped by their access once authentication is enabled: full, limited or none."""
+
+    admins: tuple[str, ...]
+    limited: tuple[str, ...]
+    without: tuple[str, ...]
+
+
+def losses(directory: Directory) -> Losses:
+    def named(users: Sequence[EtcdUser]) -> tuple[str, ...]:
+        return tuple(user.name for user in users)
+
+    users = directory.users
+    limited = [user for user in users if not user.is_admin and _has_any_permission(directory, user)]
+    without = [user for user in users if not user.is_admin and user not in limited]
+    return Losses(named([user for user in users if user.is_admin]), named(limited), named(without))
+
+
+def _has_any_permission(directory: Directory, user: EtcdUser) -> bool:
+    return any(
+        not permission.span.is_empty
+        for role in directory.roles_of(user)
+        for permission in role.permissions
+    )

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from console.cluster_api import backups
-from console.cluster_api.backups import BackupEntry, BackupError
+from console.cluster_api import snapshots
+from console.cluster_api.snapshots import BackupEntry, BackupError
 from console.domain.backups import uploads
 from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.backups.backup_index import Entry, build, index_path
@@ -19,7 +19,7 @@ from console.models import Cluster, Job, Snapshot
 
 @dataclass(frozen=True, slots=True)
 class Dependencies:
-    read: Callable[[str], Iterator[list[BackupEntry]]] = backups.read
+    read: Callable[[str], Iterator[list[BackupEntry]]] = snapshots.read
 
 
 def stages(file: str) -> list[Step]:

@@ -1,5 +1,6 @@
 """Stores an uploaded file of keys, and computes the changes that importing it would make.
 
+Keys that are copied from another prefix, cluster, revision or backup go through such a file too.
 Only the console can read the stored file. It is deleted within an hour, but a job that has already
 opened it can finish reading."""
 
@@ -8,23 +9,24 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from pathlib import Path
 
 from django.conf import settings
 
-from console.cluster_api import Reader
+from console.cluster_api import Reader, snapshots
 from console.domain.byte_text import parse
-from console.domain.records import Key
+from console.domain.records import Key, read_parts
 from console.domain.transfer.rewind import walk
 from kvserver.client.batches import Change
-from kvserver.client.key_files import Entry, KeyFileError, read_entries
+from kvserver.client.key_files import Entry, KeyFileError, encode_entry, read_entries
 from kvserver.client.key_ranges import prefix_range
 
 ENTRIES_MAX = 100_000
 KEPT_SECONDS = 3600
 LOOKED_UP_AT_ONCE = 100
+COPY_PAGE_KEYS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,3 +154,46 @@ def _blocks(entries: Iterator[Entry], seen: set[bytes]) -> Iterator[list[Entry]]
             block, size = [], 0
     if block:
         yield block
+
+
+def keys_under(reader: Reader, prefix: bytes, revision: int) -> Iterator[Key]:
+    """Yield the keys and values under `prefix` at `revision` (0: newest). Raises `ClusterError`."""
+    keys = prefix_range(prefix)
+    revision = revision or reader.newest_revision(keys)
+    for part in read_parts(
+        lambda rest: reader.part(rest, COPY_PAGE_KEYS, revision, has_values=True), keys
+    ):
+        yield from part
+
+
+def keys_in_backup(path: str, prefix: bytes) -> Iterator[Key]:
+    """Yield the live keys under `prefix` in the backup file `path`. Raises `BackupError` or
+    OSError."""
+    found: dict[bytes, Key] = {}
+    for page in snapshots.read(path):
+        for record in page:
+            if not record.key.startswith(prefix):
+                continue
+            if record.kv is None:
+                found.pop(record.key, None)
+            else:
+                found[record.key] = record.kv
+    yield from (found[key] for key in sorted(found))
+
+
+def source_of(keys: Iterable[Key], prefix: bytes, target: bytes, name: str) -> Source:
+    """Write the keys to an import file, with `prefix` replaced by `target`. Raises
+    `KeyFileError`."""
+
+    def lines() -> Iterator[bytes]:
+        count = 0
+        for count, key in enumerate(keys, 1):
+            if count > ENTRIES_MAX:
+                raise KeyFileError(
+                    f"there are more than {ENTRIES_MAX} keys: choose a longer prefix"
+                )
+            yield encode_entry(replace(key, key=target + key.key[len(prefix) :]), "ndjson")
+        if not count:
+            raise KeyFileError("there are no keys under this prefix")
+
+    return replace(keep(lines(), "ndjson", name), is_copy=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import secrets
 from datetime import timedelta
 from typing import cast
 
@@ -19,11 +21,12 @@ from console.audit_log import Outcome, client_address, note
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import recall
 from console.models import Account, Cluster
-from console.pages.accounts import known_browser
 from console.web import sign_in_attempts
 from console.web.access import Who, allow
 from console.web.layout import THEME_COOKIE, THEMES
 from console.web.redirects import next_path
+
+KNOWN_BROWSER_SECONDS = 365 * 24 * 3600
 
 
 @allow(Who.ANYONE, "GET", "POST")
@@ -34,7 +37,7 @@ def sign_in(request: HttpRequest) -> HttpResponse:
             return redirect(next_url)
         return render(request, "accounts/login.html", {"title": "Sign in", "next": next_url})
     username = request.POST.get("username", "")[:150]
-    browser = known_browser.identity(request, username)
+    browser = _known_browser(request, username)
     try:
         attempt = sign_in_attempts.begin(
             username, browser or client_address(request), is_known=bool(browser)
@@ -51,7 +54,7 @@ def sign_in(request: HttpRequest) -> HttpResponse:
     request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
     note(request, "sign in", username)
     response = redirect(next_url)
-    known_browser.remember(response, username)
+    _remember_browser(response, username)
     return response
 
 
@@ -123,3 +126,31 @@ def theme(request: HttpRequest) -> HttpResponse:
     if chosen in THEMES:
         response.set_cookie(THEME_COOKIE, chosen, max_age=31_536_000, samesite="Lax", httponly=True)
     return response
+
+
+def _known_browser(request: HttpRequest, username: str) -> str:
+    """Return the browser's ID from its cookie, or "" if `username` has never signed in with it.
+
+    Attempts from a known browser are throttled separately, so that failed attempts by others, even
+    from the same network address, don't lock the account's owner out."""
+    token = request.get_signed_cookie(
+        _browser_cookie(username), default="", salt=username, max_age=KNOWN_BROWSER_SECONDS
+    )
+    return f"browser:{token}" if token else ""
+
+
+def _remember_browser(response: HttpResponse, username: str) -> None:
+    response.set_signed_cookie(
+        _browser_cookie(username),
+        secrets.token_urlsafe(16),
+        salt=username,
+        max_age=KNOWN_BROWSER_SECONDS,
+        path=reverse("login"),
+        secure=settings.SESSION_COOKIE_SECURE,
+        httponly=True,
+        samesite="Lax",
+    )
+
+
+def _browser_cookie(username: str) -> str:
+    return f"keydeck_known_{hashlib.sha256(username.encode()).hexdigest()[:16]}"

@@ -10,8 +10,8 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import note
-from console.cluster_api import backups
-from console.cluster_api.backups import BackupError
+from console.cluster_api import snapshots
+from console.cluster_api.snapshots import BackupError
 from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import index_path
@@ -130,7 +130,7 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
 def _read_saved_key(path: Path, key: bytes) -> Key | None:
     index = index_path(path)
     entry = backup_index.entry_of(index, key) if index.exists() else None
-    return backups.key_at(str(path), entry.revision_key) if entry else None
+    return snapshots.key_at(str(path), entry.revision_key) if entry else None
 
 
 def _render_preview(

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from pathlib import PurePosixPath
+from urllib.parse import urlsplit
+
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import render
+from django.templatetags.static import static
+from django.utils.safestring import SafeString, mark_safe
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
 
-from console.pages.guides.rendering import to_html
 from console.web.access import Who, allow
+from console.web.help import guide_url
 from kvserver import guides
 
 
@@ -34,3 +43,46 @@ def guide(request: HttpRequest, topic: str) -> HttpResponse:
 
 def _outline(sections: list[guides.Section]) -> list[guides.Section]:
     return [section for section in sections if section.level <= 2]
+
+
+def to_html(text: str) -> SafeString:
+    """Render Markdown as HTML that the console's content security policy allows."""
+    markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
+    tokens = markdown.parse(text)
+    for token, following in pairwise(tokens):
+        if token.type == "heading_open":
+            token.attrSet("id", guides.anchor_of(following.content))
+        if "right" in str(token.attrs.pop("style", "")):
+            token.attrSet("class", "n")
+        if token.type == "th_open" and not following.content:
+            token.attrSet("aria-hidden", "true")
+        if token.children:
+            token.children = list(_with_console_addresses(token.children))
+    html: str = markdown.renderer.render(tokens, markdown.options, {})
+    # Wide tables and examples scroll, also with the keyboard.
+    return mark_safe(
+        html.replace("<pre>", '<pre class="panel scroll" tabindex="0">')
+        .replace("<table>", '<div class="panel scroll" tabindex="0"><table>')
+        .replace("</table>", "</table></div>")
+    )
+
+
+def _with_console_addresses(tokens: Sequence[Token]) -> Iterator[Token]:
+    """Change links and images. A link to a file that isn't installed becomes plain text."""
+    address = ""
+    for token in tokens:
+        if token.type == "image":
+            token.attrSet("src", static(f"guides/{PurePosixPath(str(token.attrs['src'])).name}"))
+        elif token.type == "link_open":
+            token.attrSet("href", address := _address(str(token.attrs["href"])))
+        if address or token.tag != "a":
+            yield token
+
+
+def _address(target: str) -> str:
+    parts = urlsplit(target)
+    if parts.scheme or not parts.path:
+        return target
+    path = PurePosixPath(parts.path)
+    is_guide = path.stem in guides.topics() and path.parent.name not in ("spec", "reference")
+    return guide_url(f"{path.stem}#{parts.fragment}") if is_guide else ""

@@ -22,9 +22,8 @@ from console.domain.keys.view_options import SEPARATOR
 from console.domain.records import Key, Written
 from console.domain.roles import Role
 from console.domain.values.decoders import editable_text, line_endings_of, visible, why_not_editable
-from console.domain.values.diff import Diff, compare
+from console.domain.values.diff import Diff, compare, merge
 from console.domain.values.masking import has_secrets
-from console.domain.values.merge import merge
 from console.domain.values.value_check import check, format_of, problem_of
 from console.pages.keys.context import key_context, lease_of
 from console.pages.keys.writes import put_command, put_key, remove_key, toast

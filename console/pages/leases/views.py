@@ -1,4 +1,4 @@
-"""Views that list, grant, renew and revoke leases.
+"""Views that list, grant, renew and revoke leases, and list the locks and elections that use them.
 
 Revoking deletes keys, so it needs a confirmation that lists them. If the attached keys have changed
 in the meantime, the confirmation is shown again.
@@ -18,11 +18,13 @@ from console.cluster_api import ClusterError, Denied
 from console.domain.durations import parse_seconds
 from console.domain.records import LeaseTime
 from console.domain.roles import Role
+from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import attempt, cluster_error, form_again, sentence
-from console.web.key_urls import BadAddress, lease_id, number_of
+from console.web.errors import attempt, cluster_error, form_again, plain, sentence
+from console.web.key_urls import BadAddress, bytes_of, lease_id, number_of
 from console.web.layout import is_dialog, page_context, pager
+from kvserver.client.locks import TooManyLeases
 
 PAGE_LEASES = 100
 KEYS_SHOWN = 200
@@ -191,3 +193,27 @@ def _revoke(request: WriteRequest, lease_time: LeaseTime) -> HttpResponse:
         f"Revoked lease {lease_time.id_hex}.{deleted_text}{revision_text}{'.' if count else ''}",
     )
     return redirect("leases", request.cluster.slug)
+
+
+@allow(Role.VIEWER, own_ranges=True)
+def locks(request: ConsoleRequest) -> HttpResponse:
+    page: dict[str, Any] = {
+        **page_context("leases", "Locks and elections"),
+        "command": etcdctl_for(request.cluster).line("lease list"),
+        "prefix": request.GET.get("prefix", ""),
+    }
+    try:
+        held_locks = request.reader.locks(bytes_of(page["prefix"]))
+    except BadAddress as error:
+        return plain(request, "Invalid prefix", str(error), 400)
+    except TooManyLeases:
+        return render(request, "leases/locks.html", page | {"needs_prefix": True})
+    except ClusterError as error:
+        return cluster_error(request, error, "Reading the locks", **page)
+    revisions = [
+        contender.created_revision
+        for lock in held_locks
+        for contender in (lock.holder, *lock.waiting)
+    ]
+    context = {"locks": held_locks, "changes": changes_of(request.cluster, revisions)}
+    return render(request, "leases/locks.html", page | context)

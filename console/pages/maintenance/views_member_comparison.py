@@ -8,8 +8,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api.maintenance import hashes_now
-from console.cluster_api.member_comparison import read_on_members
+from console.cluster_api.maintenance import hashes_now, read_on_members
 from console.domain.maintenance.member_comparison import compare_readings, summarize
 from console.domain.maintenance.plan import verdict
 from console.domain.roles import Role

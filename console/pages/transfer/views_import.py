@@ -25,8 +25,15 @@ from console.domain.transfer.plan import Plan
 from console.domain.values.diff import Diff, compare_bytes
 from console.domain.values.masking import labelled
 from console.jobs.backups import snapshot_job
-from console.jobs.transfer.copy_source import keys_in_backup, keys_under, source_of
-from console.jobs.transfer.import_file import Source, first_entry, keep, lines
+from console.jobs.transfer.import_file import (
+    Source,
+    first_entry,
+    keep,
+    keys_in_backup,
+    keys_under,
+    lines,
+    source_of,
+)
 from console.jobs.transfer.write_batch import command_of
 from console.jobs.transfer.write_job import import_plan, kept_plan, stages
 from console.jobs.worker import Busy

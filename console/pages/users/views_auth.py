@@ -19,8 +19,7 @@ from console.cluster_api.own_access import own_access
 from console.cluster_api.personal_credentials import with_stored_user
 from console.commands import users as commands
 from console.domain.roles import Role
-from console.domain.users.directory import ROOT
-from console.domain.users.preflight import losses
+from console.domain.users.directory import ROOT, losses
 from console.encryption import encrypt
 from console.models import Cluster
 from console.pages.users import steps

@@ -14,8 +14,7 @@ from django.utils.timezone import now
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring import recorder
 from console.monitoring.background import Lease
-from console.monitoring.leader_tenure import leader_tenure
-from console.monitoring.recorder import record, record_all
+from console.monitoring.recorder import leader_tenure, record, record_all
 from console.monitoring.thinning import (
     COARSE_KEPT_SECONDS,
     COARSE_SECONDS,

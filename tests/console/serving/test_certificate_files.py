@@ -9,7 +9,7 @@ import pytest
 
 from console.encryption import decrypt
 from console.models import Cluster
-from console.serving.certificate_files import read_certificates
+from console.serving.console import read_certificates
 from console.serving.first_start import register_connection
 
 pytestmark = pytest.mark.django_db

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from django.urls import reverse
 
-from console.cluster_api import Reader, backups
+from console.cluster_api import Reader, snapshots
 from console.cluster_api.snapshots import BackupError, SnapshotStream
 from console.domain.backups import backup_index
 from console.domain.backups.archive import ArchiveError
@@ -91,7 +91,7 @@ def test_reading_an_invalid_backup_file_reports_an_error(directory) -> None:
     path = directory / "text.db"
     path.write_bytes(b"x" * 4096)
     with pytest.raises(BackupError):
-        list(backups.read(str(path)))
+        list(snapshots.read(str(path)))
 
 
 def entry(key: bytes, revision: int) -> Entry:
@@ -238,7 +238,7 @@ def test_job_that_opens_a_backup_ends_on_abort_or_console_restart(
     path = save_snapshot(cluster, directory)
 
     def read_and_abort(file: str):
-        for page in backups.read(file):
+        for page in snapshots.read(file):
             Job.objects.update(abort_asked=True)
             yield page
 

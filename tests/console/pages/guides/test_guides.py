@@ -9,7 +9,7 @@ from bs4 import BeautifulSoup
 from django.template.loader import render_to_string
 
 from console.domain.cluster.verdict import verdict_for
-from console.pages.guides.rendering import to_html
+from console.pages.guides.views import to_html
 from console.web.help import AREAS, GUIDES
 from kvserver import guides
 from kvserver.client.diagnosis import diagnose

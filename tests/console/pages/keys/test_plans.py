@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from console.domain.byte_text import show
 from console.domain.records import Key, Part
 from console.domain.transfer.rewind import differences, walk
-from console.domain.values.merge import merge
+from console.domain.values.diff import merge
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster
 from console.web.key_urls import key_url

@@ -11,7 +11,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 
 from console.cluster_api.client_pool import clients
-from console.cluster_api.member_comparison import read_on_members
+from console.cluster_api.maintenance import read_on_members
 from console.domain.maintenance.member_comparison import (
     MemberAnswer,
     Reading,

@@ -8,7 +8,6 @@ import pytest
 from django.urls import reverse
 
 from console.cluster_api import Reader
-from console.cluster_api.locks import locks_of
 from console.domain.sample_data import PREFIX
 from console.models import AuditRow, GettingStarted, SnapshotSchedule
 from kvserver.client.key_ranges import prefix_range
@@ -40,7 +39,7 @@ def test_sample_data_has_history_and_a_lock_and_removal_keeps_other_keys(
 ) -> None:
     assert as_editor.post(LOAD).status_code == 302
     assert store.get(PAYMENTS).version == 3
-    [lock] = locks_of(Reader(cluster), PREFIX)
+    [lock] = Reader(cluster).locks(PREFIX)
     assert as_editor.post(LOAD).status_code == 409
     assert "sample-data" in states(as_editor.get(OVERVIEW))
     service_lease = store.get(PREFIX + b"services/search/search-1").lease

@@ -15,10 +15,10 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import member_comparison
+from console.cluster_api import maintenance
 from console.cluster_api import reader as reading
 from console.cluster_api.client_pool import clients
-from console.cluster_api.member_comparison import COMPARISON_SECONDS_MAX
+from console.cluster_api.maintenance import COMPARISON_SECONDS_MAX
 from console.cluster_api.reader import STATUS_SECONDS
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster
@@ -171,7 +171,7 @@ DATA_PAGES = (
 def production_timeouts(long_timeouts, monkeypatch) -> None:
     """Use the production timeouts for detecting a stopped member."""
     monkeypatch.setattr(reading, "STATUS_SECONDS", STATUS_SECONDS)
-    monkeypatch.setattr(member_comparison, "COMPARISON_SECONDS_MAX", COMPARISON_SECONDS_MAX)
+    monkeypatch.setattr(maintenance, "COMPARISON_SECONDS_MAX", COMPARISON_SECONDS_MAX)
 
 
 @pytest.mark.processes
