@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
 from kvserver.config.complete import complete
 from kvserver.config.config import Config
 from kvserver.config.errors import ConfigError, UsageError
+from kvserver.config.flags import FLAGS, GROUPS, Flag
 from kvserver.config.logging import make_logger
 from kvserver.config.sources import (
     Options,
@@ -18,12 +21,16 @@ from kvserver.config.sources import (
     read_file,
     resolve_older_names,
 )
-from kvserver.config.usage import usage_text, version_text
 from kvserver.config.validate import warnings
+from kvserver.config.values import BOOL
 from kvserver.observability.logs import Logger
+from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 EXIT_INVALID = 1
 EXIT_USAGE = 2
+
+USAGE_WIDTH = 96
+USAGE_INDENT = " " * 8
 
 
 def load(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[Config, Logger]:
@@ -90,3 +97,47 @@ def default_route_host() -> str:
         except OSError:
             return ""
         return str(probe.getsockname()[0])
+
+
+def version_text() -> str:
+    """Return the `--version` text. Its first line is etcd's, because installers search for it
+    (spec/config.md §1 rule 10)."""
+    return (
+        f"etcd Version: {SERVER_VERSION}\n"
+        f"Keydeck Version: {KEYDECK_VERSION}\n"
+        f"Python Version: {sys.version.split()[0]}\n"
+        f"OS/Arch: {sys.platform}/{os.uname().machine}\n"
+    )
+
+
+def usage_text() -> str:
+    parts = [
+        "Usage:\n"
+        "  kvserver [flags]                   Start a member.\n"
+        "  kvserver --config-file <path>      Start a member with the configuration in the file.\n"
+        "  kvserver --version                 Print the version and exit.\n"
+        "  kvserver -h | --help               Print this text and exit.\n"
+        "\n"
+        "Each flag can also be set by an environment variable, for example --data-dir by\n"
+        "ETCD_DATA_DIR.\n"
+    ]
+    for group in GROUPS:
+        flags = [flag for flag in FLAGS.values() if flag.group == group and not flag.warning]
+        parts.append(f"\n{group}:\n" + "".join(_flag_usage(flag) for flag in flags))
+    return "".join(parts)
+
+
+def _flag_usage(flag: Flag) -> str:
+    text = flag.help or flag.name.replace("-", " ").capitalize() + "."
+    value = f" {flag.kind.name}" if flag.kind.name else ""
+    default = "" if flag.kind is BOOL and flag.default == "false" else flag.default
+    default_text = f" [{default}]" if default and not text.endswith("]") else ""
+    body = textwrap.fill(
+        text + default_text,
+        USAGE_WIDTH,
+        initial_indent=USAGE_INDENT,
+        subsequent_indent=USAGE_INDENT,
+        break_on_hyphens=False,
+        break_long_words=False,
+    )
+    return f"  --{flag.name}{value}\n{body}\n"

@@ -18,10 +18,8 @@ from kvserver.auth.checker import Checker
 from kvserver.limits import GRPC_OVERHEAD_BYTES, MISSED_TICKS_MAX, REMOVED_STOP_SECONDS
 from kvserver.member.applying.apply_loop import ApplyLoop, Boundary
 from kvserver.member.applying.snapshot_installer import SnapshotInstaller
-from kvserver.member.consensus.heartbeat_timer import HeartbeatTimer
+from kvserver.member.consensus.leader_checks import HeartbeatTimer, SlowDiskTransfer, TimeoutErrors
 from kvserver.member.consensus.raft_messages import Network, RaftInbox, RaftMessageQueue
-from kvserver.member.consensus.slow_disk_transfer import SlowDiskTransfer
-from kvserver.member.consensus.timeout_errors import TimeoutErrors
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.failpoint_delay import FailpointDelay

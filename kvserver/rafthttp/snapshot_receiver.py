@@ -29,8 +29,7 @@ from kvserver.raft.types import Snapshot
 from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
-from kvserver.rafthttp.snapshot_message import read_envelope
-from kvserver.rafthttp.transfer import TimeoutReader, TransferLimits, submit_cleanup
+from kvserver.rafthttp.transfer import TimeoutReader, TransferLimits, read_envelope, submit_cleanup
 from kvserver.storage.backend.api import FileBackend, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY

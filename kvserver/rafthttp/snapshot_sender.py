@@ -24,8 +24,7 @@ from kvserver.raft.types import Message, Snapshot
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer import Peer, RaftHandler
-from kvserver.rafthttp.snapshot_message import encode_envelope
-from kvserver.rafthttp.transfer import TransferLimits, submit_cleanup
+from kvserver.rafthttp.transfer import TransferLimits, encode_envelope, submit_cleanup
 from kvserver.storage.bbolt.spool import ClosableView, ImageBuilder, SpoolFile
 
 T = TypeVar("T")

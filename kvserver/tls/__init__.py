@@ -5,8 +5,7 @@ members. Both return the context for the *next* handshake: changed files are rea
 are invalid, the previous ones stay in use. After a handshake they check what OpenSSL doesn't:
 allowed names, revoked serial numbers, and for members their address.
 
-`error_messages` has Go's texts for errors, `self_signed` creates certificates for `--auto-tls`,
-`ciphers` translates suite names.
+`self_signed` creates certificates for `--auto-tls`, and `ciphers` translates suite names.
 """
 
 from kvserver.tls.client import ClientTls

@@ -10,13 +10,35 @@ from kvserver.tls.certificates import (
     revoked_serials,
     serial_text,
 )
-from kvserver.tls.error_messages import explain
 from kvserver.tls.origin import Resolver, SystemResolver, check_origin
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
 from kvserver.transport.tls import TlsRefused
 
 NOT_ALLOWED = "client certificate authentication failed"
+
+_REASONS = {
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "tls: client didn't provide a certificate",
+    "HTTP_REQUEST": "tls: first record does not look like a TLS handshake",
+    "WRONG_VERSION_NUMBER": "tls: first record does not look like a TLS handshake",
+    "UNSUPPORTED_PROTOCOL": "tls: client offered only unsupported versions",
+    "NO_SHARED_CIPHER": "tls: no cipher suite supported by both client and server",
+    "NO_SUITABLE_SIGNATURE_ALGORITHM": (
+        "tls: peer doesn't support any of the certificate's signature algorithms"
+    ),
+}
+_VERIFY = {
+    7: "certificate signed by unknown authority",
+    10: "certificate has expired or is not yet valid",
+    9: "certificate has expired or is not yet valid",
+    18: "certificate signed by unknown authority",
+    19: "certificate signed by unknown authority",
+    20: "certificate signed by unknown authority",
+    21: "certificate signed by unknown authority",
+    26: "certificate specifies an incompatible key usage",
+}
+"""Go's messages for certificate verification errors, by OpenSSL's X509_V_ERR number."""
+_ALERT = "_ALERT_"
 
 
 class ServerTls:
@@ -68,5 +90,20 @@ class ServerTls:
         if self._checks_origin:
             await check_origin(leaf, remote, self._resolver)
 
-    def explain(self, error: BaseException) -> str:
-        return explain(error)
+    @staticmethod
+    def explain(error: BaseException) -> str:
+        """Describe a failed handshake in Go's words, which operators' alerts may match."""
+        if isinstance(error, TimeoutError | ConnectionAbortedError):
+            return "i/o timeout"
+        if isinstance(error, ssl.SSLCertVerificationError):
+            known = _VERIFY.get(error.verify_code, error.verify_message)
+            return f"tls: failed to verify certificate: x509: {known}"
+        if isinstance(error, ssl.SSLEOFError | ConnectionResetError | EOFError):
+            return "EOF"
+        if isinstance(error, ssl.SSLError) and error.reason:
+            reason = error.reason
+            if _ALERT in reason:
+                alert = reason.partition(_ALERT)[2].replace("_", " ").lower()
+                return f"remote error: tls: {alert}"
+            return _REASONS.get(reason, f"tls: {reason.replace('_', ' ').lower()}")
+        return str(error) or type(error).__name__

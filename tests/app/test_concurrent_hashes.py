@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.backend_hash import BackendHash
+from kvserver.storage.mvcc.hash_job import BackendHash
 from tests.support.in_process import running
 
 REQUESTS = 300

@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 from kvserver.config import Config, ConfigError, load
 from kvserver.config.complete import complete
 from kvserver.config.flags import ALIASES, FLAGS, GATE_FLAGS, GROUPS, REMOVED, lookup
-from kvserver.config.load import add_other_sources, default_route_host
+from kvserver.config.load import add_other_sources, default_route_host, usage_text
 from kvserver.config.sources import read_arguments, resolve_older_names
-from kvserver.config.usage import usage_text
 from kvserver.config.validate import warnings
 from kvserver.config.values import GATES
 from kvserver.platform.durations import format_duration, parse_duration

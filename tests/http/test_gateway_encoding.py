@@ -14,9 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.errors import Code
-from kvserver.http.gateway.json_decoder import VALUES_MAX, BadJson, decode
+from kvserver.http.gateway.json_decoder import VALUES_MAX, BadJson, JsonSplitter, decode
 from kvserver.http.gateway.json_encoder import MESSAGES_PER_PAUSE, encode, encode_in_slices
-from kvserver.http.gateway.json_splitter import JsonSplitter
 from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import auth_pb2, rpc_pb2
 

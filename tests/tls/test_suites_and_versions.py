@@ -9,7 +9,6 @@ import pytest
 
 from kvserver.tls import ServerTls, client_context
 from kvserver.tls.ciphers import CIPHER_SUITES, TLS12_SUITES, openssl_ciphers
-from kvserver.tls.error_messages import explain
 from tests.tls.handshakes import Files, Warnings, handshake
 
 
@@ -75,9 +74,9 @@ def test_handshake_failures_have_the_error_texts_of_go(files: Files, tmp_path: P
     ):
         with pytest.raises(ssl.SSLError) as caught:
             handshake(tls.context(), client)
-        assert explain(caught.value) == text
-    assert explain(TimeoutError()) == "i/o timeout"
-    assert explain(ConnectionResetError()) == "EOF"
+        assert ServerTls.explain(caught.value) == text
+    assert ServerTls.explain(TimeoutError()) == "i/o timeout"
+    assert ServerTls.explain(ConnectionResetError()) == "EOF"
 
 
 def test_certificates_without_key_identifiers_are_accepted() -> None:

@@ -14,11 +14,10 @@ from google.protobuf.message import Message
 from kvserver.errors import Code, RequestError
 from kvserver.http.gateway import responses
 from kvserver.http.gateway.bindings import Binding, bindings
-from kvserver.http.gateway.json_decoder import decode
+from kvserver.http.gateway.json_decoder import JsonSplitter, decode
 from kvserver.http.gateway.json_encoder import encode_in_slices
-from kvserver.http.gateway.json_lines import JsonLines
-from kvserver.http.gateway.json_splitter import JsonSplitter
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
+from kvserver.http.gateway.responses import JsonLines
 from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError

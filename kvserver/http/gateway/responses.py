@@ -1,11 +1,16 @@
-"""Converts gRPC statuses to the HTTP responses of etcd 3.6 (spec/wire-api.md §4.3, §4.4)."""
+"""Converts gRPC statuses and streams to the HTTP responses of etcd 3.6 (spec/wire-api.md §4.3,
+§4.4)."""
 
 from __future__ import annotations
 
 import json
 from typing import Any
 
+from google.protobuf.message import Message
+
 from kvserver.errors import Code
+from kvserver.http.gateway.json_encoder import encode
+from kvserver.rpc.local_call import LocalStream, Log, status_of
 from kvserver.transport import HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS
 
@@ -52,3 +57,54 @@ def refused_stream(code: int, message: str) -> HttpResponse:
 
 def _dump(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+class JsonLines:
+    """A streamed response body with one JSON object per line. Closing it, or a client disconnect,
+    cancels the call."""
+
+    def __init__(self, stream: LocalStream, response: type[Message], log: Log) -> None:
+        self._stream = stream
+        self._response = response
+        self._log = log
+        self._first = b""
+        self._is_over = False
+
+    async def response(self) -> HttpResponse:
+        """Wait for the stream's first message or error, then return the HTTP response."""
+        try:
+            body = await self._stream.take()
+        except Exception as error:
+            return refused_stream(*self._status(error))
+        if body is None:
+            return HttpResponse(200, JSON_HEADERS, b"")
+        self._first = self._line(body)
+        return HttpResponse(200, OK_HEADERS, self)
+
+    def __aiter__(self) -> JsonLines:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if self._is_over:
+            raise StopAsyncIteration
+        if self._first:
+            line, self._first = self._first, b""
+            return line
+        try:
+            body = await self._stream.take()
+        except Exception as error:
+            self._is_over = True
+            return stream_error(*self._status(error))
+        if body is None:
+            raise StopAsyncIteration
+        return self._line(body)
+
+    async def aclose(self) -> None:
+        self._stream.close()
+
+    def _line(self, body: bytes) -> bytes:
+        return b'{"result":%b}\n' % encode(self._response.FromString(body))
+
+    def _status(self, error: Exception) -> tuple[int, str]:
+        assert self._stream.method is not None
+        return status_of(error, self._stream.method.path, self._log)

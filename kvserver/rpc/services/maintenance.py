@@ -20,8 +20,7 @@ from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
 from kvserver.rpc.services.health import HealthService
-from kvserver.storage.mvcc.backend_hash import BackendHash
-from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.hash_job import BackendHash, HashJob
 from kvserver.transport import Method
 from kvserver.version import SERVER_VERSION
 

@@ -3,7 +3,7 @@
     store.py             the state, writes, and reads of one key; the next four build on it
     txn.py               transactions; compare.py evaluates their conditions
     range_cursor.py      Range, in the steps of range_slices.py; range_stream.py is RangeStream
-    hash_job.py          HashKV; backend_hash.py is Hash
+    hash_job.py          HashKV and Hash
     deletion_history.py  events and previous values of a long deletion
 
 The parts of the store, which don't import it:

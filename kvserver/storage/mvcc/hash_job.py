@@ -1,15 +1,22 @@
-"""Answers HashKV requests in steps (spec/kv.md X3 to X5)."""
+"""Answers HashKV and Hash requests in steps (spec/kv.md X3 to X6)."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from google_crc32c import extend as extend_crc
+
 from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.api import Pair, Span
+from kvserver.storage.backend.api import Backend, Pair, Span
+from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TABLES, TERM
 from kvserver.storage.mvcc.hash_scan import STEP_RECORDS, HashScan, Kept
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.revision import bound_after
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.key_value import key_of
+
+_BOOKKEEPING = frozenset((CONSISTENT_INDEX, TERM, CONF_STATE))
 
 
 class HashJob:
@@ -63,3 +70,46 @@ def _live_at(index: Index, bound: bytes) -> Kept:
         return [pair for pair in pairs if index.find(key_of(pair[1]), bound) == pair[0]]
 
     return kept
+
+
+class BackendHash:
+    """Computes the hash of a whole backend for the Hash RPC, up to 1,000 records per step.
+
+    Raft's own state isn't included. Keydeck members with the same data have the same hash; etcd
+    members have a different one."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._snapshot = backend.open_snapshot()
+        self._slices = self._table_slices()
+        self._hash = 0
+
+    def _table_slices(self) -> Iterator[tuple[str, list[Pair]]]:
+        for table in sorted(TABLES):
+            yield table, [(table.encode(), b"")]
+            for pairs in self._snapshot.items(table):
+                yield table, pairs
+
+    def step(self) -> bool:
+        found = next(self._slices, None)
+        if found is None:
+            self._snapshot.close()
+            return True
+        table, pairs = found
+        parts = [
+            part
+            for key, value in pairs
+            if table != META or key not in _BOOKKEEPING
+            for part in (key, value)
+        ]
+        self._hash = extend_crc(self._hash, b"".join(parts))
+        return False
+
+    def upcoming(self) -> None:
+        """Return None: no records need to be preloaded from disk, because the kernel reads ahead
+        during this sequential scan."""
+
+    def result(self) -> int:
+        return self._hash
+
+    def close(self) -> None:
+        self._snapshot.close()

@@ -1,5 +1,5 @@
-"""Names, lists, creates and deletes WAL segments: `<sequence %016x>-<first index %016x>.wal`
-(spec/storage.md §2.2)."""
+"""Names, lists, creates, repairs and deletes WAL segments:
+`<sequence %016x>-<first index %016x>.wal` (spec/storage.md §2.2)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle
+from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle, write_file
 from kvserver.storage.wal.errors import WalFileNotFound, WalLocked
 
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
@@ -19,6 +19,9 @@ NEXT_NAMES = ("0.tmp", "1.tmp")
 DAMAGED_SUFFIX = ".damaged"
 """The suffix of the files that a member has set aside to repair itself."""
 KEPT_SUFFIXES = (".wal.broken", DAMAGED_SUFFIX)
+
+_BLOCK_BYTES = 1 << 20
+_ZEROS = bytes(_BLOCK_BYTES)
 
 
 class SegmentName(NamedTuple):
@@ -121,3 +124,31 @@ def purge_segments(fs: FileSystem, directory: str, keep: int) -> list[str]:
     if deleted:
         fs.sync_dir(directory)
     return deleted
+
+
+def repair_tail(fs: FileSystem, path: str, handle: int, good_bytes: int) -> None:
+    """Truncate a torn record, and keep a copy of the original file (spec/storage.md §2.5)."""
+    write_file(fs, path + ".broken", fs.read_file(path))
+    fs.truncate(handle, good_bytes)
+    fs.sync(handle)
+
+
+def clear_tail(
+    fs: FileSystem, handle: int, image: bytes, good_bytes: int, segment_bytes: int
+) -> None:
+    """Zero everything after the last good record, so that stale bytes never look like records."""
+    if len(image) >= segment_bytes and is_zero_from(image, good_bytes):
+        return
+    fs.truncate(handle, good_bytes)
+    with contextlib.suppress(OSError):  # Without space for all of it, the file grows as it is used.
+        fs.allocate(handle, segment_bytes)
+    fs.sync(handle)
+
+
+def is_zero_from(image: bytes, offset: int) -> bool:
+    while offset < len(image):
+        rest = min(_BLOCK_BYTES, len(image) - offset)
+        if not image.startswith(_ZEROS if rest == _BLOCK_BYTES else bytes(rest), offset):
+            return False
+        offset += rest
+    return True

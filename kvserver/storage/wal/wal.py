@@ -27,14 +27,15 @@ from kvserver.storage.wal.errors import (
 )
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
 from kvserver.storage.wal.reader import LogReader, WalContents
-from kvserver.storage.wal.repair import clear_tail, repair_tail
 from kvserver.storage.wal.segment import (
     NEXT_NAMES,
     SegmentName,
+    clear_tail,
     create_segment,
     has_segments,
     list_segments,
     purge_segments,
+    repair_tail,
     select_from,
 )
 from kvserver.storage.wal.writer import SegmentWriter

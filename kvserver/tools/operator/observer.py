@@ -18,7 +18,6 @@ from kvserver.tools.operator.images import ImageCheck
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, is_rejected, name_of
 from kvserver.tools.operator.objects import Objects, address_of
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
-from kvserver.tools.operator.passwords import Passwords
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Instance, Member
@@ -28,6 +27,30 @@ SELECTED_NODE = "volume.kubernetes.io/selected-node"
 """The annotation in which Kubernetes records the node that a volume belongs to."""
 NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
 """The characters of random name suffixes; without vowels, so that they can't form words."""
+
+
+@dataclass(frozen=True, slots=True)
+class Passwords:
+    """The passwords that a cluster's root user may have (spec/operator.md R16).
+
+    Changing a password needs the old one, which the user's Secret no longer has. So the operator
+    records in a separate Secret every password that the cluster may have."""
+
+    wanted: str
+    """The password in `spec.auth.rootSecret`; empty if there is none."""
+    recorded: Mapping[str, bytes]
+    """The content of the operator's Secret."""
+
+    def candidates(self, last_used: str) -> list[str]:
+        """Return the passwords to try, in order. An empty one means not to sign in."""
+        known = [self.wanted, *(value.decode() for value in self.recorded.values())]
+        unique = dict.fromkeys(password for password in known if password)
+        return sorted(unique, key=lambda password: password != last_used) or [""]
+
+    def to_record(self, accepted: str) -> dict[str, bytes]:
+        """Return the content for the operator's Secret, given the password that the cluster has
+        just accepted. It must be stored before the password is changed to `wanted`."""
+        return {"current": accepted.encode(), "next": (self.wanted or accepted).encode()}
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,8 @@ from kvserver.client.diagnosis import diagnose, quorum
 from kvserver.client.observation import Cause, Observation
 from kvserver.tools.operator import steps
 from kvserver.tools.operator.images import judge
+from kvserver.tools.operator.observer import Passwords
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
-from kvserver.tools.operator.passwords import Passwords
 from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.state import (
     SEVERAL_IMAGES,
