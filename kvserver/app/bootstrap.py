@@ -251,7 +251,7 @@ def _reopen(
     if backend.applied_position.consistent_index < snapshot_index and fs.exists(received):
         # The process was killed after recording the leader's snapshot and before installing it.
         log.info("installing a received database", path=received)
-        backend.prepare(received)
+        backend.check(received)
         backend.adopt(received).run(NO_PAUSE)
     applied = backend.applied_position.consistent_index
     if applied < snapshot_index:

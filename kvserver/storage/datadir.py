@@ -20,11 +20,10 @@ it, so neither server starts on a directory that the other one is using.
 Files that root creates in another user's directory, e.g. with `kvutl`, get that user as their
 owner.
 
-Format numbers: 1 = everything above, the log and snapshot files in etcd's own formats, LMDB
-tables as in spec/storage.md §4.1. 2 = the database may contain a partial flush, which the start
-rolls back; format 1 only gets the new number. 3 = the database has checksums, or gets them when it
-is next opened (backend/upgrade.py). A directory with data but no number was written by something
-else and is refused; a higher number was written by a newer Keydeck and is refused.
+The format number is 3: everything above, the log and snapshot files in etcd's own formats, LMDB
+tables as in spec/storage.md §4.1 with checksums (backend/checksums.py). Formats 1 and 2 were never
+released and are refused. So are a higher number, which a newer Keydeck wrote, and a directory with
+data but no number.
 
 At start, paths that all users of the machine have access to get these modes. That can fail: a
 volume may belong to another user (Kubernetes' `fsGroup`) or reject chmod, and the server starts
@@ -131,6 +130,7 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
     """
     with ExitStack() as stack:
         try:
+            reject_old_format(fs, layout)
             stack.enter_context(etcd_excluded(fs, layout))
             wal_parent = os.path.dirname(layout.wal.rstrip(os.sep)) or layout.root
             for directory in (layout.root, layout.member, layout.snap, wal_parent):
@@ -144,6 +144,27 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
             ) from error
         _check(fs, layout, lock, log)
     return lock
+
+
+def reject_old_format(fs: FileSystem, layout: DataDir) -> None:
+    """Raise `DataDirError` if the directory has a format before the current one. It only reads, and
+    must be called before anything else opens the directory."""
+    text = _format_text(fs, layout)
+    if text.isdigit() and int(text) < FORMAT and not holds_etcd_database(fs, layout):
+        raise DataDirError(
+            f"the data directory {layout.root!r} has format {text}, which only unreleased versions "
+            f"of Keydeck wrote; this one reads format {FORMAT}. Start the member with the version "
+            "that wrote it, save its data with `kvctl snapshot save FILE`, and restore that with "
+            "`kvutl snapshot restore FILE --data-dir NEW-DIR`. If the other members have a quorum, "
+            "you can instead remove this member and add it again with an empty directory"
+        )
+
+
+def _format_text(fs: FileSystem, layout: DataDir) -> str:
+    """Return the content of the format file, or nothing if it is missing."""
+    path = os.path.join(layout.member, FORMAT_NAME)
+    content = fs.read_file(path, FORMAT_FILE_BYTES_MAX) if fs.exists(path) else b""
+    return content.decode("ascii", "replace").strip()
 
 
 @contextmanager
@@ -229,8 +250,7 @@ def _check_file_names(fs: FileSystem, layout: DataDir, log: Logger) -> None:
 
 def _check_format(fs: FileSystem, layout: DataDir, log: Logger) -> None:
     path = os.path.join(layout.member, FORMAT_NAME)
-    content = fs.read_file(path, FORMAT_FILE_BYTES_MAX) if fs.exists(path) else b""
-    text = content.decode("ascii", "replace").strip()
+    text = _format_text(fs, layout)
     if not text.isdigit() and read_record(fs, layout.member):
         log.warn("replacing a damaged file", path=path)
         write_format(fs, layout)
@@ -246,8 +266,6 @@ def _check_format(fs: FileSystem, layout: DataDir, log: Logger) -> None:
             f"the data directory {layout.root!r} has format {text}; this Keydeck knows up to "
             f"{FORMAT}. Start it with the newer Keydeck that wrote it"
         )
-    if int(text) < FORMAT:
-        write_format(fs, layout)
 
 
 def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:

@@ -9,10 +9,12 @@ import json
 import lzma
 import os
 import re
+import sqlite3
 import subprocess
 import sys
 import urllib.parse
 import urllib.request
+from contextlib import closing
 from http.cookiejar import CookieJar
 from pathlib import Path
 from typing import Any
@@ -23,8 +25,6 @@ import pytest
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from kvserver.storage.backend.check import check_file
-from kvserver.storage.datadir import DataDir
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.console.support.serving import ServeProcess
 from tests.fixtures.write_data_directory import LEASE, PASSWORD, describe
@@ -34,20 +34,14 @@ from tests.support.servers import KEYDECK_COMMAND, keydeck_server, running
 pytestmark = pytest.mark.processes
 
 ARCHIVES = sorted((REPOSITORY / "tests" / "fixtures").glob("data-*.tar.xz"))
-OUTDATED_CONSOLE = REPOSITORY / "tests" / "fixtures" / "data-e3f63ad.tar.xz"
-"""A data directory whose console database is older than the initial migration."""
 CALL_SECONDS_MAX = 60
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 def old_data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    return unpack(request.param, tmp_path)
-
-
-def unpack(archive: Path, directory: Path) -> Path:
-    data = lzma.decompress(archive.read_bytes())  # tar would need the program xz
-    subprocess.run(("tar", "-x", "-C", directory), input=data, check=True)
-    return directory / "data"
+    data = lzma.decompress(request.param.read_bytes())  # tar would need the program xz
+    subprocess.run(("tar", "-x", "-C", tmp_path), input=data, check=True)
+    return tmp_path / "data"
 
 
 @pytest.fixture
@@ -78,38 +72,17 @@ def test_server_on_a_data_directory_of_an_earlier_release_returns_the_recorded_k
         assert (left.count, left.header.revision) == (0, expected["revision"] + 1)
 
 
-def test_database_of_an_earlier_release_is_readable_and_gets_checksums_at_the_first_start(
-    tmp_path: Path,
-) -> None:
-    old_data = unpack(OUTDATED_CONSOLE, tmp_path)
-    layout = DataDir.at(str(old_data / "member"))
-    assert check_file(layout.database).totals is None
-    assert kvutl(["check", layout.root]) == 0
-    with running(keydeck_server(old_data / "member", name="keydeck")) as member:
-        member.terminate()
-        assert check_file(layout.database).totals is not None
-    assert Path(layout.member, "keydeck.format").read_text() == "3\n"
-    assert kvutl(["check", layout.root]) == 0
+def test_kvutl_finds_no_problem_in_a_data_directory_of_an_earlier_release(old_data: Path) -> None:
+    assert kvutl(["check", str(old_data / "member")]) == 0
 
 
-def test_server_ignores_archive_files_left_by_an_earlier_version(
-    old_data: Path, expected: dict[str, Any]
-) -> None:
-    archive = old_data / "member" / "member" / "archive"
-    archive.mkdir()
-    (archive / "00000000000000000002.sqlite").write_bytes(b"SQLite format 3\0")
-    with (
-        running(keydeck_server(old_data / "member", name="keydeck")) as member,
-        member.channel() as channel,
-    ):
-        assert describe(channel) == expected
-
-
-def test_console_rejects_a_database_older_than_the_initial_migration(tmp_path: Path) -> None:
+def test_console_rejects_a_database_older_than_the_initial_migration(old_data: Path) -> None:
+    with closing(sqlite3.connect(old_data / "console" / "console.sqlite3")) as database:
+        database.execute("DROP TABLE console_visitedkey")
     migrate = subprocess.run(
         [sys.executable, "manage.py", "migrate"],
         cwd=REPOSITORY,
-        env={**os.environ, "KEYDECK_DATA_DIR": str(unpack(OUTDATED_CONSOLE, tmp_path))},
+        env={**os.environ, "KEYDECK_DATA_DIR": str(old_data)},
         capture_output=True,
         text=True,
         check=False,
@@ -118,9 +91,6 @@ def test_console_rejects_a_database_older_than_the_initial_migration(tmp_path: P
     assert "console.sqlite3 was created by an early development version" in migrate.stderr
 
 
-@pytest.mark.parametrize(
-    "old_data", [path for path in ARCHIVES if path != OUTDATED_CONSOLE], indirect=True
-)
 def test_upgraded_console_keeps_its_accounts_connections_and_audit_log(
     old_data: Path, expected: dict[str, Any]
 ) -> None:

@@ -10,7 +10,6 @@ import lmdb
 from kvserver.storage.backend.checksums import (
     CHECKSUMS,
     TOTALS,
-    TRAILER_BYTES,
     crc_of,
     decode_totals,
     number_of,
@@ -24,14 +23,9 @@ def _open(path: str) -> lmdb.Environment:
     return lmdb.open(path, subdir=False, max_dbs=len(TABLES), map_size=1 << 30)
 
 
-def remove_checksums(path: str) -> None:
-    """Turn a database into one of format 2."""
+def remove_totals(path: str) -> None:
     with _open(path) as file, file.begin(write=True) as txn:
         txn.delete(TOTALS)
-        for table in TABLES:
-            handle = file.open_db(table.encode(), txn=txn)
-            for key, stored in list(txn.cursor(handle)):
-                txn.put(key, stored[:-TRAILER_BYTES], db=handle)
 
 
 def replace_record(path: str, revision: bytes, record: bytes) -> None:

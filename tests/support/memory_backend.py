@@ -269,8 +269,8 @@ class MemoryBackend:
         self._job = None
         return Defragmented(self.size_bytes, self.size_bytes), _IdleJob()
 
-    def prepare(self, path: str) -> None:
-        """Do nothing, because there is only one format."""
+    def check(self, path: str) -> None:
+        """Do nothing, because there are no files."""
 
     def raise_damage(self) -> None:
         """Do nothing, because memory isn't damaged."""

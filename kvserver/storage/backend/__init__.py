@@ -14,7 +14,6 @@ that order, so the event loop never waits for a disk.
     checksums.py     the checksum of each row, and the totals of each table
     check.py         checks the whole file at the start; pages.py reads it without LMDB
     scrub.py         checks all rows while the member runs
-    upgrade.py       adds checksums to a file of an older format
 
 The most important invariant: `consistent_index` and the changes of all entries up to it are written
 atomically (spec/storage.md §4.2, §7.6). After a crash, the log continues from there.

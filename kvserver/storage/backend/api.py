@@ -201,9 +201,9 @@ class FileBackend(Backend, Protocol):
     def removed_temporaries(self) -> tuple[str, ...]:
         """The leftover temporary files that were deleted when this database was opened."""
 
-    def prepare(self, path: str) -> None:
-        """Check all of the database file at `path`, and add checksums if it has none. Raises
-        `DamagedDatabase` or another `FatalError`."""
+    def check(self, path: str) -> None:
+        """Check all of the database file at `path`. Raises `DamagedDatabase` or another
+        `FatalError`."""
 
     def adopt(self, path: str) -> Job:
         """Replace this database with the database file at `path`, and drop all unflushed changes.

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvserver.storage.backend.checksums import (
     TOTALS,
@@ -14,22 +14,17 @@ from kvserver.storage.backend.checksums import (
     checked_table,
     damaged,
     decode_totals,
+    empty_totals,
 )
 from kvserver.storage.backend.pages import TREE, Pages, Tree, newest_meta
 from kvserver.storage.backend.tables import TABLES
-
-PARTIAL_FLUSH: Final = b"partialFlush"
-"""The key in LMDB's main table that marks an incomplete flush; its value is the flush's first
-revision key. Only format 2, which split a flush into several transactions, has this marker."""
 
 
 class Catalog(NamedTuple):
     """The content of LMDB's main table."""
 
     trees: dict[str, Tree]
-    totals: Totals | None
-    """None if the file has no checksums yet."""
-    partial_flush: bytes | None
+    totals: Totals
 
 
 @contextmanager
@@ -40,16 +35,18 @@ def open_pages(path: str) -> Iterator[Pages]:
 
 
 def read_catalog(pages: Pages) -> Catalog:
-    """Raises `DamagedDatabase`. Unknown names count as damage, so that a file whose totals have a
-    damaged name isn't taken for one without checksums."""
+    """Raises `DamagedDatabase`. A file before its first transaction has no trees."""
     rows = dict(chain(*pages.leaves(pages.meta.main)))
-    stored, marker = rows.pop(TOTALS, None), rows.pop(PARTIAL_FLUSH, None)
-    is_new = not rows and not pages.meta.transaction
+    if not rows and not pages.meta.transaction:
+        return Catalog({}, empty_totals())
+    stored = rows.pop(TOTALS, None)
     expected = {table.encode(): TREE.size for table in TABLES}
-    if not is_new and {name: len(value) for name, value in rows.items()} != expected:
+    if {name: len(value) for name, value in rows.items()} != expected:
         raise damaged("it doesn't have the tables of a member")
+    if stored is None:
+        raise damaged("it has no checksums")
     trees = {name.decode(): Tree(*TREE.unpack(value)) for name, value in rows.items()}
-    return Catalog(trees, None if stored is None else decode_totals(stored), marker)
+    return Catalog(trees, decode_totals(stored))
 
 
 def check_file(path: str) -> Catalog:
@@ -57,8 +54,7 @@ def check_file(path: str) -> Catalog:
     with open_pages(path) as pages:
         catalog = read_catalog(pages)
         for table, tree in catalog.trees.items():
-            pieces = pages.leaves(tree)
-            for _ in checked_table(pieces, table, catalog.totals) if catalog.totals else pieces:
+            for _ in checked_table(pages.leaves(tree), table, catalog.totals):
                 pass
         pages.check_free_list()
     return catalog

@@ -26,7 +26,7 @@ from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import KEY, TABLES
 
 TOTALS: Final = b"totals"
-"""The key of the `Totals` in LMDB's main table. Files before format 3 don't have it."""
+"""The key of the `Totals` in LMDB's main table."""
 NUMBER_BYTES: Final = 6
 CRC_BYTES: Final = 4
 TRAILER_BYTES: Final = NUMBER_BYTES + CRC_BYTES

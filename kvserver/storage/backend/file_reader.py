@@ -11,11 +11,16 @@ from typing import Any
 
 import lmdb
 
-from kvserver.errors import FatalError
 from kvserver.limits import BACKEND_HEADROOM_BYTES
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.check import check_file, open_pages
-from kvserver.storage.backend.checksums import CHECKSUMS, TOTALS, checked_table, decode_totals
+from kvserver.storage.backend.checksums import (
+    CHECKSUMS,
+    TOTALS,
+    checked_table,
+    decode_totals,
+    empty_totals,
+)
 from kvserver.storage.backend.environment import LOCK, lmdb_errors
 from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.pages import MAGIC
@@ -35,8 +40,7 @@ class FileReader:
         self.page_bytes: int = environment.stat()["psize"]
         self.size_bytes = _used_bytes(environment)
         totals = txn.get(TOTALS)
-        self._totals = None if totals is None else decode_totals(totals)
-        """None for a file from before format 3, which has no checksums."""
+        self._totals = empty_totals() if totals is None else decode_totals(totals)
         self._handles = {
             name: environment.open_db(name.encode(), txn=txn, create=False)
             for name in sorted(TABLES)
@@ -53,21 +57,17 @@ class FileReader:
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         """Yield the rows of a table in ascending order, a list of rows at a time."""
-        pieces = slices(self._cursor(table).iternext(), PIECE_PAIRS)
-        if self._totals is not None:
-            pieces = checked_table(pieces, table, self._totals)
+        stored = slices(self._cursor(table).iternext(), PIECE_PAIRS)
+        pieces = checked_table(stored, table, self._totals)
         return full_names(pieces) if table in NAMED_TABLES else pieces
 
     def descending(self, table: str) -> Iterator[Pair]:
         for key, stored in self._cursor(table).iterprev():
-            yield key, self._value(table, key, stored)
+            yield key, CHECKSUMS[table].value(key, stored)
 
     def get(self, table: str, key: bytes) -> bytes | None:
         stored = self._cursor(table).get(key)
-        return None if stored is None else self._value(table, key, stored)
-
-    def _value(self, table: str, key: bytes, stored: bytes) -> bytes:
-        return stored if self._totals is None else CHECKSUMS[table].value(key, stored)
+        return None if stored is None else CHECKSUMS[table].value(key, stored)
 
     def stat(self, table: str) -> Mapping[str, Any]:
         """Return LMDB's statistics of a table: `entries`, `depth`, `branch_pages`, `leaf_pages` and
@@ -96,10 +96,7 @@ def open_file(path: str) -> Iterator[FileReader]:
         try:
             # The transaction keeps a running member from reusing pages during the check.
             with environment.begin() as txn:
-                if check_file(path).partial_flush is not None:
-                    raise FatalError(
-                        f"{path} contains an incomplete flush. Start its member once to repair it"
-                    )
+                check_file(path)
                 yield FileReader(environment, txn)
         finally:
             environment.close()

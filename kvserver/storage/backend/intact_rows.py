@@ -80,13 +80,13 @@ class IntactRows:
 
 def read_intact_rows(path: str) -> IntactRows | None:
     """Read the newer of the file's two transactions whose totals are intact. Return None if there
-    is none, as in a file without checksums. Raises `OSError` if the file can't be opened."""
+    is none. Raises `OSError` if the file can't be opened."""
     with open(path, "rb", buffering=0) as file:
         metas = [meta for number in (0, 1) if (meta := read_meta(file.fileno(), number))]
         for meta in sorted(metas, reverse=True):
             pages = Pages(file.fileno(), meta, skips_damage=True)
             with suppress(DamagedDatabase):
                 catalog = read_catalog(pages)
-                if catalog.totals is not None:
+                if catalog.trees:
                     return IntactRows(pages, catalog.trees, catalog.totals)
     return None

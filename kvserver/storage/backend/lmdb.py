@@ -42,7 +42,6 @@ from kvserver.storage.backend.read_ahead import ReadAheadJob, ResidentRecords
 from kvserver.storage.backend.scrub import Scrub
 from kvserver.storage.backend.snapshot import CHECKED_BYTES, CHECKED_ROWS, LmdbSnapshot, stored_rows
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, KEY, META, TERM
-from kvserver.storage.backend.upgrade import upgrade
 from kvserver.storage.backend.write_buffer import (
     WriteBuffer,
     bounded_slices,
@@ -73,16 +72,16 @@ class LmdbBackend:
         self.reads_ahead = False
         self._resident = ResidentRecords()
         self._scrub: Scrub | None = None
-        self.prepare(path)
+        self.check(path)
         self._environment = Environment(path, map_size_bytes)
         self._reader = self._environment.begin_read()
         self._stored_get = self._new_getter()
         self._read_state()
 
-    def prepare(self, path: str) -> None:
+    def check(self, path: str) -> None:
         with lmdb_errors(f"cannot open the backend {path}"):
-            if has_content(path) and check_file(path).totals is None:
-                upgrade(path, self._map_size_bytes)
+            if has_content(path):
+                check_file(path)
 
     def _read_state(self) -> None:
         """Read the sizes, the applied position and the last revision from the file."""

@@ -22,12 +22,11 @@ from kvserver.storage.backend.tables import (
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
 from kvserver.tools.cli.arguments import EXIT_FAILED
 from kvserver.tools.cli.printing import quoted
-from kvserver.tools.kvutl.database import BboltDatabase, Database, open_database
+from kvserver.tools.kvutl.database import BboltDatabase, Database, data_directory, open_database
 from kvserver.tools.kvutl.options import one_file, utl_command
 from kvserver.tools.kvutl.read_log import LogFiles, read_log
 
@@ -66,7 +65,7 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
 
 def _problems(path: str, wal_dir: str) -> Iterator[str]:
     """Yield a message for each inconsistency in a member's database, log and snapshots."""
-    log, fs, layout = None, RealFileSystem(), DataDir.at(path, wal_dir)
+    log, fs, layout = None, RealFileSystem(), data_directory(path, wal_dir)
     if os.path.isdir(path):
         try:
             log = read_log(fs, layout)

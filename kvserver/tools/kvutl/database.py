@@ -15,7 +15,8 @@ from kvserver.storage.backend.file_reader import FileReader, open_file
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.format import BRANCH, LEAF, ImageError
 from kvserver.storage.bbolt.reader import Bucket, Image
-from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET, DataDir
+from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET, DataDir, reject_old_format
+from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.cli.arguments import CommandFailed
 
 
@@ -49,9 +50,17 @@ class Database(Protocol):
     def stats(self, bucket: str) -> TreeStats: ...
 
 
+def data_directory(path: str, wal_dir: str = "") -> DataDir:
+    """Return the paths of a data directory that is to be read. Raises `DataDirError` if it has an
+    old format."""
+    layout = DataDir.at(path, wal_dir)
+    reject_old_format(RealFileSystem(), layout)
+    return layout
+
+
 def database_path(path: str) -> str:
     """Return the database file of a data directory, or `path` itself if it is a file."""
-    return DataDir.at(path).database if os.path.isdir(path) else path
+    return data_directory(path).database if os.path.isdir(path) else path
 
 
 @contextmanager

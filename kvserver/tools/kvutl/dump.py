@@ -26,7 +26,6 @@ from kvserver.storage.backend.tables import (
     STORAGE_VERSION,
     TERM,
 )
-from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import is_tombstone, main_of, sub_of
 from kvserver.tools.cli.arguments import (
@@ -40,7 +39,7 @@ from kvserver.tools.cli.arguments import (
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import quoted
-from kvserver.tools.kvutl.database import Database, open_database
+from kvserver.tools.kvutl.database import Database, data_directory, open_database
 from kvserver.tools.kvutl.message_text import message_text
 from kvserver.tools.kvutl.options import utl_command
 from kvserver.tools.kvutl.read_log import LogFiles, read_log
@@ -227,7 +226,7 @@ def dump_logs(
     for name in types:
         if name not in ENTRY_TYPES:
             bad_arguments(f"Invalid entry-type {name}; it must be one of: {', '.join(ENTRY_TYPES)}")
-    log = read_log(RealFileSystem(), DataDir.at(path, wal_dir), start_index or int(raw))
+    log = read_log(RealFileSystem(), data_directory(path, wal_dir), start_index or int(raw))
     if raw:
         write_lines(_raw_lines(log))
         return

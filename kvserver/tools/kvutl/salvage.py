@@ -28,6 +28,7 @@ from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_hand
 from kvserver.storage.mvcc.revision import main_of
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
+from kvserver.tools.kvutl.database import data_directory
 from kvserver.tools.kvutl.options import one_file, utl_command
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
@@ -49,7 +50,7 @@ BUMP_REVISIONS = 1_000_000_000
 )
 def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, urls: str) -> None:
     fs, target = RealFileSystem(), DataDir.at(output)
-    source = DataDir.at(one_file(arguments, "salvage"), wal_dir)
+    source = data_directory(one_file(arguments, "salvage"), wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, "etcd-cluster", urls)
     _check_directories(fs, source, target)

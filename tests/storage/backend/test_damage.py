@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.errors import DamagedDatabase, FatalError
+from kvserver.errors import DamagedDatabase
 from kvserver.storage.backend import scrub
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.check import check_file
@@ -21,7 +20,6 @@ from kvserver.storage.backend.tables import TABLES
 from tests.storage.backend.backends import (
     MAP_SIZE_BYTES,
     defragment,
-    file_size_limit,
     flush,
     revision_key,
 )
@@ -30,7 +28,7 @@ from tests.support.database_files import (
     flip_bit,
     offsets_of,
     overwrite,
-    remove_checksums,
+    remove_totals,
 )
 
 Contents = dict[str, list[Pair]]
@@ -248,19 +246,15 @@ def test_scrub_follows_flushes_and_defragmentations_between_its_steps(
                 defragment(backend)
 
 
-def test_upgrade_keeps_all_rows_and_changes_nothing_on_a_full_disk(
+def test_database_without_totals_is_refused_and_left_unchanged(
     backend: LmdbBackend, tmp_path: Path
 ) -> None:
-    path, expected = tmp_path / "db", contents(backend)
+    path = tmp_path / "db"
     backend.close()
-    remove_checksums(str(path))
-    old = path.read_bytes()
-    with file_size_limit(8 * PAGE_BYTES), pytest.raises(FatalError, match="needs free space"):
+    remove_totals(str(path))
+    before = path.read_bytes()
+    with pytest.raises(DamagedDatabase, match="it has no checksums"):
         LmdbBackend(str(path), MAP_SIZE_BYTES)
-    assert (path.read_bytes(), sorted(os.listdir(tmp_path))) == (old, ["db", "db-lock"])
-    with open_file(str(path)) as reader:
-        assert list(chain(*reader.items("key"))) == expected["key"]
-    (tmp_path / "db.tmp.0").write_bytes(b"left by a crash during the upgrade")
-    with closing(LmdbBackend(str(path), MAP_SIZE_BYTES)) as upgraded:
-        assert contents(upgraded) == expected
-    assert check_file(str(path)).totals is not None
+    with pytest.raises(DamagedDatabase, match="it has no checksums"), open_file(str(path)):
+        pytest.fail("the file was opened")
+    assert path.read_bytes() == before

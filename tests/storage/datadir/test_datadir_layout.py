@@ -12,6 +12,7 @@ import pytest
 
 from kvserver.observability.logs import Logger
 from kvserver.storage.datadir import (
+    BBOLT_MAGIC,
     FORMAT,
     DataDir,
     DataDirError,
@@ -213,9 +214,9 @@ def test_data_directory_that_cannot_be_created_gives_a_clear_error(tmp_path: Pat
         prepare(FS, DataDir.at(str(blocker / "data")))
 
 
-def test_older_format_version_of_a_data_directory_is_updated_at_startup(layout: DataDir) -> None:
+def test_etcd_database_next_to_an_old_format_number_is_kept_for_conversion(layout: DataDir) -> None:
     prepare_and_release(layout)
-    path = Path(layout.member, "keydeck.format")
-    path.write_text("1\n")
+    Path(layout.member, "keydeck.format").write_text("2\n")
+    Path(layout.database).write_bytes(bytes(16) + BBOLT_MAGIC + bytes(4076))
     prepare_and_release(layout)
-    assert path.read_text() == f"{FORMAT}\n"
+    assert holds_etcd_database(FS, layout)
