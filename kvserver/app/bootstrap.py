@@ -235,77 +235,97 @@ def _reopen(
     log: Logger,
 ) -> Recovered:
     point = _despite_lost_snapshot_files(point)
+    record = _with_ids_of_log(record, point)
+    if record.lost_term:
+        known = _resume_repair(point, record, new_cluster, log)
+    else:
+        known = _finish_bootstrap(point, record.member_id, new_cluster)
+    snapshot_index = point.snapshot.index if point.snapshot else 0
+    _finish_snapshot_install(fs, snapshotter, backend, snapshot_index, log)
+    applied = backend.applied_position.consistent_index
+    _check_indexes(point, snapshot_index, applied)
+    if not record.peers:
+        record = with_members(record, [decode_member(row) for _, row in backend.items("members")])
+    storage = _raft_storage(point, backend, record.member_id, new_cluster, log)
+    log.info("the server is already initialized as member before, starting as etcd member...")
+    log.info(
+        "restarting local member",
+        cluster_id=f"{record.cluster_id:x}",
+        local_member_id=f"{record.member_id:x}",
+        commit_index=storage.hard_state.commit,
+        applied_index=applied,
+        snapshot_index=snapshot_index,
+    )
+    return Recovered(
+        record, point.wal, snapshotter, backend, storage, applied, snapshot_index, known
+    )
+
+
+def _with_ids_of_log(record: MemberRecord, point: StartingPoint) -> MemberRecord:
+    """Return `record` with the WAL's member ID and cluster ID. Raises `FatalError` if the WAL
+    belongs to another member."""
     metadata = decode_metadata(point.contents.metadata)
     if record.member_id not in (0, metadata.node_id):
         raise FatalError(
             f"the log belongs to member {metadata.node_id:x}, but the data directory to member "
             f"{record.member_id:x}. Is --wal-dir right?"
         )
-    record = record._replace(member_id=metadata.node_id, cluster_id=metadata.cluster_id)
-    if record.lost_term:
-        known = _resume_repair(point, record, new_cluster, log)
-    else:
-        known = _finish_bootstrap(point, metadata.node_id, new_cluster)
-    snapshot_index = point.snapshot.index if point.snapshot else 0
+    return record._replace(member_id=metadata.node_id, cluster_id=metadata.cluster_id)
+
+
+def _finish_snapshot_install(
+    fs: FileSystem, snapshotter: Snapshotter, backend: FileBackend, snapshot_index: int, log: Logger
+) -> None:
+    """Install the leader's database if the process was killed after recording its snapshot."""
     received = snapshotter.database_path(snapshot_index)
     if backend.applied_position.consistent_index < snapshot_index and fs.exists(received):
-        # The process was killed after recording the leader's snapshot and before installing it.
         log.info("installing a received database", path=received)
         backend.check(received)
         backend.adopt(received).run(NO_PAUSE)
-    applied = backend.applied_position.consistent_index
+
+
+def _check_indexes(point: StartingPoint, snapshot_index: int, applied: int) -> None:
+    """Raise `DamagedDatabase` if the backend is behind the snapshot, and `DamagedLog` if the log
+    lacks an applied or committed entry."""
     if applied < snapshot_index:
         raise DamagedDatabase(
             f"the backend (index {applied}) does not match with snapshot (index {snapshot_index}): "
             "the backend's file was lost or replaced. Restore this member from a snapshot"
         )
-    entries = point.contents.entries
+    entries, commit = point.contents.entries, point.contents.hard_state.commit
     last = entries[-1].index if entries else snapshot_index
     if applied > last:
         raise DamagedLog(
             f"the backend has applied entry {applied}, but the log ends at {last}: the write-ahead "
             f"log was damaged or replaced. {RECOVERY_ADVICE}"
         )
-    found = point.contents.hard_state
-    if found.commit > last:
+    if commit > last:
         raise DamagedLog(
-            f"entry {found.commit} is committed, but the log ends at {last}: a snapshot file was "
+            f"entry {commit} is committed, but the log ends at {last}: a snapshot file was "
             f"damaged or deleted. {RECOVERY_ADVICE}"
         )
-    if not record.peers:
-        record = with_members(record, [decode_member(row) for _, row in backend.items("members")])
+
+
+def _raft_storage(
+    point: StartingPoint, backend: FileBackend, number: int, new_cluster: NewCluster, log: Logger
+) -> MemoryStorage:
+    """Return raft's log for the member with the ID `number`. With `--force-new-cluster`, first
+    append entries that remove the other members."""
+    found, entries = point.contents.hard_state, point.contents.entries
+    applied = backend.applied_position.consistent_index
     hard_state = HardState(found.term, found.vote, max(found.commit, applied))
     conf_state = _conf_state(backend, point.snapshot)
     if new_cluster.is_forced:
         log.warn("forcing a new cluster of this member alone", commit_index=hard_state.commit)
         hard_state, entries, new = rewrite_for_new_cluster(
-            metadata.node_id, hard_state, entries, conf_state, applied
+            number, hard_state, entries, conf_state, applied
         )
         point.wal.save(hard_state, new)
-    storage = MemoryStorage(
+    return MemoryStorage(
         snapshot=point.snapshot or Snapshot(0, 0, ConfState()),
         hard_state=hard_state,
         entries=entries,
         conf_state=conf_state,
-    )
-    log.info("the server is already initialized as member before, starting as etcd member...")
-    log.info(
-        "restarting local member",
-        cluster_id=f"{metadata.cluster_id:x}",
-        local_member_id=f"{metadata.node_id:x}",
-        commit_index=hard_state.commit,
-        applied_index=applied,
-        snapshot_index=snapshot_index,
-    )
-    return Recovered(
-        record,
-        point.wal,
-        snapshotter,
-        backend,
-        storage,
-        applied,
-        snapshot_index,
-        known,
     )
 
 

@@ -69,86 +69,45 @@ class MemberLoop:
         plan: Plan,
         on_membership: Callable[[], None],
     ) -> None:
-        config = runtime.config
-        self.loop = runtime.loop
-        self.clock = runtime.clock
-        self.counters = runtime.counters
-        self.request_times = runtime.request_times
-        self.request_timeout_seconds = runtime.request_timeout_seconds
         self.node = node
         self.member_id = node.id
         self.request_ids = RequestIds(node.id, int(runtime.clock.wall() * 1000))
-        self.leader = 0
-        self.is_leader = False
-        self.is_learner = node.id in node.conf_state.learners
-        self.is_stopped = False
-        # The parts.
-        self.scheduler = runtime.scheduler
         self.state = state
         self.store = state.store
         self.lessor = state.lessor
         self.alarms = state.alarms
         self.membership = state.membership
-        self.header = ResponseHeaderEncoder(network.identity.cluster_id, node.id)
-        self.header.set_term(node.term)
-        self.watch_times = WatchTimes(runtime.clock.monotonic)
-        self.hub = WatchHub(
-            state.store,
-            self.header,
-            config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-            self.watch_times,
-            lambda error: runtime.log.error("cancelling a watch that failed", error=repr(error)),
-        )
-        self.sliced_reads = SlicedReads(runtime.scheduler.requests, storage.read_ahead)
-        self.compactions = CompactionRunner(runtime, storage)
-        self.applier = Applier(
-            store=state.store,
-            lessor=state.lessor,
-            alarms=state.alarms,
-            membership=state.membership,
-            auth=AuthApplier(state.auth, Checker(state.auth, state.lease_keys)),
-            quota_bytes=config.quota_bytes,
-            on_compaction=self.compactions.add,
-        )
-        self.proposals = ProposalQueue(
-            runtime, node, self.request_ids, EntryForms(state.membership)
-        )
-        self.quota = QuotaAlarm(node.id, self.applier, self.proposals, runtime.log)
-        self.reads = ReadIndexQueue(runtime, node, self.request_ids)
         self.inbox = inbox
-        self.messages = RaftMessageQueue(runtime, node, inbox, network)
-        self.apply_loop = ApplyLoop(
-            runtime,
-            node,
-            self.applier,
-            storage,
-            self.proposals,
-            self.header,
-            self.hub,
-            self.sliced_reads,
-            self.quota,
-        )
-        self._heartbeats = HeartbeatTimer(runtime, node)
-        self._slow_disk = SlowDiskTransfer(runtime, node)
-        self._timeouts = TimeoutErrors(network, state.membership, runtime.election_seconds)
-        self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
-        """The delay that a failpoint can insert before a raft `Ready` is handled. During the delay
-        raft gets no ticks or messages, as in etcd. Reads and committed entries are still
-        processed."""
-        self._installer = SnapshotInstaller(
-            runtime, state, storage, self.sliced_reads, self.compactions
-        )
-        self._applying = Job(runtime.scheduler.applying, self._apply)
-        self._watch_catch_up = Job(runtime.scheduler.maintenance, self.hub.step)
         self._storage = storage
         self._network = network
         self._clients = clients
         self._plan = plan
         self._on_membership = on_membership
+        self._init_runtime(runtime)
+        self._init_status(node)
+        self._init_reading(runtime, node, state, storage)
+        self._init_writing(runtime, node, state, storage)
+        self._init_applying(runtime, node, state, storage)
+        self._init_consensus(runtime, node, inbox, network)
+        self._wakeup.when_requested(self._woken)
+
+    def _init_runtime(self, runtime: Runtime) -> None:
+        self.loop = runtime.loop
+        self.clock = runtime.clock
+        self.counters = runtime.counters
+        self.request_times = runtime.request_times
+        self.request_timeout_seconds = runtime.request_timeout_seconds
+        self.scheduler = runtime.scheduler
         self._wakeup = runtime.wakeup
         self._log = runtime.log
         self._election_seconds = runtime.election_seconds
-        self._stall_seconds = MISSED_TICKS_MAX * config.heartbeat_seconds
+        self._stall_seconds = MISSED_TICKS_MAX * runtime.config.heartbeat_seconds
+
+    def _init_status(self, node: RawNode) -> None:
+        self.leader = 0
+        self.is_leader = False
+        self.is_learner = node.id in node.conf_state.learners
+        self.is_stopped = False
         self._is_conf_change_committed = False
         """Whether this follower must apply a conf change before it responds to the leader."""
         self._unsynced_hard_state: HardState | None = None
@@ -160,7 +119,76 @@ class MemberLoop:
         self._leadership_changed = asyncio.Event()
         self._has_stalled = False
         """Whether this leader was paused for so long that another may have been elected."""
-        self._wakeup.when_requested(self._woken)
+
+    def _init_reading(
+        self, runtime: Runtime, node: RawNode, state: StateMachines, storage: MemberStorage
+    ) -> None:
+        """Create the parts that serve reads and watches."""
+        self.header = ResponseHeaderEncoder(self._network.identity.cluster_id, node.id)
+        self.header.set_term(node.term)
+        self.watch_times = WatchTimes(runtime.clock.monotonic)
+        self.hub = WatchHub(
+            state.store,
+            self.header,
+            runtime.config.max_request_bytes + GRPC_OVERHEAD_BYTES,
+            self.watch_times,
+            lambda error: runtime.log.error("cancelling a watch that failed", error=repr(error)),
+        )
+        self.sliced_reads = SlicedReads(runtime.scheduler.requests, storage.read_ahead)
+        self.reads = ReadIndexQueue(runtime, node, self.request_ids)
+
+    def _init_writing(
+        self, runtime: Runtime, node: RawNode, state: StateMachines, storage: MemberStorage
+    ) -> None:
+        """Create the parts that propose a write and execute it."""
+        self.compactions = CompactionRunner(runtime, storage)
+        self.applier = Applier(
+            store=state.store,
+            lessor=state.lessor,
+            alarms=state.alarms,
+            membership=state.membership,
+            auth=AuthApplier(state.auth, Checker(state.auth, state.lease_keys)),
+            quota_bytes=runtime.config.quota_bytes,
+            on_compaction=self.compactions.add,
+        )
+        self.proposals = ProposalQueue(
+            runtime, node, self.request_ids, EntryForms(state.membership)
+        )
+        self.quota = QuotaAlarm(node.id, self.applier, self.proposals, runtime.log)
+
+    def _init_applying(
+        self, runtime: Runtime, node: RawNode, state: StateMachines, storage: MemberStorage
+    ) -> None:
+        """Create the parts that process committed entries and received snapshots."""
+        self.apply_loop = ApplyLoop(
+            runtime,
+            node,
+            self.applier,
+            storage,
+            self.proposals,
+            self.header,
+            self.hub,
+            self.sliced_reads,
+            self.quota,
+        )
+        self._installer = SnapshotInstaller(
+            runtime, state, storage, self.sliced_reads, self.compactions
+        )
+        self._applying = Job(runtime.scheduler.applying, self._apply)
+        self._watch_catch_up = Job(runtime.scheduler.maintenance, self.hub.step)
+
+    def _init_consensus(
+        self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network
+    ) -> None:
+        """Create the parts that exchange raft messages and keep raft's time."""
+        self.messages = RaftMessageQueue(runtime, node, inbox, network)
+        self._heartbeats = HeartbeatTimer(runtime, node)
+        self._slow_disk = SlowDiskTransfer(runtime, node)
+        self._timeouts = TimeoutErrors(network, self.membership, runtime.election_seconds)
+        self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
+        """The delay that a failpoint can insert before a raft `Ready` is handled. During the delay
+        raft gets no ticks or messages, as in etcd. Reads and committed entries are still
+        processed."""
 
     # -- one iteration
 
