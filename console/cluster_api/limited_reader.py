@@ -25,7 +25,7 @@ from console.domain.users.roots import roots_of
 from console.domain.users.spans import Span, earlier, span_of
 from console.models import Cluster
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
-from kvserver.client.locks import Lock
+from kvserver.client.locks import HeldLock
 from kvserver.proto import rpc_pb2
 
 LEASED_KEYS_MAX = 20_000
@@ -132,7 +132,7 @@ class LimitedReader(Reader):
         alive = tuple(lease for lease in found if not lease.is_gone)
         return LeaseList(alive, len(attached), 0, "", is_partial=next(keys, None) is not None)
 
-    def locks(self, prefix: bytes) -> list[Lock]:
+    def locks(self, prefix: bytes) -> list[HeldLock]:
         prefixes = self.prefixes(prefix_range(prefix))
         if prefix and not prefixes:
             prefixes = [prefix]  # the server rejects it

@@ -20,7 +20,7 @@ from console.models import Cluster
 from kvserver.client import Client, Endpoint
 from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.key_ranges import KeyRange
-from kvserver.client.locks import Lock, find_locks
+from kvserver.client.locks import HeldLock, find_locks
 from kvserver.client.metrics import LATENCIES, Metrics, read_metrics
 from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
@@ -203,7 +203,7 @@ class Reader:
                 found.append(lease_time)
         return LeaseList(tuple(found), len(ids), unseen, why)
 
-    def locks(self, prefix: bytes) -> list[Lock]:
+    def locks(self, prefix: bytes) -> list[HeldLock]:
         """List the locks and elections under a prefix. Also raises `TooManyLeases`."""
         return self._read(lambda client: find_locks(client, prefix, READ_SECONDS))
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from console.cluster_api import Reader
 from console.cluster_api.events import BYTES_MAX
-from console.domain.history.timeline import Entry, entries_of
+from console.domain.history.timeline import TimelineEntry, entries_of
 from kvserver.client.key_ranges import KeyRange
 
 FIRST_WINDOW_REVISIONS = 40
@@ -27,7 +27,7 @@ class Window:
     """All entries from revision `start` up to the previous window, newest first."""
 
     start: int
-    entries: list[Entry]
+    entries: list[TimelineEntry]
 
 
 def windows(reader: Reader, keys: KeyRange, *, first: int, last: int) -> Iterator[Window]:
@@ -37,7 +37,7 @@ def windows(reader: Reader, keys: KeyRange, *, first: int, last: int) -> Iterato
     while last >= first:
         start = max(first, last - size + 1)
         scan = reader.scan(keys, start=start, until=last)
-        kept: deque[Entry] = deque()
+        kept: deque[TimelineEntry] = deque()
         kept_bytes = 0
         for entry in entries_of(scan):
             kept.append(entry)

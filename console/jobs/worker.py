@@ -47,7 +47,7 @@ READS_ONLY = frozenset({Job.Kind.SIZES, Job.Kind.SNAPSHOT, Job.Kind.OPEN, Job.Ki
 
 log = logging.getLogger(__name__)
 
-Step = dict[str, Any]
+JobStep = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,14 +75,14 @@ class Busy(Exception):
     """A job can't start because a conflicting job is running on the same cluster."""
 
 
-def create(request: Any, kind: str, steps: list[Step], **fields: Any) -> Job:
+def create(request: Any, kind: str, steps: list[JobStep], **fields: Any) -> Job:
     """Create a job for the cluster, account and address of a request. Raises `Busy`."""
     address = client_address(request)
     return create_for(request.cluster, request.user, kind, steps, address=address, **fields)
 
 
 def create_for(
-    cluster: Cluster, account: Account | None, kind: str, steps: list[Step], **fields: Any
+    cluster: Cluster, account: Account | None, kind: str, steps: list[JobStep], **fields: Any
 ) -> Job:
     """Create the row of a new job. `fields` are passed to `Job`. Raises `Busy`."""
     try:
@@ -101,7 +101,7 @@ def create_for(
         raise Busy from None
 
 
-def stage(name: str, identity: str) -> Step:
+def stage(name: str, identity: str) -> JobStep:
     """Create a pending job step with a progress counter."""
     return {
         "id": identity,
@@ -197,11 +197,11 @@ class Worker:
         if fresh.cluster.is_read_only and self.job.kind not in READS_ONLY:
             raise Stopped("The connection has become read-only.")
 
-    def begin(self, step: Step, total: int = 0) -> None:
+    def begin(self, step: JobStep, total: int = 0) -> None:
         step["state"], step["total"] = "running", total
         self.save()
 
-    def count(self, step: Step, done: int) -> None:
+    def count(self, step: JobStep, done: int) -> None:
         """Set a step's progress to `done`, saving it periodically. Raises `Stopped` after an
         abort."""
         step["done"] = done
@@ -209,7 +209,7 @@ class Worker:
             self.save()
             self.check_allowed()
 
-    def finish(self, step: Step, detail: str = "") -> None:
+    def finish(self, step: JobStep, detail: str = "") -> None:
         step["state"], step["detail"] = "done", detail
         self.save()
 

@@ -87,11 +87,11 @@ def _check_health(cluster: Cluster) -> None:
     if not cluster.is_monitored:
         _close(alerts, "The cluster is no longer monitored.")
         return
-    snapshot = sampler.latest(with_stored_user(cluster))
-    if snapshot is None:
+    poll = sampler.latest(with_stored_user(cluster))
+    if poll is None:
         _update(cluster, alerts, [NOT_MONITORED], is_complete=False)
     else:
-        health = snapshot.health
+        health = poll.health
         _update(cluster, alerts, cluster_problems(health), is_complete=health.has_quorum)
 
 

@@ -76,7 +76,7 @@ def record_all(pool: ThreadPoolExecutor) -> None:
 
 def _read_health(cluster: Cluster) -> Health | None:
     try:
-        health = sampler.snapshot(cluster).health
+        health = sampler.poll(cluster).health
         disk_times.update(cluster, health)
         return health
     except Exception:

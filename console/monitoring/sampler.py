@@ -21,13 +21,13 @@ NOT_SENT = "the console didn't send the request, because its health check found 
 SHARED_SECONDS = 1.0
 """How long the polled status of a cluster is reused, so that many open pages cause only one
 poll."""
-SNAPSHOT_AGE_MAX = timedelta(seconds=60)
+POLL_AGE_MAX = timedelta(seconds=60)
 """The age after which a poll no longer says anything about a cluster's health."""
 LEADER_SECONDS = 0.8
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class Poll:
     """The result of polling a cluster. `seen_seconds` is the time since each member last responded,
     by ID; None if it hasn't since the console started."""
 
@@ -41,7 +41,7 @@ class Snapshot:
 class _Slot:
     lock: threading.Lock = field(default_factory=threading.Lock)
     taken_at: float = float("-inf")
-    snapshot: Snapshot | None = None
+    poll: Poll | None = None
     seen_at: dict[int, float] = field(default_factory=dict)
     last: dict[int, Member] = field(default_factory=dict)
     stamp: object = None
@@ -55,7 +55,7 @@ class Sampler:
         self._lock = threading.Lock()
         self._slots: dict[tuple[int, int], _Slot] = {}
 
-    def snapshot(self, cluster: Cluster) -> Snapshot:
+    def poll(self, cluster: Cluster) -> Poll:
         """The members' state now, at most a second old."""
         with self._lock:
             # With personal credentials, each user has separate results.
@@ -65,40 +65,40 @@ class Sampler:
                 slot = self._slots[cache_key] = _Slot(stamp=cluster.changed_at)
         with slot.lock:
             now = time.monotonic()
-            if slot.snapshot is None or now - slot.taken_at > SHARED_SECONDS:
-                slot.snapshot = self._take(cluster, slot)
+            if slot.poll is None or now - slot.taken_at > SHARED_SECONDS:
+                slot.poll = self._take(cluster, slot)
                 slot.taken_at = time.monotonic()
-            return slot.snapshot
+            return slot.poll
 
-    def within(self, cluster: Cluster, seconds: float) -> Snapshot | None:
+    def within(self, cluster: Cluster, seconds: float) -> Poll | None:
         """Poll the cluster's members, or return None if that takes longer than `seconds`. The poll
         then continues in the background for a later call."""
         try:
-            return _pool.submit(self.snapshot, cluster).result(seconds)
+            return _pool.submit(self.poll, cluster).result(seconds)
         except TimeoutError:
             return None
 
-    def all_within(self, clusters: Sequence[Cluster], seconds: float) -> list[Snapshot | None]:
+    def all_within(self, clusters: Sequence[Cluster], seconds: float) -> list[Poll | None]:
         """Poll several clusters in parallel. If a poll fails or takes longer than `seconds`, that
         cluster's result is its last known status, or None if there is none."""
-        polls = [_pool.submit(self.snapshot, cluster) for cluster in clusters]
-        wait(polls, seconds)
+        futures = [_pool.submit(self.poll, cluster) for cluster in clusters]
+        wait(futures, seconds)
         return [
-            poll.result() if poll.done() and not poll.exception() else self.latest(cluster)
-            for cluster, poll in zip(clusters, polls, strict=True)
+            future.result() if future.done() and not future.exception() else self.latest(cluster)
+            for cluster, future in zip(clusters, futures, strict=True)
         ]
 
-    def latest(self, cluster: Cluster) -> Snapshot | None:
+    def latest(self, cluster: Cluster) -> Poll | None:
         """The last known state if it is recent, without polling the members."""
         slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
-        last = slot.snapshot if slot and slot.stamp == cluster.changed_at else None
-        return last if last and datetime.now(UTC) - last.taken_at < SNAPSHOT_AGE_MAX else None
+        last = slot.poll if slot and slot.stamp == cluster.changed_at else None
+        return last if last and datetime.now(UTC) - last.taken_at < POLL_AGE_MAX else None
 
     def check_leader(self, cluster: Cluster) -> None:
         """Raise NoLeader if the members respond but have no leader. Call this before a request that
         would block without a leader. Does nothing if no member responds quickly."""
-        snapshot = self.within(cluster, LEADER_SECONDS)
-        health = snapshot.health if snapshot else None
+        poll = self.within(cluster, LEADER_SECONDS)
+        health = poll.health if poll else None
         if health and health.is_leaderless:
             raise NoLeader("UNAVAILABLE", NOT_SENT, "")
 
@@ -117,9 +117,9 @@ class Sampler:
             slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
         if slot:
             with slot.lock:
-                slot.snapshot = None
+                slot.poll = None
 
-    def _take(self, cluster: Cluster, slot: _Slot) -> Snapshot:
+    def _take(self, cluster: Cluster, slot: _Slot) -> Poll:
         health = Reader(cluster).health()
         members = [row.member for row in health.rows]
         now = time.monotonic()
@@ -134,7 +134,7 @@ class Sampler:
             member.id: now - slot.seen_at[member.id] if member.id in slot.seen_at else None
             for member in members
         }
-        return Snapshot(health, seen, dict(slot.last))
+        return Poll(health, seen, dict(slot.last))
 
 
 sampler = Sampler()

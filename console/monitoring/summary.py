@@ -13,10 +13,9 @@ from django.db.models import F, Max
 from console.cluster_api.certificates import Expiry, certificates
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.cluster.verdict import Verdict, verdict_for
-from console.models import Cluster, Sample
-from console.models import Snapshot as Backup
+from console.models import Cluster, Sample, Snapshot
 from console.monitoring.alerts import console_verdict
-from console.monitoring.sampler import Snapshot, sampler
+from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import FINE_SECONDS
 from kvserver.client.diagnosis import Health, Severity
 from kvserver.client.observation import MemberStatus
@@ -85,20 +84,20 @@ class Summary:
 def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     """The summary of each cluster, the one with the most serious problem first."""
     polled = [c if c.credentials else with_stored_user(c) for c in clusters if _can_poll(c)]
-    snapshots = dict(zip(polled, sampler.all_within(polled, WAIT_SECONDS), strict=True))
-    verified = Backup.objects.filter(state=Backup.State.VERIFIED, cluster__in=clusters)
+    polls = dict(zip(polled, sampler.all_within(polled, WAIT_SECONDS), strict=True))
+    verified = Snapshot.objects.filter(state=Snapshot.State.VERIFIED, cluster__in=clusters)
     backups = dict(verified.values_list("cluster").annotate(Max("taken_at")))
     writes = _writes(clusters)
     found = [
         Summary(
             cluster,
-            verdict_of(cluster, snapshot),
-            snapshot.health if snapshot else None,
-            certificates.soonest(row.member for row in snapshot.health.rows) if snapshot else None,
+            verdict_of(cluster, poll),
+            poll.health if poll else None,
+            certificates.soonest(row.member for row in poll.health.rows) if poll else None,
             backups.get(cluster.pk),
             writes[cluster.pk],
         )
-        for cluster, snapshot in zip(clusters, map(snapshots.get, clusters), strict=True)
+        for cluster, poll in zip(clusters, map(polls.get, clusters), strict=True)
     ]
     return sorted(found, key=lambda summary: (-summary.verdict.severity, summary.cluster.name))
 
@@ -107,11 +106,11 @@ def _can_poll(cluster: Cluster) -> bool:
     return bool(cluster.credentials or cluster.is_monitored)
 
 
-def verdict_of(cluster: Cluster, snapshot: Snapshot | None) -> Verdict:
+def verdict_of(cluster: Cluster, poll: Poll | None) -> Verdict:
     """Return the most serious problem with a cluster's members, its backups or its monitoring."""
     verdict = UNKNOWN if _can_poll(cluster) else SIGN_IN
-    if snapshot:
-        verdict = verdict_for(snapshot.health, snapshot.seen_seconds)
+    if poll:
+        verdict = verdict_for(poll.health, poll.seen_seconds)
     other = console_verdict(cluster)
     return other if other and other.severity > verdict.severity else verdict
 

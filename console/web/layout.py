@@ -74,7 +74,7 @@ NEEDS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class MenuEntry:
     name: str
     label: str
     url: str
@@ -84,7 +84,7 @@ class Entry:
 @dataclass(frozen=True, slots=True)
 class Group:
     label: str
-    entries: tuple[Entry, ...]
+    entries: tuple[MenuEntry, ...]
 
 
 def context(request: HttpRequest) -> dict[str, Any]:
@@ -156,7 +156,7 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
             Group(
                 label,
                 tuple(
-                    Entry(n, t, reverse(n, args=[cluster.slug]), k)
+                    MenuEntry(n, t, reverse(n, args=[cluster.slug]), k)
                     for n, t, k in pages
                     if role is not None and role >= NEEDS.get(n, Role.VIEWER)
                 ),
@@ -164,7 +164,7 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
             for label, pages in CLUSTER_PAGES
         ]
     allowed = CONSOLE_PAGES if account.is_admin else CONSOLE_PAGES[:2]
-    console = [Entry(route, label, reverse(route), key) for route, label, key in allowed]
+    console = [MenuEntry(route, label, reverse(route), key) for route, label, key in allowed]
     return [*groups, Group("Console", tuple(console))]
 
 

@@ -19,7 +19,7 @@ docs/guides/continuous-backup.md what is guaranteed.
 
 from kvserver.backup.catalog import CLOCK_SKEW_SECONDS_MAX, Catalog, Moment, Period, read_catalog
 from kvserver.backup.errors import BackupError, Damaged, ForeignBackup, NotRestorable, TargetError
-from kvserver.backup.format import Snapshot, time_text
+from kvserver.backup.format import StoredSnapshot, time_text
 from kvserver.backup.restore import read_keys, snapshot_file, write_snapshot
 from kvserver.backup.retention import Retention, apply_retention
 from kvserver.backup.runner import Policy, Runner
@@ -39,7 +39,7 @@ __all__ = [
     "Policy",
     "Retention",
     "Runner",
-    "Snapshot",
+    "StoredSnapshot",
     "Target",
     "TargetError",
     "apply_retention",

@@ -9,7 +9,7 @@ from itertools import takewhile
 
 from kvserver.backup import format
 from kvserver.backup.errors import Damaged, NotRestorable
-from kvserver.backup.format import ChangesFile, Head, Snapshot, time_text
+from kvserver.backup.format import ChangesFile, Head, StoredSnapshot, time_text
 from kvserver.backup.target import Target
 
 PARALLEL_READS = 8
@@ -23,7 +23,7 @@ class Period:
     revision from `first_revision` to `last_revision`. The time between two periods is a gap."""
 
     series: str
-    snapshots: tuple[Snapshot, ...]
+    snapshots: tuple[StoredSnapshot, ...]
     """Oldest first; there is at least one."""
     head: Head
     problem: str = ""
@@ -55,7 +55,7 @@ class Moment:
     """A state that can be restored: a snapshot and the changes that lead to `revision`."""
 
     target: Target
-    snapshot: Snapshot
+    snapshot: StoredSnapshot
     revision: int
     changes: tuple[ChangesFile, ...] = ()
 
@@ -69,7 +69,7 @@ class Catalog:
     """The most recent one is last. Periods overlap if two runners have used the target."""
 
     @property
-    def snapshots(self) -> list[Snapshot]:
+    def snapshots(self) -> list[StoredSnapshot]:
         """All snapshots, oldest first."""
         found = [snapshot for period in self.periods for snapshot in period.snapshots]
         return sorted(found, key=lambda snapshot: (snapshot.time, snapshot.series))
@@ -103,7 +103,7 @@ class Catalog:
                 return self.moment(snapshot, revision)
         raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
 
-    def moment(self, snapshot: Snapshot, revision: int | None = None) -> Moment:
+    def moment(self, snapshot: StoredSnapshot, revision: int | None = None) -> Moment:
         """Return the moment of a snapshot, or that of `revision` in its series. Raises `Damaged` if
         changes are missing."""
         revision = revision or snapshot.revision
@@ -159,7 +159,7 @@ class Catalog:
         return f"which {'begins' if after else 'ends'} at revision {after or before}"
 
 
-def _snapshot_for(period: Period, revision: int) -> Snapshot | None:
+def _snapshot_for(period: Period, revision: int) -> StoredSnapshot | None:
     """Prefer the last snapshot before `revision`. A later one has it too unless it is compacted."""
     earlier = [found for found in period.snapshots if found.revision <= revision]
     if earlier and revision <= max(period.head.revision, earlier[-1].revision):
@@ -171,7 +171,7 @@ def _snapshot_for(period: Period, revision: int) -> Snapshot | None:
 def read_catalog(target: Target) -> Catalog:
     """List a target's periods. That takes two listings, and one small request per period, however
     many changes there are. Raises `TargetError`."""
-    by_series: dict[str, list[Snapshot]] = {}
+    by_series: dict[str, list[StoredSnapshot]] = {}
     for snapshot in format.list_snapshots(target):
         by_series.setdefault(snapshot.series, []).append(snapshot)
     heads = set(format.list_heads(target))
@@ -185,7 +185,7 @@ def read_catalog(target: Target) -> Catalog:
     return Catalog(target, tuple(periods))
 
 
-def _period(target: Target, snapshots: tuple[Snapshot, ...], *, has_head: bool) -> Period:
+def _period(target: Target, snapshots: tuple[StoredSnapshot, ...], *, has_head: bool) -> Period:
     series = snapshots[0].series
     if not has_head and not any(format.list_changes(target, series)):
         return Period(series, snapshots, Head(0, 0.0))

@@ -60,7 +60,7 @@ def time_text(time: float) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class StoredSnapshot:
     """A stored snapshot. It holds all revisions from `compact_revision` to `revision`."""
 
     series: str
@@ -78,7 +78,7 @@ class Snapshot:
         return f"{SNAPSHOTS}/{self.series}-{time}-{revisions}-{self.digest}.db"
 
 
-def list_snapshots(target: Target) -> list[Snapshot]:
+def list_snapshots(target: Target) -> list[StoredSnapshot]:
     """Return all snapshots, oldest first."""
     found = []
     for name, size in target.list(SNAPSHOTS).items():
@@ -88,7 +88,7 @@ def list_snapshots(target: Target) -> list[Snapshot]:
                 time = int(datetime.fromisoformat(text).timestamp())
             except ValueError:
                 continue
-            found.append(Snapshot(series, time, int(compacted), int(revision), digest, size))
+            found.append(StoredSnapshot(series, time, int(compacted), int(revision), digest, size))
     return sorted(found, key=lambda snapshot: (snapshot.time, snapshot.series, snapshot.revision))
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, read_catalog
 from kvserver.backup.errors import Damaged
-from kvserver.backup.format import Snapshot
+from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.target import PARTIAL, Target
 
 ABANDONED_SECONDS = 86400.0
@@ -26,7 +26,7 @@ class Retention:
     """The maximum number of snapshots."""
 
 
-def expired(catalog: Catalog, retention: Retention, now: float) -> list[Snapshot]:
+def expired(catalog: Catalog, retention: Retention, now: float) -> list[StoredSnapshot]:
     """Return the snapshots that are no longer needed, oldest first."""
     cutoff = now - retention.seconds if retention.seconds else 0.0
     needed = set()
@@ -40,7 +40,7 @@ def expired(catalog: Catalog, retention: Retention, now: float) -> list[Snapshot
     return [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
 
 
-def apply_retention(target: Target, retention: Retention, now: float) -> list[Snapshot]:
+def apply_retention(target: Target, retention: Retention, now: float) -> list[StoredSnapshot]:
     """Delete what `retention` doesn't keep, and return the deleted snapshots. If it is interrupted,
     all listed periods are still complete. Raises `TargetError`."""
     catalog = read_catalog(target)

@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 from kvserver.backup import format
 from kvserver.backup.errors import BackupError, Damaged, ForeignBackup
-from kvserver.backup.format import Snapshot
+from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.target import Target
 from kvserver.client import CallFailed, Client
@@ -94,7 +94,7 @@ def check_cluster(target: Target, cluster_id: int) -> None:
             )
 
 
-def save_snapshot(client: Client, target: Target) -> Snapshot:
+def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
     """Store one snapshot of a cluster, without changes. Also raises `BackupError` or `OSError`."""
     sample = read_sample(client)
     check_cluster(target, sample.cluster_id)
@@ -104,7 +104,7 @@ def save_snapshot(client: Client, target: Target) -> Snapshot:
     return snapshot
 
 
-def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float) -> Snapshot:
+def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float) -> StoredSnapshot:
     """Store a snapshot file that was taken at the Unix time `time`. Raises `BackupError`."""
     check_cluster(target, cluster_id)
     snapshot = _describe(file, format.new_series(cluster_id, time), time)
@@ -115,7 +115,7 @@ def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float)
 @contextmanager
 def download(
     client: Client, series: str, revision_min: int, cancelled: threading.Event
-) -> Iterator[tuple[Snapshot, BinaryIO]]:
+) -> Iterator[tuple[StoredSnapshot, BinaryIO]]:
     """Download a snapshot to a temporary file, and check it. Also raises `BackupError`."""
     endpoint = next(client.transport.reachable_endpoints())
     with tempfile.TemporaryFile() as file:
@@ -134,7 +134,7 @@ def download(
         yield snapshot, file
 
 
-def _describe(file: BinaryIO, series: str, time: float) -> Snapshot:
+def _describe(file: BinaryIO, series: str, time: float) -> StoredSnapshot:
     """Check a snapshot's digest and pages, read its revisions, and rewind the file."""
     file.flush()
     try:
@@ -150,4 +150,4 @@ def _describe(file: BinaryIO, series: str, time: float) -> Snapshot:
     digest = file.read(format.NAME_DIGEST_BYTES).hex()
     file.seek(0)
     revision = max(main_of(last), compacted, 1)
-    return Snapshot(series, math.ceil(time), compacted, revision, digest, size)
+    return StoredSnapshot(series, math.ceil(time), compacted, revision, digest, size)

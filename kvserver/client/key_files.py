@@ -49,7 +49,7 @@ class KeyValue(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class KeyFileEntry:
     """One key read from an export file. `line` is the line number at which it begins."""
 
     key: bytes
@@ -108,7 +108,7 @@ def _text(name: str, data: bytes) -> dict[str, str]:
         return {f"{name}_base64": base64.b64encode(data).decode()}
 
 
-def read_entries(stream: IO[bytes], kind: str) -> Iterator[Entry]:
+def read_entries(stream: IO[bytes], kind: str) -> Iterator[KeyFileEntry]:
     """Yield the entries of a file, keeping only one in memory. Raises KeyFileError."""
     fields = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
     for line, found in fields:
@@ -172,7 +172,7 @@ def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
             name = None
 
 
-def _entry(fields: Any, line: int) -> Entry:
+def _entry(fields: Any, line: int) -> KeyFileEntry:
     if not isinstance(fields, dict):
         raise KeyFileError(f"line {line}: an entry is a mapping of fields")
     if "error" in fields:
@@ -183,7 +183,7 @@ def _entry(fields: Any, line: int) -> Entry:
     key, value = (_bytes(fields, name, line) for name in ("key", "value"))
     if not key:
         raise KeyFileError(f"line {line}: a key has at least one byte")
-    return Entry(key, value, _lease(fields.get("lease", ""), line), line)
+    return KeyFileEntry(key, value, _lease(fields.get("lease", ""), line), line)
 
 
 def _bytes(fields: dict[str, Any], name: str, line: int) -> bytes:

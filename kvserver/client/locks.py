@@ -41,13 +41,13 @@ class Participant:
 
 
 @dataclass(frozen=True, slots=True)
-class Lock:
+class HeldLock:
     name: bytes
     holder: Participant
     waiting: tuple[Participant, ...]
 
 
-def find_locks(client: Client, prefix: bytes, seconds: float) -> list[Lock]:
+def find_locks(client: Client, prefix: bytes, seconds: float) -> list[HeldLock]:
     """All locks, or those under a prefix. Raises `CallFailed` and `TooManyLeases`."""
     client = client.with_options(timeout_seconds=seconds)
     keys = client.iterate(prefix) if prefix else _leased_keys(client)
@@ -68,7 +68,7 @@ def find_locks(client: Client, prefix: bytes, seconds: float) -> list[Lock]:
             Participant(kv.key, kv.lease, kv.create_revision, kv.value, ttl_of(kv.lease))
             for kv in queue
         )
-        found.append(Lock(name, holder, tuple(waiting)))
+        found.append(HeldLock(name, holder, tuple(waiting)))
     return found
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from kvserver.backup import Policy, Retention, Runner, Target, TargetError, format
-from kvserver.backup.format import Head, Revision, Snapshot
+from kvserver.backup.format import Head, Revision, StoredSnapshot
 from kvserver.backup.target import Directory
 from kvserver.client import Client
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -99,7 +99,9 @@ def write_series(
     times = {number: start + 10 * index for index, number in enumerate(revisions)}
     for number in snapshots:
         data = _image(number, value)
-        snapshot = Snapshot(series, times[number], number, number, data[-32:-24].hex(), len(data))
+        snapshot = StoredSnapshot(
+            series, times[number], number, number, data[-32:-24].hex(), len(data)
+        )
         target.write(snapshot.name, io.BytesIO(data))
     for first in revisions[1::2]:
         batch = [_revision(n, times[n], value) for n in (first, first + 1) if n in times]

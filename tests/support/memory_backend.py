@@ -13,12 +13,12 @@ from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import (
     AppliedPosition,
+    BackendSnapshot,
     Defragmented,
     Job,
     Pair,
     Pause,
     ReadAheadJob,
-    Snapshot,
     Upcoming,
 )
 from kvserver.storage.backend.tables import (
@@ -275,7 +275,7 @@ class MemoryBackend:
     def raise_damage(self) -> None:
         """Do nothing, because memory isn't damaged."""
 
-    def open_snapshot(self) -> Snapshot:
+    def open_snapshot(self) -> BackendSnapshot:
         return MemorySnapshot({table: dict(rows) for table, rows in self._now.items()})
 
     @property

@@ -26,7 +26,7 @@ CREATE TABLE facts (revision INTEGER NOT NULL, records INTEGER NOT NULL);
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class IndexedKey:
     """A key that was live when the snapshot was taken."""
 
     key: bytes
@@ -55,7 +55,7 @@ def index_path(snapshot: Path) -> Path:
 
 def build(
     path: Path,
-    pages: Iterable[Iterable[tuple[int, Entry | None, bytes]]],
+    pages: Iterable[Iterable[tuple[int, IndexedKey | None, bytes]]],
     on_progress: Callable[[int], None],
 ) -> None:
     """Write the key index of a snapshot to `path`.
@@ -92,7 +92,7 @@ def build(
         part.unlink(missing_ok=True)
 
 
-def _row(entry: Entry) -> tuple[object, ...]:
+def _row(entry: IndexedKey) -> tuple[object, ...]:
     revisions = (entry.create_revision, entry.mod_revision, entry.version)
     return (entry.key, entry.revision_key, *revisions, entry.lease, entry.size_bytes)
 
@@ -114,7 +114,9 @@ def facts(path: Path) -> Facts:
     return Facts(revision, records, keys)
 
 
-def page_of(path: Path, keys: KeyRange, after: bytes | None, limit: int) -> tuple[list[Entry], int]:
+def page_of(
+    path: Path, keys: KeyRange, after: bytes | None, limit: int
+) -> tuple[list[IndexedKey], int]:
     """Read up to `limit` keys of the range `keys` from the snapshot index at `path`, starting after
     the key `after`. Also return the number of keys in the whole range."""
     end = " AND key < :end" if keys.has_end else ""
@@ -127,10 +129,10 @@ def page_of(path: Path, keys: KeyRange, after: bytes | None, limit: int) -> tupl
     with _opened(path) as database:
         rows = database.execute(listed, values).fetchall()
         [count] = database.execute(counted, values).fetchone()
-    return [Entry(*row) for row in rows], count
+    return [IndexedKey(*row) for row in rows], count
 
 
-def entry_of(path: Path, key: bytes) -> Entry | None:
+def entry_of(path: Path, key: bytes) -> IndexedKey | None:
     with _opened(path) as database:
         row = database.execute("SELECT * FROM keys WHERE key = ?", (key,)).fetchone()
-    return Entry(*row) if row else None
+    return IndexedKey(*row) if row else None

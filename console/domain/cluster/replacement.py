@@ -16,7 +16,7 @@ from kvserver.client.observation import Member
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ReplacementStep:
     name: str
     text: str
     is_done: bool
@@ -30,7 +30,7 @@ class Replacement:
 
     old: MemberHealth | None
     new: MemberHealth | None
-    steps: tuple[Step, ...]
+    steps: tuple[ReplacementStep, ...]
 
     @property
     def is_over(self) -> bool:
@@ -56,7 +56,9 @@ def follow(health: Health, old_id: int, name: str, peer_urls: Sequence[str]) -> 
         ("promote", "Promote it once it has caught up", bool(member and _is_voter(member))),
     )
     first = next((key for key, _, is_done in states if not is_done), "")
-    steps = tuple(Step(key, text, is_done, key == first) for key, text, is_done in states)
+    steps = tuple(
+        ReplacementStep(key, text, is_done, key == first) for key, text, is_done in states
+    )
     return Replacement(old, new, steps)
 
 

@@ -14,7 +14,7 @@ VERBS = {"create": "created", "put": "changed", "delete": "deleted"}
 
 
 @dataclass(slots=True)
-class Entry:
+class TimelineEntry:
     """What one revision did to the keys from `first` to `last`. `sample` has its first events."""
 
     revision: int
@@ -54,12 +54,12 @@ class Entry:
         return sum(event.size_bytes for event in self.sample)
 
 
-def entries_of(events: Iterable[Event]) -> Iterator[Entry]:
+def entries_of(events: Iterable[Event]) -> Iterator[TimelineEntry]:
     """Summarise events that are sorted by revision, without keeping them."""
     for revision, group in groupby(events, lambda event: event.revision):
         entry = None
         for event in group:
-            entry = entry or Entry(revision, event.key, event.key)
+            entry = entry or TimelineEntry(revision, event.key, event.key)
             entry.add(event)
         assert entry is not None
         yield entry

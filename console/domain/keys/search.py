@@ -94,7 +94,7 @@ class Match:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class SearchStep:
     """The result of one step of a text search through keys. `left` keys remained before the step,
     and it read `scanned` of them. The next step starts after `last_key`; None means done."""
 
@@ -121,7 +121,7 @@ def scan(
     last_key: bytes | None = None,
     revision: int = 0,
     is_out_of_time: Callable[[], bool] = lambda: False,
-) -> Step:
+) -> SearchStep:
     """Search the next batch of keys after `last_key` for `needle`, up to a size or time limit."""
     limit = VALUES_PER_CALL if needle.in_values else KEYS_PER_CALL
     calls_max = VALUE_CALLS_PER_STEP if needle.in_values else CALLS_PER_STEP
@@ -142,8 +142,8 @@ def scan(
                 if len(matches) == MATCHES_PER_STEP:
                     break
         if scanned >= left or not part.keys:
-            return Step(tuple(matches), scanned, left, None, revision, calls)
+            return SearchStep(tuple(matches), scanned, left, None, revision, calls)
         if len(matches) == MATCHES_PER_STEP or size > BYTES_PER_STEP or is_out_of_time():
             break
         limit = max(1, min(KEYS_PER_CALL, BYTES_PER_CALL * scanned // max(1, size)))
-    return Step(tuple(matches), scanned, left, last_key, revision, calls)
+    return SearchStep(tuple(matches), scanned, left, last_key, revision, calls)

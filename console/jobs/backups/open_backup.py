@@ -11,9 +11,9 @@ from console.cluster_api import snapshots
 from console.cluster_api.snapshots import BackupEntry, BackupError
 from console.domain.backups import uploads
 from console.domain.backups.archive import Archive, ArchiveError
-from console.domain.backups.backup_index import Entry, build, index_path
+from console.domain.backups.backup_index import IndexedKey, build, index_path
 from console.jobs.backups.snapshot_job import archive
-from console.jobs.worker import Step, Stopped, Worker, stage
+from console.jobs.worker import JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot
 
 
@@ -22,7 +22,7 @@ class Dependencies:
     read: Callable[[str], Iterator[list[BackupEntry]]] = snapshots.read
 
 
-def stages(file: str) -> list[Step]:
+def stages(file: str) -> list[JobStep]:
     return [stage(file, "open")]
 
 
@@ -68,16 +68,16 @@ class OpenBackup(Worker):
 
 def _entries(
     pages: Iterator[list[BackupEntry]],
-) -> Iterator[Iterable[tuple[int, Entry | None, bytes]]]:
+) -> Iterator[Iterable[tuple[int, IndexedKey | None, bytes]]]:
     for page in pages:
         yield [(record.revision, _entry(record), record.key) for record in page]
 
 
-def _entry(record: BackupEntry) -> Entry | None:
+def _entry(record: BackupEntry) -> IndexedKey | None:
     key = record.kv
     if key is None:
         return None
-    return Entry(
+    return IndexedKey(
         key.key,
         record.revision_key,
         key.create_revision,

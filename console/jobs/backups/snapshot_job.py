@@ -16,7 +16,7 @@ from console.cluster_api import ClusterError, Reader
 from console.cluster_api.snapshots import BackupError, SnapshotStream, backup_status
 from console.domain.backups import backup_index
 from console.domain.backups.archive import Archive, ArchiveError
-from console.jobs.worker import Actor, Step, Stopped, Worker, stage
+from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
 from kvserver import backup
@@ -50,7 +50,7 @@ class Dependencies:
 def dependencies_for(cluster: Cluster) -> Dependencies:
     reader = Reader(cluster)
     return Dependencies(
-        lambda: source(sampler.snapshot(cluster).health),
+        lambda: source(sampler.poll(cluster).health),
         lambda member: SnapshotStream(reader, member),
     )
 
@@ -70,7 +70,7 @@ def source(health: Health, wanted: str = "") -> Member | None:
     return rows[0].member if rows else None
 
 
-def stages() -> list[Step]:
+def stages() -> list[JobStep]:
     return [
         stage("Saved", "save"),
         stage("Verified", "verify"),
@@ -134,7 +134,7 @@ class SnapshotJob(Worker):
             member=member.label,
         )
 
-    def _save(self, snapshot: Snapshot, member: Member, save: Step, verify: Step) -> str:
+    def _save(self, snapshot: Snapshot, member: Member, save: JobStep, verify: JobStep) -> str:
         """Download and store a snapshot. Return the folder of its target."""
         cluster = self.job.cluster
         command = etcdctl_for(cluster).at(member.reached_at).line("snapshot save", snapshot.name)
@@ -157,7 +157,7 @@ class SnapshotJob(Worker):
             row.detail = f"{stream.total_bytes} bytes, sha256 {stream.sha256}"
         return folder
 
-    def _download(self, member: Member, file: BinaryIO, step: Step) -> Stream:
+    def _download(self, member: Member, file: BinaryIO, step: JobStep) -> Stream:
         stream = self.dependencies.stream(member)
         try:
             self.archive.check_space(2 * stream.total_bytes)  # the target gets a copy

@@ -17,7 +17,7 @@ from console.cluster_api import (
     membership,
 )
 from console.domain.maintenance.plan import Sizes, blockers, is_due, next_of, successor
-from console.jobs.worker import Actor, Step, Stopped, Worker
+from console.jobs.worker import Actor, JobStep, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.client.diagnosis import Health, MemberHealth
 from kvserver.client.observation import Member
@@ -46,7 +46,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
     )
 
 
-def steps_of(members: list[Member]) -> list[Step]:
+def steps_of(members: list[Member]) -> list[JobStep]:
     """Create a pending job step for the defragmentation of each member."""
     return [
         {
@@ -72,7 +72,7 @@ class Defragmentation(Worker):
         self._has_moved = False
 
     @property
-    def members(self) -> list[Step]:
+    def members(self) -> list[JobStep]:
         """The steps that defragment a member. Subclasses may have other steps too."""
         return self.job.steps
 
@@ -122,7 +122,7 @@ class Defragmentation(Worker):
             return None
         return successor(health, row.member)
 
-    def _transfer_leadership(self, step: Step, leader: Member, target: Member) -> None:
+    def _transfer_leadership(self, step: JobStep, leader: Member, target: Member) -> None:
         """Move the leadership to `target` before `leader` is defragmented, at most once per job."""
         self._has_moved = True
         description = f"{leader.label} to {target.label}"
@@ -142,7 +142,7 @@ class Defragmentation(Worker):
                 f"{leader.label} couldn't transfer leadership to {target.label}."
             ) from None
 
-    def _run_step(self, step: Step, row: MemberHealth) -> None:
+    def _run_step(self, step: JobStep, row: MemberHealth) -> None:
         """Defragment the member `row` and record the result in the job's `step`."""
         member = row.member
         if member.status is None:

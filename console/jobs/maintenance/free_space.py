@@ -19,7 +19,7 @@ from console.jobs.maintenance.defragmentation import (
     dependencies_for,
     steps_of,
 )
-from console.jobs.worker import Actor, Step, Stopped, stage
+from console.jobs.worker import Actor, JobStep, Stopped, stage
 from console.models import Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
 from kvserver.client.diagnosis import Alarm, Health
@@ -65,7 +65,7 @@ def free_space_dependencies(cluster: Cluster) -> FreeSpaceDependencies:
     )
 
 
-def space_steps(members: list[Member]) -> list[Step]:
+def space_steps(members: list[Member]) -> list[JobStep]:
     return [
         stage(TITLES[COMPACT], COMPACT),
         *steps_of(members),
@@ -85,10 +85,10 @@ class FreeSpace(Defragmentation):
         self._growth = forecast(sizes_in_use(job.cluster), quota_bytes=0)
 
     @property
-    def members(self) -> list[Step]:
+    def members(self) -> list[JobStep]:
         return [step for step in self.job.steps if step["id"] not in TITLES]
 
-    def _step(self, name: str) -> Step:
+    def _step(self, name: str) -> JobStep:
         return next(step for step in self.job.steps if step["id"] == name)
 
     def work(self) -> str:

@@ -13,7 +13,7 @@ from console.domain.maintenance.prefixes import Groups, rolled_up
 from console.domain.maintenance.sizes import PrefixUsage
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History
-from console.jobs.worker import Step, Stopped, Worker, stage
+from console.jobs.worker import JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, PrefixSize
 from kvserver.client.diagnosis import Health
 
@@ -54,7 +54,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
     )
 
 
-def stages() -> list[Step]:
+def stages() -> list[JobStep]:
     return [
         stage("Database files", "files"),
         stage("Live keys", "live"),
@@ -89,7 +89,7 @@ class SizeScan(Worker):
                 step["detail"] = f"{error.code}: {error.message}"
                 raise Stopped(f"{step['member']} could not be read.") from None
 
-    def _files(self, step: Step) -> None:
+    def _files(self, step: JobStep) -> None:
         health = self.dependencies.read_health()
         self.job.result["members"] = [
             {
@@ -104,7 +104,7 @@ class SizeScan(Worker):
         answered = len(self.job.result["members"])
         self.finish(step, f"{answered} of {len(health.rows)} members")
 
-    def _live(self, step: Step) -> None:
+    def _live(self, step: JobStep) -> None:
         walk = self.dependencies.walk()
         began = time.monotonic()
         for page in walk:
@@ -122,7 +122,7 @@ class SizeScan(Worker):
         again = f", in {walk.restarts + 1} passes because of a compaction" if walk.restarts else ""
         self.finish(step, f"at revision {walk.revision}{again}")
 
-    def _history(self, step: Step) -> None:
+    def _history(self, step: JobStep) -> None:
         newest, compacted = self.dependencies.window()
         result = self.job.result
         result["newest"], result["compacted"] = newest, compacted
@@ -150,7 +150,7 @@ class SizeScan(Worker):
         step["done"] = step["total"]
         self.finish(step, f"{events} changes since revision {max(1, compacted)}")
 
-    def _leases(self, step: Step) -> None:
+    def _leases(self, step: JobStep) -> None:
         self.job.result["leases"] = self.dependencies.leases()
         self.finish(step, f"{self.job.result['leases']} leases")
 

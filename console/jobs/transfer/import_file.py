@@ -20,7 +20,7 @@ from console.domain.byte_text import parse
 from console.domain.records import Key, read_parts
 from console.domain.transfer.rewind import walk
 from kvserver.client.batches import Change
-from kvserver.client.key_files import Entry, KeyFileError, encode_entry, read_entries
+from kvserver.client.key_files import KeyFileEntry, KeyFileError, encode_entry, read_entries
 from kvserver.client.key_ranges import prefix_range
 
 ENTRIES_MAX = 100_000
@@ -81,7 +81,7 @@ def _directory() -> Path:
     return Path(settings.CONSOLE_DIR) / "imports"
 
 
-def first_entry(source: Source) -> Entry:
+def first_entry(source: Source) -> KeyFileEntry:
     """Read the first entry of the file. Raises `KeyFileError` if there is none."""
     with source.path.open("rb") as file:
         for entry in read_entries(file, source.kind):
@@ -100,7 +100,7 @@ def lines(source: Source) -> int:
 
 def compared(
     reader: Reader, source: Source, base: int
-) -> Iterator[tuple[Entry, Key | None, Change | None]]:
+) -> Iterator[tuple[KeyFileEntry, Key | None, Change | None]]:
     """Compare an import file with the cluster at revision `base`. Yield (file entry, existing key
     or None, needed change or None). Raises `KeyFileError`."""
     alive: dict[int, bool] = {}
@@ -117,10 +117,10 @@ def compared(
     if source.deletes_under is not None:
         for key in walk(reader.part, prefix_range(parse(source.deletes_under)), base):
             if _key_digest(key.key) not in seen:
-                yield Entry(key.key, b"", 0, 0), key, Change(key.key, key.mod_revision, None)
+                yield KeyFileEntry(key.key, b"", 0, 0), key, Change(key.key, key.mod_revision, None)
 
 
-def _change(entry: Entry, now: Key | None, lease: int, only_new: bool) -> Change | None:
+def _change(entry: KeyFileEntry, now: Key | None, lease: int, only_new: bool) -> Change | None:
     if now is None:
         return Change(entry.key, 0, entry.value, lease)
     is_same = now.value == entry.value and (not lease or lease == now.lease)
@@ -135,10 +135,10 @@ def _key_digest(key: bytes) -> bytes:
     return blake2b(key, digest_size=16).digest()
 
 
-def _blocks(entries: Iterator[Entry], seen: set[bytes]) -> Iterator[list[Entry]]:
+def _blocks(entries: Iterator[KeyFileEntry], seen: set[bytes]) -> Iterator[list[KeyFileEntry]]:
     """Group entries into blocks of limited count and size, and add each key's digest to `seen`.
     Raises `KeyFileError` for a duplicate key or too many entries."""
-    block: list[Entry] = []
+    block: list[KeyFileEntry] = []
     size = 0
     for entry in entries:
         digest = _key_digest(entry.key)

@@ -23,7 +23,7 @@ from console.encryption import decrypt, encrypt
 from console.jobs.transfer import differences, import_file
 from console.jobs.transfer.import_file import Source
 from console.jobs.transfer.write_batch import write_batch
-from console.jobs.worker import Actor, Step, Stopped, Worker, stage
+from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import Job, JobBatch
 from kvserver.client.batches import Change, batched
 from kvserver.client.key_files import KeyFileError
@@ -67,7 +67,7 @@ class _KeysJob(Worker):
             raise Stopped(f"Reading failed: {error.code}: {error.message}") from None
         return ""
 
-    def process(self, step: Step) -> None:
+    def process(self, step: JobStep) -> None:
         raise NotImplementedError
 
 
@@ -75,13 +75,13 @@ class CompareJob(_KeysJob):
     """The job that computes and stores the preview of an import or a rollback. It changes no
     keys."""
 
-    def process(self, step: Step) -> None:
+    def process(self, step: JobStep) -> None:
         plan = self.job_plan(step)
         # Encrypted, because the plan contains values of the cluster.
         self.job.result["plan"] = encrypt(json.dumps(plan.to_json()))
         self.finish(step)
 
-    def job_plan(self, step: Step) -> Plan:
+    def job_plan(self, step: JobStep) -> Plan:
         reader = _RetryingReader(self.job.cluster)
         if "source" in self.params:
             source = Source(**self.params["source"])
@@ -154,7 +154,7 @@ class _WriteJob(_KeysJob):
     def target(self) -> str:
         raise NotImplementedError
 
-    def process(self, step: Step) -> None:
+    def process(self, step: JobStep) -> None:
         writer = _RetryingReader(self.job.cluster)
         actor = Actor.of(self.job)
         last = self.job.batches.last()  # only a resumed job starts with batches
@@ -262,5 +262,5 @@ class MoveJob(_WriteJob):
         return Move.from_json(self.params["move"]).changes(reader, int(self.params["base"]))
 
 
-def stages(title: str, total: int) -> list[Step]:
+def stages(title: str, total: int) -> list[JobStep]:
     return [stage(title, "keys") | {"total": total}]

@@ -45,7 +45,7 @@ def snapshots(request: ConsoleRequest) -> HttpResponse:
 def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str]) -> HttpResponse:
     """Render the page. `fields` are the values of a rejected form."""
     continuous, schedule = backup_state(request.cluster), _schedule(request)
-    health = sampler.snapshot(request.cluster).health
+    health = sampler.poll(request.cluster).health
     rows = request.cluster.snapshots.all()[:SNAPSHOTS_SHOWN]
     running = Job.objects.filter(
         cluster=request.cluster, kind=Job.Kind.SNAPSHOT, state=Job.State.RUNNING
@@ -208,7 +208,7 @@ def save_snapshot(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.OPERATOR, "POST", all_keys=True)
 def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     """Stream a member's snapshot to the browser without storing it."""
-    health = sampler.snapshot(request.cluster).health
+    health = sampler.poll(request.cluster).health
     member = snapshot_job.source(health, request.POST.get("member", ""))
     if member is None:
         return plain(

@@ -12,7 +12,7 @@ from console.audit_log import etcdctl_for
 from console.cluster_api.timeline import windows
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
-from console.domain.history.timeline import Entry
+from console.domain.history.timeline import TimelineEntry
 from console.domain.history.versions import window
 from console.domain.values import diff
 from console.models import Cluster
@@ -39,7 +39,7 @@ PERIODS = (
 class Row:
     """An entry with its time and author. `revert_url` leads to the preview of its revert."""
 
-    entry: Entry
+    entry: TimelineEntry
     change: Change
     revert_url: str
 
@@ -54,7 +54,7 @@ class Row:
         return changed
 
 
-def rows_of(cluster: Cluster, entries: Iterable[Entry], **options: object) -> list[Row]:
+def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
     """Look up the authors of entries. `options` are parameters of the revert."""
     entries = list(entries)
     changes = changes_of(cluster, (entry.sample[0] for entry in entries))

@@ -15,7 +15,7 @@ from console.cluster_api import ClusterError, Denied
 from console.cluster_api.timeline import windows
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
-from console.domain.history.timeline import Entry, entries_of
+from console.domain.history.timeline import TimelineEntry, entries_of
 from console.domain.history.versions import window
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
@@ -73,7 +73,7 @@ def history(request: ConsoleRequest) -> HttpResponse:
 def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
     """Render the offer to restore the keys of an empty folder. It is empty if there were none, or
     if the history can't be read."""
-    entries: list[Entry] = []
+    entries: list[TimelineEntry] = []
     with suppress(ClusterError):
         newest, compacted = request.reader.retained(keys)
         for part in windows(request.reader, keys, first=compacted + 1, last=newest):

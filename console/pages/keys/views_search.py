@@ -13,7 +13,7 @@ from django.urls import reverse
 
 from console.audit_log import etcdctl_for, note_read
 from console.domain.byte_text import describe_range, show
-from console.domain.keys.search import Needle, Step, scan
+from console.domain.keys.search import Needle, SearchStep, scan
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import PLAIN, ViewOptions
 from console.domain.roles import Role
@@ -78,7 +78,7 @@ def _step(
     needle: Needle,
     last_key: bytes | None,
     revision: int,
-) -> Step:
+) -> SearchStep:
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     if needle.in_values:
         _audit(request, keys, needle)
@@ -105,7 +105,7 @@ def _audit(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
 def _context(
     request: ConsoleRequest,
     view_options: ViewOptions,
-    step: Step,
+    step: SearchStep,
     scanned_before: int,
     found_before: int,
 ) -> dict[str, Any]:

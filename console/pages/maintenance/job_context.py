@@ -40,7 +40,7 @@ RESULTS: dict[str, tuple[str, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class DisplayedStep:
     """One step of a job, prepared for display."""
 
     member: str
@@ -76,9 +76,9 @@ class Step:
         return max(0, self.before.size_bytes - self.after.size_bytes)
 
 
-def steps_of(job: Job) -> list[Step]:
+def steps_of(job: Job) -> list[DisplayedStep]:
     return [
-        Step(
+        DisplayedStep(
             member=step["member"],
             id=step["id"],
             state=step["state"],
@@ -102,10 +102,10 @@ class Phase:
     state: str
     detail: str = ""
     seconds: float | None = None
-    members: tuple[Step, ...] = ()
+    members: tuple[DisplayedStep, ...] = ()
 
 
-def phases_of(job: Job, steps: list[Step]) -> list[Phase]:
+def phases_of(job: Job, steps: list[DisplayedStep]) -> list[Phase]:
     if job.kind != Job.Kind.SPACE:
         return []
     members = tuple(step for step in steps if step.id not in TITLES)

@@ -30,7 +30,7 @@ def disarm(request: WriteRequest) -> HttpResponse:
     """Show whether an alarm's cause persists; on POST, disarm the alarm."""
     params = request.POST if request.method == "POST" else request.GET
     kind_and_member = (params.get("kind", ""), params.get("member", ""))
-    health = sampler.snapshot(request.cluster).health
+    health = sampler.poll(request.cluster).health
     alarm = next((a for a in health.alarms if (a.kind, a.hex_id) == kind_and_member), None)
     if alarm is None or alarm.kind not in MEANINGS:
         return plain(request, "Alarm not found", "This alarm isn't active.", 400)

@@ -31,7 +31,7 @@ from kvserver.client.diagnosis import Health, MemberHealth
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def defragment(request: WriteRequest) -> HttpResponse:
     """Show the plan for defragmenting one member; on POST, start the job."""
-    health = sampler.snapshot(request.cluster).health
+    health = sampler.poll(request.cluster).health
     member_id = request.POST.get("member") or request.GET.get("member", "")
     row = next((r for r in health.rows if member_id and r.member.hex_id == member_id), None)
     if row is None:
@@ -69,7 +69,7 @@ def _plan_one(
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def rolling(request: WriteRequest) -> HttpResponse:
     """Defragment all members, one after the other, the leader last."""
-    health = sampler.snapshot(request.cluster).health
+    health = sampler.poll(request.cluster).health
     errors: dict[str, str] = {}
     threshold = _threshold(request, errors)
     if request.method == "POST":

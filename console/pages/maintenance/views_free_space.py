@@ -42,7 +42,7 @@ def free_space(request: WriteRequest) -> HttpResponse:
         newest, compacted = request.reader.retained(EVERYTHING)
     choices = _choices(request, newest, compacted)
     chosen = next((c for c in choices if c.name == request.POST.get("keep")), choices[0])
-    health = sampler.snapshot(request.cluster).health
+    health = sampler.poll(request.cluster).health
     error_text = ""
     if request.method == "POST":
         if request.POST.get("step") == "start" and is_confirmed(request):

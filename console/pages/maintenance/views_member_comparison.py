@@ -21,7 +21,7 @@ from console.web.layout import page_context
 @allow(Role.OPERATOR)
 def hashes(request: ConsoleRequest) -> HttpResponse:
     """Compare the HashKV of all members at the newest revision that all of them have."""
-    member_hashes, revision = hashes_now(request.reader, sampler.snapshot(request.cluster).health)
+    member_hashes, revision = hashes_now(request.reader, sampler.poll(request.cluster).health)
     level, sentence = verdict(member_hashes)
     context = page_context("maintenance", "Hash comparison") | {
         "hashes": member_hashes,
@@ -47,7 +47,7 @@ def compare_key(request: ConsoleRequest) -> HttpResponse:
         return render(request, "maintenance/compare_key.html", context, status=400)
     if not key:
         return render(request, "maintenance/compare_key.html", context)
-    members = [row.member for row in sampler.snapshot(request.cluster).health.rows]
+    members = [row.member for row in sampler.poll(request.cluster).health.rows]
     readings, pinned_at = read_on_members(request.reader, members, key)
     rows = compare_readings(readings)
     level, sentence = summarize(rows, pinned_at)

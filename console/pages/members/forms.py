@@ -21,7 +21,7 @@ REASON_CHARACTERS_MAX = 500
 
 
 def health_of(request: ConsoleRequest) -> Health:
-    return sampler.snapshot(request.cluster).health
+    return sampler.poll(request.cluster).health
 
 
 def members_of(health: Health) -> list[Member]:

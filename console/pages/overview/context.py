@@ -9,7 +9,7 @@ from zlib import crc32
 from django.template.loader import render_to_string
 
 from console.models import Cluster
-from console.monitoring.sampler import Snapshot, sampler
+from console.monitoring.sampler import Poll, sampler
 from console.monitoring.summary import verdict_of
 from kvserver.client.diagnosis import Health, MemberHealth
 
@@ -50,32 +50,32 @@ def _percent(part: int, total: int) -> float:
     return round(min(100.0, 100 * part / total), 1) if total > 0 else 0
 
 
-def live_context(cluster: Cluster, snapshot: Snapshot) -> dict[str, Any]:
-    health = snapshot.health
-    rows = [member_row(row, snapshot) for row in health.rows]
+def live_context(cluster: Cluster, poll: Poll) -> dict[str, Any]:
+    health = poll.health
+    rows = [member_row(row, poll) for row in health.rows]
     known = [row.shown for row in rows if row.shown and not row.is_stale]
     return {
         "cluster": cluster,
         "health": health,
-        "verdict": verdict_of(cluster, snapshot),
+        "verdict": verdict_of(cluster, poll),
         "rows": rows,
         "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
-        "taken_at": snapshot.taken_at,
+        "taken_at": poll.taken_at,
     }
 
 
 def health_now(cluster: Cluster) -> tuple[Health, list[MemberRow]]:
     """Return the cluster's health and member rows, with the last known status of unreachable
     members."""
-    snapshot = sampler.snapshot(cluster)
-    health = snapshot.health
-    return health, [member_row(row, snapshot) for row in health.rows]
+    poll = sampler.poll(cluster)
+    health = poll.health
+    return health, [member_row(row, poll) for row in health.rows]
 
 
-def member_row(row: MemberHealth, snapshot: Snapshot) -> MemberRow:
-    last = snapshot.last_status.get(row.member.id)
+def member_row(row: MemberHealth, poll: Poll) -> MemberRow:
+    last = poll.last_status.get(row.member.id)
     shown = row.member.status or (last.status if last else None)
-    return MemberRow(row, shown, snapshot.seen_seconds.get(row.member.id))
+    return MemberRow(row, shown, poll.seen_seconds.get(row.member.id))
 
 
 def fragments(context: dict[str, Any]) -> dict[str, str]:

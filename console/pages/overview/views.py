@@ -23,10 +23,10 @@ WAIT_SECONDS = 0.8
 @allow(Role.VIEWER)
 def overview(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
-    snapshot = sampler.within(cluster, WAIT_SECONDS)
+    poll = sampler.within(cluster, WAIT_SECONDS)
     context = {"is_pending": True, "skeleton_cards": CARDS}
-    if snapshot:
-        context = live_context(cluster, snapshot)
+    if poll:
+        context = live_context(cluster, poll)
     command = etcdctl_for(cluster).line("endpoint status", cluster=True, w="table")
     started = GettingStarted.of(cluster)
     may_set_up = request.role >= Role.ADMIN and not cluster.is_read_only
@@ -46,5 +46,5 @@ def overview(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.VIEWER)
 def live(request: ConsoleRequest) -> HttpResponse:
     """Render the overview's changing parts, for browsers that poll instead of using a WebSocket."""
-    context = live_context(request.cluster, sampler.snapshot(request.cluster))
+    context = live_context(request.cluster, sampler.poll(request.cluster))
     return render(request, "overview/_live.html", context)

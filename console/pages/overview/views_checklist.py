@@ -20,7 +20,7 @@ from kvserver.client.key_ranges import prefix_range
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ChecklistItem:
     """`state` is "done", "open", or "unknown" if the cluster didn't tell."""
 
     name: str
@@ -47,16 +47,16 @@ def checklist(request: ConsoleRequest) -> HttpResponse:
     return render(request, template, context)
 
 
-def _steps(request: ConsoleRequest) -> list[Step]:
+def _steps(request: ConsoleRequest) -> list[ChecklistItem]:
     cluster, reader = request.cluster, request.reader
 
-    def step(route: str, title: str, text: str, is_done: Callable[[], object]) -> Step:
+    def step(route: str, title: str, text: str, is_done: Callable[[], object]) -> ChecklistItem:
         try:
             state = "done" if is_done() else "open"
         except ClusterError:
             state = "unknown"
         url = reverse(route, args=[] if route == "recipients" else [cluster.slug])
-        return Step(route, title, text, url, state)
+        return ChecklistItem(route, title, text, url, state)
 
     def has_own_keys() -> bool:
         return reader.count(EVERYTHING) > reader.count(prefix_range(sample_data.PREFIX))

@@ -8,14 +8,16 @@ from django.http import HttpResponse
 from django.urls import reverse
 
 from console.jobs import runner, worker
-from console.jobs.worker import Step
+from console.jobs.worker import JobStep
 from console.models import Job
 from console.web.access import ConsoleRequest
 from console.web.errors import plain
 from console.web.visibility import visible_jobs
 
 
-def begin(request: ConsoleRequest, kind: str, parameters: dict[str, Any], steps: list[Step]) -> Job:
+def begin(
+    request: ConsoleRequest, kind: str, parameters: dict[str, Any], steps: list[JobStep]
+) -> Job:
     """Create and start a job. Raises `Busy` if the cluster has another import or rewind running."""
     job = worker.create(request, kind, steps, result=parameters)
     runner.launch_and_wait(job)

@@ -17,7 +17,7 @@ from console.web.access import ConsoleRequest, WriteRequest
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class AuthStep:
     """One call. `text` describes it in the preview; `action` and `target` go into the audit log."""
 
     text: str
@@ -31,8 +31,8 @@ class Step:
             self.call(request.writer)
 
 
-def create_user(request: ConsoleRequest, name: str, password: str, note: str) -> Step:
-    return Step(
+def create_user(request: ConsoleRequest, name: str, password: str, note: str) -> AuthStep:
+    return AuthStep(
         f"Create user {show(name.encode())} {note}",
         "create etcd user",
         name,
@@ -41,8 +41,8 @@ def create_user(request: ConsoleRequest, name: str, password: str, note: str) ->
     )
 
 
-def grant_role(request: ConsoleRequest, user: str, role: str) -> Step:
-    return Step(
+def grant_role(request: ConsoleRequest, user: str, role: str) -> AuthStep:
+    return AuthStep(
         f"Give {show(user.encode())} the {show(role.encode())} role",
         "grant role",
         f"{role} to {user}",
@@ -61,6 +61,6 @@ def script(commands: Sequence[Command]) -> Command:
     return Command("\n".join(commands), calls, commands[0].endpoint, commands[0].user)
 
 
-def digest(steps: Sequence[Step], *facts: object) -> str:
+def digest(steps: Sequence[AuthStep], *facts: object) -> str:
     """Return a hash of a preview, to detect changes before it is confirmed."""
     return hashlib.sha256(repr(([step.command for step in steps], facts)).encode()).hexdigest()[:32]

@@ -30,7 +30,7 @@ from console.pages.users.forms import (
     users_context,
     with_error_pages,
 )
-from console.pages.users.steps import Step
+from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 
@@ -73,7 +73,7 @@ def enable_auth(request: WriteRequest) -> HttpResponse:
     return _form(request, "enable", errors, context)
 
 
-def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> list[Step]:
+def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> list[AuthStep]:
     """The server's conditions: the user root exists and has the root role (spec/auth.md §3)."""
     grant = steps.grant_role(request, ROOT, ROOT)
     if ROOT not in names:
@@ -92,10 +92,10 @@ def _console_user(cluster: Cluster, names: list[str]) -> str:
 
 def _console_steps(
     request: ConsoleRequest, names: list[str], name: str, password: str
-) -> list[Step]:
+) -> list[AuthStep]:
     step = steps.create_user(request, name, password, "for this console")
     if name in names:
-        step = Step(
+        step = AuthStep(
             f"Generate a new password for {name}",
             "set etcd password",
             name,

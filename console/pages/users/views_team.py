@@ -29,7 +29,7 @@ from console.pages.users.forms import (
     users_context,
     with_error_pages,
 )
-from console.pages.users.steps import Step
+from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import form_again
 
@@ -116,8 +116,8 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     }
 
 
-def _create_role(request: ConsoleRequest, name: str) -> Step:
-    return Step(
+def _create_role(request: ConsoleRequest, name: str) -> AuthStep:
+    return AuthStep(
         f"Create role {show(name.encode())}",
         "create etcd role",
         name,
@@ -126,9 +126,9 @@ def _create_role(request: ConsoleRequest, name: str) -> Step:
     )
 
 
-def _grant_permission(request: ConsoleRequest, team: Team) -> Step:
+def _grant_permission(request: ConsoleRequest, team: Team) -> AuthStep:
     access = f"{KINDS[team.permission.kind]} keys {bounds_text(team.permission)}"
-    return Step(
+    return AuthStep(
         f"Allow the role to {access}",
         "grant permission",
         f"{team.role}: {access}",
@@ -139,7 +139,7 @@ def _grant_permission(request: ConsoleRequest, team: Team) -> Step:
 
 def _apply(request: WriteRequest, context: dict[str, Any]) -> HttpResponse:
     """Apply the steps. The passwords of created users are shown even if a later step fails."""
-    done: list[Step] = []
+    done: list[AuthStep] = []
     created: list[tuple[str, str]] = []
     context |= {"done": done, "created": created}
     for step in context["steps"]:

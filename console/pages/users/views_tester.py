@@ -108,7 +108,7 @@ def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> 
     the etcd bug of checking permission only on the watch's first key."""
     if verb != "watch" or span.end is not None:
         return []
-    rows = sampler.snapshot(request.cluster).health.rows
+    rows = sampler.poll(request.cluster).health.rows
     versions = {row.member.status.version for row in rows if row.member.status}
     return sorted(version for version in versions if not checks_whole_watch(version))
 

@@ -33,8 +33,7 @@ from kvserver.platform import failpoints
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
-from kvserver.storage.backend.api import Defragmented, FileBackend, Job
-from kvserver.storage.backend.api import Snapshot as BackendSnapshot
+from kvserver.storage.backend.api import BackendSnapshot, Defragmented, FileBackend, Job
 from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005

@@ -71,7 +71,7 @@ class ReadAheadJob(Protocol):
     def run(self) -> None: ...
 
 
-class Snapshot(Protocol):
+class BackendSnapshot(Protocol):
     """A read-only view of the database at one moment. While it is open, the file may grow."""
 
     @property
@@ -178,7 +178,7 @@ class Backend(Protocol):
 
     # Views and sizes
 
-    def open_snapshot(self) -> Snapshot: ...
+    def open_snapshot(self) -> BackendSnapshot: ...
 
     @property
     def size_bytes(self) -> int:

@@ -20,10 +20,10 @@ from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend import api
 from kvserver.storage.backend.api import (
     AppliedPosition,
+    BackendSnapshot,
     Defragmented,
     Job,
     Pair,
-    Snapshot,
     Span,
     Upcoming,
 )
@@ -364,7 +364,7 @@ class LmdbBackend:
 
     # Views and sizes
 
-    def open_snapshot(self) -> Snapshot:
+    def open_snapshot(self) -> BackendSnapshot:
         with lmdb_errors("cannot read the backend"):
             txn = self._environment.begin_read()
         # If a flush has committed but isn't finished, this transaction already sees its buffer,

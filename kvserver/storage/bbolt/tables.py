@@ -24,7 +24,7 @@ STORAGE_VERSION_FIRST = (3, 6)
 
 
 class View(Protocol):
-    """A read-only view of the backend: `backend.api.Snapshot`."""
+    """A read-only view of the backend: `backend.api.BackendSnapshot`."""
 
     def items(self, table: str) -> Iterator[list[Pair]]: ...
 

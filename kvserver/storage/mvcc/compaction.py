@@ -125,7 +125,7 @@ class Compactions:
         failpoints.hit("compactAfterSetFinishedCompact")
 
 
-class Step(NamedTuple):
+class CompactionStep(NamedTuple):
     """The work done in one step of a compaction, which determines the pause after that step."""
 
     batches: float = 0.0
@@ -134,7 +134,7 @@ class Step(NamedTuple):
     """The estimated size of the database pages that the step has modified."""
 
 
-WAITED: Final = Step(batches=1.0)
+WAITED: Final = CompactionStep(batches=1.0)
 """The result of a compaction step that removed nothing, because it had to wait for running reads.
 It is followed by the same pause as a full batch of removals."""
 
@@ -163,7 +163,7 @@ class CompactionJob:
     ) -> None:
         self.revision = revision
         self.is_finished = False
-        self.last_step = Step()
+        self.last_step = CompactionStep()
         self._compactions = compactions
         self._hashes = hashes
         self._bound = bound_after(revision)
@@ -184,7 +184,7 @@ class CompactionJob:
         if self.is_finished:
             return True
         compactions, index = self._compactions, self._compactions.index
-        self.last_step = Step()
+        self.last_step = CompactionStep()
         if compactions.jobs[0] is not self:
             compactions.jobs[0].step()
         elif index.deletions and index.deletions[0].main <= self.revision:
@@ -242,7 +242,7 @@ class CompactionJob:
             failpoints.hit("compactAfterCommitBatch")
             compactions.removed_records += len(revisions)
             read_bytes = sum([len(key) + len(record) for key, record in self._scan.last_read])
-            self.last_step = Step(
+            self.last_step = CompactionStep(
                 len(revisions) / max(compactions.batch_revisions, 1),
                 min(read_bytes, len(revisions) * BACKEND_PAGE_BYTES),
             )

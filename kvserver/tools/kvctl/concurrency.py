@@ -11,7 +11,7 @@ from contextlib import suppress
 import click
 
 from kvserver.client import AsyncClient, LockLost
-from kvserver.client.locks import LEASES_MAX, Lock, Participant, TooManyLeases, find_locks
+from kvserver.client.locks import LEASES_MAX, HeldLock, Participant, TooManyLeases, find_locks
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import range_fields
@@ -125,7 +125,7 @@ def _participant(participant: Participant) -> dict[str, object]:
     }
 
 
-def _lock_lines(found: list[Lock]) -> Iterator[str]:
+def _lock_lines(found: list[HeldLock]) -> Iterator[str]:
     for lock in found:
         yield one_line(lock.name)
         for participant in (lock.holder, *lock.waiting):

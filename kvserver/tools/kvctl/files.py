@@ -13,7 +13,13 @@ import click
 
 from kvserver.client import Get
 from kvserver.client.batches import Change
-from kvserver.client.key_files import FORMATS, Entry, KeyFileError, encode_entry, read_entries
+from kvserver.client.key_files import (
+    FORMATS,
+    KeyFileEntry,
+    KeyFileError,
+    encode_entry,
+    read_entries,
+)
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
@@ -186,7 +192,7 @@ def import_keys(
     print(f"{stored} {'key' if stored == 1 else 'keys'} stored")
 
 
-def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[Change]:
+def _changes(connection: Connection, entries: Iterable[KeyFileEntry]) -> Iterator[Change]:
     """Yield a change for each entry of an imported file that differs from the cluster."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):

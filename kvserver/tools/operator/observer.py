@@ -54,7 +54,7 @@ class Passwords:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class ObservedCluster:
     """The observed state of a cluster and its Kubernetes objects, before the operator acts."""
 
     state: ClusterState
@@ -66,7 +66,7 @@ class Snapshot:
 
 
 class ClusterObserver:
-    """Takes snapshots of one cluster, and owns the client for its members. Used by one thread."""
+    """Observes one cluster, and owns the client for its members. Used by one thread."""
 
     def __init__(self, objects: Objects, clock: Clock) -> None:
         self._objects = objects
@@ -83,7 +83,7 @@ class ClusterObserver:
             self.members.close()
         self.members = None
 
-    def observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> Snapshot:
+    def observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> ObservedCluster:
         """Observe the cluster, whose previous status is `last`."""
         pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
@@ -119,7 +119,7 @@ class ClusterObserver:
             wants_auth=bool(spec.root_secret) and not has_auth,
             wants_new_password=has_auth and passwords.wanted not in ("", self.password),
         )
-        return Snapshot(state, health, report, pods, volumes, passwords)
+        return ObservedCluster(state, health, report, pods, volumes, passwords)
 
     def _passwords(self, spec: ClusterSpec) -> Passwords:
         wanted = self._objects.secret(spec, spec.root_secret) if spec.root_secret else {}

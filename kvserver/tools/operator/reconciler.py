@@ -21,7 +21,7 @@ from kvserver.tools.operator.continuous_backup import continuous_problem
 from kvserver.tools.operator.manifests import JOINED, RECOVERING, RETIRED, VOTER, Start
 from kvserver.tools.operator.members import name_of
 from kvserver.tools.operator.objects import INVALID, EtcdCluster, Objects, Refused, is_voter
-from kvserver.tools.operator.observer import ClusterObserver, Snapshot
+from kvserver.tools.operator.observer import ClusterObserver, ObservedCluster
 from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.pods import is_ready
 from kvserver.tools.operator.spec import ClusterSpec
@@ -85,17 +85,17 @@ class Reconciler:
             if not last.get("formed"):
                 raise
             problem = str(error)  # a running cluster still needs its pods and a true status
-        snapshot = self._observer.observe(spec, last)
-        step = plan(snapshot.state)
+        observed = self._observer.observe(spec, last)
+        step = plan(observed.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
         if not spec.is_paused:
-            self._record_passwords(spec, snapshot)
+            self._record_passwords(spec, observed)
             if step.is_action:
-                step = self._attempt(spec, snapshot, step)
-            self._follow_changes(spec, snapshot)
+                step = self._attempt(spec, observed, step)
+            self._follow_changes(spec, observed)
         if problem and type(step) is Step:
             step = Wait(problem, True)
-        self._report(spec, cluster, last, snapshot, step)
+        self._report(spec, cluster, last, observed, step)
         return IDLE_SECONDS if type(step) is Step else BUSY_SECONDS
 
     # Shared objects
@@ -138,19 +138,19 @@ class Reconciler:
             found = self._objects.secret(spec, name)  # another operator may have created it first
         return KeyPair(found["tls.crt"], found["tls.key"])
 
-    def _record_passwords(self, spec: ClusterSpec, snapshot: Snapshot) -> None:
-        accepted, passwords = self._observer.password, snapshot.passwords
-        if snapshot.report and accepted and passwords.to_record(accepted) != passwords.recorded:
+    def _record_passwords(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
+        accepted, passwords = self._observer.password, observed.passwords
+        if observed.report and accepted and passwords.to_record(accepted) != passwords.recorded:
             name, content = manifests.passwords_name(spec), passwords.to_record(accepted)
             self._objects.apply(manifests.secret(spec, name, content, "Opaque"))
 
     # Acting
 
-    def _attempt(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> Step:
+    def _attempt(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> Step:
         """Execute a step and return it. If it fails, return a `Wait` with the error, so that the
         status is still updated."""
         try:
-            self._execute(spec, snapshot, step)
+            self._execute(spec, observed, step)
         except (ApiError, CallFailed) as error:
             if any(text in str(error) for text in TOO_EARLY):
                 return Wait("Waiting for the cluster to accept the next membership change")
@@ -158,15 +158,15 @@ class Reconciler:
             return Wait(f"{type(step).__name__} failed: {error}", True)
         return step
 
-    def _execute(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> None:
+    def _execute(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> None:
         objects = self._objects
         match step:
             case steps.CreateVolume(name):
                 objects.create(manifests.volume(spec, name))
             case steps.StartPod(name):
-                self._start_pod(spec, snapshot, step)
+                self._start_pod(spec, observed, step)
             case steps.StopPod(name):
-                self._stop_pod(spec, snapshot, name)
+                self._stop_pod(spec, observed, name)
             case steps.DeleteVolume(name):
                 objects.delete_volume(spec, name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
@@ -176,17 +176,17 @@ class Reconciler:
             case steps.CancelRecovery(name):
                 objects.label_volume(spec, name, {RECOVERING: None})
             case steps.NoteRecovered(name):
-                for other in snapshot.volumes:
+                for other in observed.volumes:
                     if other != name:
                         objects.label_volume(spec, other, {RETIRED: "true"})
                 objects.label_volume(spec, name, {RECOVERING: None})
             case _:
-                self._change_members(spec, snapshot, step)
+                self._change_members(spec, observed, step)
 
-    def _change_members(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> None:
-        members, password = self._observer.members, snapshot.passwords.wanted
-        assert members is not None and snapshot.health.leader is not None
-        leader = name_of(spec, snapshot.health.leader)
+    def _change_members(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> None:
+        members, password = self._observer.members, observed.passwords.wanted
+        assert members is not None and observed.health.leader is not None
+        leader = name_of(spec, observed.health.leader)
         match step:
             case steps.AddLearner(name):
                 members.add_learner(spec.peer_url(name))
@@ -208,26 +208,28 @@ class Reconciler:
             case _:
                 raise AssertionError(step)
 
-    def _start_pod(self, spec: ClusterSpec, snapshot: Snapshot, step: steps.StartPod) -> None:
+    def _start_pod(
+        self, spec: ClusterSpec, observed: ObservedCluster, step: steps.StartPod
+    ) -> None:
         name = step.name
         if spec.has_tls:
             hosts = manifests.member_hosts(spec, name)
             self._certify(spec, manifests.certificate_name(name), name, hosts)
-        known = [name_of(spec, row.member) for row in snapshot.health.rows]
+        known = [name_of(spec, row.member) for row in observed.health.rows]
         if step.founds_cluster or step.forces_new_cluster:
             known = []
         cluster = {other: spec.peer_url(other) for other in {name, *known}}
         start = Start(cluster, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd)
-        instance = snapshot.state.instance(name)
+        instance = observed.state.instance(name)
         if instance is not None and instance.image != step.image:
             self._objects.note_image(spec, name, SEVERAL_IMAGES if instance.image else step.image)
         spec = replace(spec, image=step.image)
         self._objects.create(manifests.pod(spec, name, start, manifests.revision(spec)))
 
-    def _stop_pod(self, spec: ClusterSpec, snapshot: Snapshot, name: str) -> None:
+    def _stop_pod(self, spec: ClusterSpec, observed: ObservedCluster, name: str) -> None:
         """Delete a pod. Raises `ApiError` instead if the pod works and its replacement would be
         invalid, which the CRD can't rule out."""
-        if spec.replicas and is_ready(snapshot.pods[name]):
+        if spec.replicas and is_ready(observed.pods[name]):
             try:
                 self._objects.dry_run(manifests.pod(spec, f"{name}-new", Start({}), ""))
             except ApiError as error:
@@ -235,30 +237,30 @@ class Reconciler:
                     raise
         self._objects.delete(Pod, name)
 
-    def _follow_changes(self, spec: ClusterSpec, snapshot: Snapshot) -> None:
+    def _follow_changes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
         """Update pod labels, certificates and volume sizes, none of which needs a pod restart."""
-        voters = {member.name for member in snapshot.state.voters if member.is_healthy}
-        if snapshot.report is None:
+        voters = {member.name for member in observed.state.voters if member.is_healthy}
+        if observed.report is None:
             # Clients may work although the operator's requests fail, so label restarted voters.
-            voters = {name for name, pod in snapshot.pods.items() if is_voter(pod)}
-            members = (row.member for row in snapshot.health.rows)
+            voters = {name for name, pod in observed.pods.items() if is_voter(pod)}
+            members = (row.member for row in observed.health.rows)
             voters |= {member.name for member in members if member.id and not member.is_learner}
-        for name, pod in snapshot.pods.items():
+        for name, pod in observed.pods.items():
             if is_voter(pod) != (name in voters):
                 self._label_voter(name, name in voters)
             if spec.has_tls:
                 hosts = manifests.member_hosts(spec, name)
                 self._certify(spec, manifests.certificate_name(name), name, hosts)
-        for instance in snapshot.state.instances:
+        for instance in observed.state.instances:
             if instance.image == SEVERAL_IMAGES and instance.pod and instance.pod.is_ready:
-                image = snapshot.pods[instance.name].spec.containers[0].image
+                image = observed.pods[instance.name].spec.containers[0].image
                 self._objects.note_image(spec, instance.name, image)
-        names = {instance.name for instance in snapshot.state.instances}
+        names = {instance.name for instance in observed.state.instances}
         if names != self._names:
             self._objects.delete_certificates(spec, keep=names)
             self._names = names
-        self._objects.follow_reclaim(spec, snapshot.volumes)
-        for name, volume in snapshot.volumes.items():
+        self._objects.follow_reclaim(spec, observed.volumes)
+        for name, volume in observed.volumes.items():
             if spec.is_durable and _is_smaller(volume, spec.storage_size):
                 try:
                     self._objects.resize_volume(name, spec.storage_size)
@@ -279,18 +281,18 @@ class Reconciler:
         spec: ClusterSpec,
         cluster: Mapping[str, Any],
         last: Mapping[str, Any],
-        snapshot: Snapshot,
+        observed: ObservedCluster,
         step: Step,
     ) -> None:
-        state = snapshot.state
+        state = observed.state
         nodes = {
             name: (pod.spec.nodeName if pod.spec else None) or ""
-            for name, pod in snapshot.pods.items()
+            for name, pod in observed.pods.items()
         }
         generation = cluster["metadata"].get("generation", 0)
         backups = self._backup_problem(cluster, spec)
         status = new_status(
-            spec, generation, last, state, snapshot.health, snapshot.report, nodes, step, backups
+            spec, generation, last, state, observed.health, observed.report, nodes, step, backups
         )
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)

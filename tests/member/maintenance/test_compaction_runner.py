@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.limits import COMPACTION_FLUSH_BYTES
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
-from kvserver.storage.mvcc.compaction import Step
+from kvserver.storage.mvcc.compaction import CompactionStep
 from tests.support.manual_loop import ManualLoop
 
 
@@ -23,7 +23,7 @@ def test_compaction_does_more_steps_per_flush_under_heavier_writes(
     waiting: list[Callable[[], None]] = []
     storage = Mock(flushed_bytes=10**9, when_durable=waiting.append)
     storage.read_ahead.is_active = False
-    job = Mock(last_step=Step(batches=1, dirty_bytes=COMPACTION_FLUSH_BYTES // 4))
+    job = Mock(last_step=CompactionStep(batches=1, dirty_bytes=COMPACTION_FLUSH_BYTES // 4))
     job.step.side_effect = [False] * 1000
     CompactionRunner(runtime, storage).add(job)
     for flushes in (1, 2, 3):

@@ -21,7 +21,7 @@ from hypothesis.stateful import (
 )
 
 from kvserver.storage.backend import flush
-from kvserver.storage.backend.api import NO_PAUSE, Backend, Job, Snapshot
+from kvserver.storage.backend.api import NO_PAUSE, Backend, BackendSnapshot, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
 from tests.storage.backend.backends import MAP_SIZE_BYTES, revision_key
@@ -50,7 +50,7 @@ class BackendMachine(RuleBasedStateMachine):
         self.main = 1
         self.index = 0
         self.live: list[bytes] = []
-        self.snapshots: list[tuple[Snapshot, Snapshot]] = []
+        self.snapshots: list[tuple[BackendSnapshot, BackendSnapshot]] = []
 
     def both(self) -> tuple[Backend, Backend]:
         return self.lmdb, self.memory

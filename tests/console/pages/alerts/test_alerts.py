@@ -37,7 +37,7 @@ from console.models import (
 from console.monitoring import alerts, senders
 from console.monitoring.alerts import check_clusters, check_console
 from console.monitoring.deliveries import Dispatcher, attempt, due_messages, queue_messages
-from console.monitoring.sampler import Snapshot, sampler
+from console.monitoring.sampler import Poll, sampler
 from kvserver.client.diagnosis import Health
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, select, states, texts
@@ -86,8 +86,8 @@ def observe(prod: Cluster, monkeypatch) -> Callable[..., None]:
     """A function that runs checks that find the given health, and sends what is due."""
 
     def run(health: Health | None, times: int = CHECKS_MIN) -> None:
-        snapshot = Snapshot(health, {}, {}) if health else None
-        monkeypatch.setattr(sampler, "latest", lambda cluster: snapshot)
+        poll = Poll(health, {}, {}) if health else None
+        monkeypatch.setattr(sampler, "latest", lambda cluster: poll)
         for _ in range(times):
             check_clusters()
         deliver()
@@ -268,7 +268,7 @@ def test_removing_a_connection_resolves_its_alerts(observe, recipient, prod) -> 
 def test_connection_with_personal_users_alerts_through_its_stored_user(prod) -> None:
     prod.asks_sign_in, prod.etcd_user, prod.etcd_password_encrypted = True, "monitor", encrypt("x")
     prod.save()
-    sampler.snapshot(*monitored_clusters())
+    sampler.poll(*monitored_clusters())
     for _ in range(CHECKS_MIN):
         check_clusters()
     assert firing() == {"no-response"}
@@ -392,7 +392,7 @@ def test_real_outage_fires_and_resolves(kind, tmp_path, recipient) -> None:
     hook = recipient(level=2)
 
     def is_reported(state: str) -> bool:
-        sampler.snapshot(cluster)
+        sampler.poll(cluster)
         check_clusters()
         deliver()
         return ("quorum-lost", state) in hook.values("kind", "state")
@@ -400,7 +400,7 @@ def test_real_outage_fires_and_resolves(kind, tmp_path, recipient) -> None:
     with running_cluster(kind, tmp_path, 3) as members:
         endpoints = "\n".join(member.client_url for member in members)
         cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
-        sampler.snapshot(cluster)
+        sampler.poll(cluster)
         for member in members[1:]:
             member.kill()
         wait_until(lambda: is_reported("firing"), 120, "the alert")

@@ -11,7 +11,7 @@ from console.cluster_api import Reader, snapshots
 from console.cluster_api.snapshots import BackupError, SnapshotStream
 from console.domain.backups import backup_index
 from console.domain.backups.archive import ArchiveError
-from console.domain.backups.backup_index import Entry, build, index_path
+from console.domain.backups.backup_index import IndexedKey, build, index_path
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
@@ -94,8 +94,8 @@ def test_reading_an_invalid_backup_file_reports_an_error(directory) -> None:
         list(snapshots.read(str(path)))
 
 
-def entry(key: bytes, revision: int) -> Entry:
-    return Entry(key, b"%017d" % revision, revision, revision, 1, 0, 5)
+def entry(key: bytes, revision: int) -> IndexedKey:
+    return IndexedKey(key, b"%017d" % revision, revision, revision, 1, 0, 5)
 
 
 def test_index_of_a_backup_omits_deleted_keys(tmp_path) -> None:

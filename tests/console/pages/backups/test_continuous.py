@@ -185,7 +185,7 @@ def test_failing_and_lagging_backup_alerts_until_it_works(
 def store_period(cluster: Cluster, cluster_id: int, time: datetime) -> None:
     """Add a period that the catalog lists. Its snapshot is empty."""
     series = format.new_series(cluster_id, time.timestamp())
-    snapshot = format.Snapshot(series, int(time.timestamp()), 0, 5, "0" * 16, 0)
+    snapshot = format.StoredSnapshot(series, int(time.timestamp()), 0, 5, "0" * 16, 0)
     open_target(str(directory_of(cluster) / f"{cluster_id:x}")).write(snapshot.name, BytesIO())
 
 

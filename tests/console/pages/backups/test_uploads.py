@@ -44,7 +44,7 @@ def backup(cluster, store: Store, prefix: bytes) -> bytes:
     """The output of `snapshot save`."""
     store.put(prefix + b"kept", b"in the backup")
     clear_sampler_cache()
-    [row] = sampler.snapshot(cluster).health.rows
+    [row] = sampler.poll(cluster).health.rows
     from console.cluster_api import Reader
 
     return b"".join(SnapshotStream(Reader(cluster), row.member))

@@ -80,16 +80,16 @@ def test_unreachable_endpoint_has_no_certificate_expiry() -> None:
 
 
 def test_leader_of_an_unreachable_cluster_is_unknown(dead: Cluster) -> None:
-    sampler.snapshot(dead)
+    sampler.poll(dead)
     page = browser_of(make_account("root")).get(reverse("clusters"))
     assert select(page, "[data-colour=red] [data-label=Leader] .muted")
 
 
 def test_menu_does_not_show_an_old_health_check_as_current(cluster: Cluster, monkeypatch) -> None:
     browser = browser_of(make_account("root"))
-    sampler.snapshot(cluster)
+    sampler.poll(cluster)
     assert not select(browser.get(reverse("accounts")), ".cluster-menu .dot.muted")
-    monkeypatch.setattr("console.monitoring.sampler.SNAPSHOT_AGE_MAX", timedelta())
+    monkeypatch.setattr("console.monitoring.sampler.POLL_AGE_MAX", timedelta())
     assert select(browser.get(reverse("accounts")), ".cluster-menu .dot.muted")
 
 

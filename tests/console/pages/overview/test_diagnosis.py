@@ -130,7 +130,7 @@ class Tools:
 
     def chart_alerts(self) -> set[str]:
         cluster = Cluster.objects.get(slug=self._slug)
-        record(cluster, sampler.snapshot(cluster).health, int(time.time()))
+        record(cluster, sampler.poll(cluster).health, int(time.time()))
         return set(states(self.page("over_time")))
 
     def operator(self) -> set[str]:

@@ -346,10 +346,10 @@ def test_concurrent_pages_share_one_cluster_status_poll(cluster: Cluster, monkey
     monkeypatch.setattr(module.Reader, "health", lambda self: calls.append(1) or health_of([]))
     sampler = Sampler()
     for _ in range(20):
-        sampler.snapshot(cluster)
+        sampler.poll(cluster)
     assert len(calls) == 1
     cluster.save()  # editing the connection invalidates the cache
-    sampler.snapshot(cluster)
+    sampler.poll(cluster)
     assert len(calls) == 2
 
 
