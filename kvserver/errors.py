@@ -56,6 +56,10 @@ class DamagedLog(FatalError):
     """The WAL and the snapshot files don't hold what was written to them."""
 
 
+class BackupError(KeydeckError):
+    """A backup or a snapshot file can't be read or stored. The message says why."""
+
+
 class RequestError(KeydeckError):
     """An error that the client gets as a gRPC status."""
 

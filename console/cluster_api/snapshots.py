@@ -11,19 +11,18 @@ from console.cluster_api.maintenance import verified_response
 from console.cluster_api.reader import Reader
 from console.domain.records import Key
 from kvserver.client import Endpoint
-from kvserver.client.backup import (
-    BackupError,
+from kvserver.client.observation import Member
+from kvserver.client.snapshot_download import SnapshotDownload
+from kvserver.client.snapshot_files import (
     BackupRecord,
     backup_record,
     backup_records,
     backup_status,
 )
-from kvserver.client.observation import Member
-from kvserver.client.snapshot_download import SnapshotDownload
 
 SNAPSHOT_SECONDS_MAX = 4 * 3600.0
 
-__all__ = ["BackupEntry", "BackupError", "SnapshotStream", "backup_status", "key_at", "read"]
+__all__ = ["BackupEntry", "SnapshotStream", "backup_status", "key_at", "read"]
 
 
 class SnapshotStream(SnapshotDownload):

@@ -11,7 +11,8 @@ from django.utils.timezone import now
 from console.cluster_api import continuous_backup
 from console.domain.alerts import LAG_MAX
 from console.models import Cluster, ContinuousBackup
-from kvserver.backup import CLOCK_SKEW_SECONDS_MAX, BackupError, Period
+from kvserver.backup import CLOCK_SKEW_SECONDS_MAX, Period
+from kvserver.errors import BackupError
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ docs/guides/continuous-backup.md what is guaranteed.
 """
 
 from kvserver.backup.catalog import CLOCK_SKEW_SECONDS_MAX, Catalog, Moment, Period, read_catalog
-from kvserver.backup.errors import BackupError, Damaged, ForeignBackup, NotRestorable, TargetError
+from kvserver.backup.errors import Damaged, ForeignBackup, NotRestorable, TargetError
 from kvserver.backup.format import StoredSnapshot, time_text
 from kvserver.backup.restore import read_keys, snapshot_file, write_snapshot
 from kvserver.backup.retention import Retention, apply_retention
@@ -29,7 +29,6 @@ from kvserver.backup.verification import find_problems, verify
 
 __all__ = [
     "CLOCK_SKEW_SECONDS_MAX",
-    "BackupError",
     "Catalog",
     "Damaged",
     "ForeignBackup",

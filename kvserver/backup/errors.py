@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from kvserver.errors import KeydeckError
-
-
-class BackupError(KeydeckError):
-    """The base class of this package's errors."""
+from kvserver.errors import BackupError
 
 
 class TargetError(BackupError):

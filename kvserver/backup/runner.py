@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from kvserver.backup import format, source
 from kvserver.backup.catalog import read_catalog
-from kvserver.backup.errors import BackupError, ForeignBackup
+from kvserver.backup.errors import ForeignBackup
 from kvserver.backup.format import Head, Revision
 from kvserver.backup.recording import Recording
 from kvserver.backup.retention import Retention, apply_retention
@@ -18,6 +18,7 @@ from kvserver.backup.source import clock
 from kvserver.backup.target import Target
 from kvserver.client import CallFailed, Client
 from kvserver.client.watch_stream import WatchStream
+from kvserver.errors import BackupError
 
 FAILURES = (BackupError, CallFailed, OSError)
 RETRY_SECONDS = 0.5

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
 from kvserver.backup import format
-from kvserver.backup.errors import BackupError, Damaged, ForeignBackup
+from kvserver.backup.errors import Damaged, ForeignBackup
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.target import Target
@@ -19,6 +19,7 @@ from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.watch_stream import WatchStream, cancellation_error
+from kvserver.errors import BackupError
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION

@@ -29,7 +29,7 @@ from kvserver.client import (
     LockLost,
     Put,
 )
-from kvserver.client.backup import backup_status
+from kvserver.client.snapshot_files import backup_status
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster

@@ -8,13 +8,14 @@ from functools import partial
 from pathlib import Path
 
 from console.cluster_api import snapshots
-from console.cluster_api.snapshots import BackupEntry, BackupError
+from console.cluster_api.snapshots import BackupEntry
 from console.domain.backups import uploads
 from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.backups.backup_index import IndexedKey, build, index_path
 from console.jobs.backups.snapshot_job import archive
 from console.jobs.worker import JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot
+from kvserver.errors import BackupError
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from django.utils.timezone import now
 
 from console.audit_log import Outcome, etcdctl_for, note, recorded
 from console.cluster_api import ClusterError, Reader
-from console.cluster_api.snapshots import BackupError, SnapshotStream, backup_status
+from console.cluster_api.snapshots import SnapshotStream, backup_status
 from console.domain.backups import backup_index
 from console.domain.backups.archive import Archive, ArchiveError
 from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
@@ -22,10 +22,11 @@ from console.monitoring.sampler import sampler
 from kvserver import backup
 from kvserver.client.diagnosis import Health
 from kvserver.client.observation import Member
+from kvserver.errors import BackupError
 
 SCHEDULE = "schedule"
 RETRY_MINUTES = 15
-FAILURES = (ClusterError, ArchiveError, BackupError, backup.BackupError, OSError)
+FAILURES = (ClusterError, ArchiveError, BackupError, OSError)
 
 
 class Stream(Protocol):
@@ -121,7 +122,7 @@ class SnapshotJob(Worker):
         self.begin(retain)
         try:
             removed = apply_retention(self.job.cluster, folder, Actor.of(self.job))
-        except (ArchiveError, backup.BackupError) as error:
+        except (ArchiveError, BackupError) as error:
             raise Stopped(f"Older snapshots were not removed: {error}.") from None
         self.finish(retain, f"{removed} removed" if removed else "none")
         return ""

@@ -11,7 +11,6 @@ from django.urls import reverse
 
 from console.audit_log import note
 from console.cluster_api import snapshots
-from console.cluster_api.snapshots import BackupError
 from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import index_path
@@ -39,6 +38,7 @@ from console.web.key_urls import (
 from console.web.layout import page_context
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Put
+from kvserver.errors import BackupError
 
 CANNOT_OPEN = "This snapshot can't be opened"
 

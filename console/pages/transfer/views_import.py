@@ -49,10 +49,10 @@ from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, page
 from console.web.revision_field import revision_of, time_of
 from console.web.visibility import sees_all_results
 from kvserver import backup as backup_library
-from kvserver.client.backup import BackupError
 from kvserver.client.batches import OPS_MAX
 from kvserver.client.key_files import KeyFileError
 from kvserver.client.key_ranges import one_key
+from kvserver.errors import BackupError
 
 FILE_BYTES_MAX = 256 * 1024 * 1024
 AT_ONCE_BYTES_MAX = 512 * 1024
@@ -293,7 +293,6 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         BadAddress,
         NoRevisionAtTime,
         BackupError,
-        backup_library.BackupError,
         ArchiveError,
         OSError,
     ) as error:

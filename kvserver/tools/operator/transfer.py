@@ -17,7 +17,6 @@ from typing import Any
 import click
 
 from kvserver.backup import (
-    BackupError,
     Retention,
     Target,
     apply_retention,
@@ -26,6 +25,7 @@ from kvserver.backup import (
     save_snapshot,
 )
 from kvserver.client import CallFailed, Client
+from kvserver.errors import BackupError
 from kvserver.platform.clock import SystemClock
 
 CLIENT_OPTIONS = {

@@ -15,7 +15,8 @@ from lightkube.codecs import from_dict
 from lightkube.resources.core_v1 import Pod
 from prometheus_client import REGISTRY
 
-from kvserver.backup import BackupError, open_target, read_catalog, save_snapshot
+from kvserver.backup import open_target, read_catalog, save_snapshot
+from kvserver.errors import BackupError
 from kvserver.tools.operator import backups, transfer
 from kvserver.tools.operator.continuous_backup import continuous_problem
 from kvserver.tools.operator.manifests import CLUSTER, VOTER

@@ -8,7 +8,7 @@ import pytest
 from django.urls import reverse
 
 from console.cluster_api import Reader, snapshots
-from console.cluster_api.snapshots import BackupError, SnapshotStream
+from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups import backup_index
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import IndexedKey, build, index_path
@@ -18,8 +18,9 @@ from console.jobs import worker as jobs
 from console.jobs.backups import open_backup as open_job
 from console.jobs.backups.open_backup import file_of
 from console.models import AuditRow, Job
-from kvserver.client.backup import backup_record, backup_records
 from kvserver.client.key_ranges import prefix_range
+from kvserver.client.snapshot_files import backup_record, backup_records
+from kvserver.errors import BackupError
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache

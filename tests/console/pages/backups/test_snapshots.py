@@ -15,7 +15,7 @@ from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import remember
-from console.cluster_api.snapshots import BackupError, SnapshotStream, backup_status
+from console.cluster_api.snapshots import SnapshotStream, backup_status
 from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.roles import Role
 from console.jobs import runner as work
@@ -34,7 +34,7 @@ from console.models import (
 from kvserver.backup import open_target, read_catalog
 from kvserver.client import CallFailed
 from kvserver.client.observation import Member, MemberStatus
-from kvserver.errors import Code
+from kvserver.errors import BackupError, Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache

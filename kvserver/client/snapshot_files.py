@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
+from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.digest import open_snapshot_file
@@ -16,14 +17,8 @@ from kvserver.storage.bbolt.reader import Bucket, Image
 from kvserver.storage.bbolt.status import Status, image_status
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
 
-BackupStatus = Status
 
-
-class BackupError(Exception):
-    """The file isn't a valid snapshot; the message says why."""
-
-
-def backup_status(path: str) -> BackupStatus:
+def backup_status(path: str) -> Status:
     """Verify a snapshot's digest and pages; return its status. Raises BackupError or OSError."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
