@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 SLICE_SECONDS_MAX: Final = 0.004
 """The longest time for which one kind of work may occupy the event loop."""
@@ -23,6 +23,14 @@ because the real time can't be measured."""
 
 def do_nothing() -> None:
     """Do nothing. This is the default of optional callbacks."""
+
+
+def cancelled_future(loop: asyncio.AbstractEventLoop) -> asyncio.Future[Any]:
+    """Return a replacement for an object's failed future. The exception's traceback refers to the
+    object, so keeping that future would form a reference cycle."""
+    future: asyncio.Future[Any] = loop.create_future()
+    future.cancel()
+    return future
 
 
 class Scheduler:

@@ -19,6 +19,7 @@ from kvserver.limits import (
     PEER_IDLE_SECONDS_MAX,
     SNAPSHOT_STALL_SECONDS,
 )
+from kvserver.platform.scheduler import cancelled_future
 from kvserver.tls import ClientTls, client_context
 
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
@@ -115,8 +116,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection; its response is no longer needed."""
         if not self.response.cancel() and not self.response.cancelled():
             self.response.exception()  # keeps asyncio from logging it
-            self.response = self._loop.create_future()  # a traceback may refer to this object
-            self.response.cancel()
+            self.response = cancelled_future(self._loop)
         if self.transport is not None:
             self.transport.abort()
 

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any
 
 from kvserver.errors import Code, DamagedDatabase, RequestError, Stopped
+from kvserver.platform.scheduler import cancelled_future
 from kvserver.transport import Method, RpcError, StreamingCall, UnaryCall
 from kvserver.transport.remote import Remote
 
@@ -49,9 +50,8 @@ class FutureWaiter:
         """Wait for the reply, or raise the error."""
         try:
             return await self.future
-        except Exception:  # the failed future would form a cycle with the traceback
-            self.future = self.future.get_loop().create_future()
-            self.future.cancel()
+        except Exception:
+            self.future = cancelled_future(self.future.get_loop())
             raise
 
 

@@ -132,11 +132,7 @@ def plan_add(
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
     checks = [
         *_leadership(health),
-        Check(
-            "has-quorum",
-            before.survives >= 0,
-            "A quorum of voters responds" if before.survives >= 0 else _no_quorum_text(before),
-        ),
+        _has_quorum(before),
         Check(
             "all-started",
             not waiting,
@@ -221,11 +217,7 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
     ]
     checks = [
         *_leadership(health),
-        Check(
-            "has-quorum",
-            before.survives >= 0,
-            "A quorum of voters responds" if before.survives >= 0 else _no_quorum_text(before),
-        ),
+        _has_quorum(before),
         Check(
             "keeps-voter",
             after.voters > 0,
@@ -327,6 +319,12 @@ def _leadership(health: Health) -> list[Check]:
         )
         checks.append(Check("leader-is-up", False, text, is_required=False))
     return checks
+
+
+def _has_quorum(quorum: Quorum) -> Check:
+    is_met = quorum.survives >= 0
+    text = "A quorum of voters responds" if is_met else _no_quorum_text(quorum)
+    return Check("has-quorum", is_met, text)
 
 
 def _no_quorum_text(count: Quorum) -> str:
