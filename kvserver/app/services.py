@@ -31,8 +31,7 @@ from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.platform.file_limits import connections_max, raise_limit
-from kvserver.platform.processors import available_cores
+from kvserver.platform.process_limits import available_cores, connections_max, raise_limit
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rpc.access import Access

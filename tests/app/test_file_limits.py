@@ -7,7 +7,7 @@ import resource
 import pytest
 
 from kvserver.errors import FatalError
-from kvserver.platform.file_limits import RESERVED, connections_max, raise_limit
+from kvserver.platform.process_limits import RESERVED, connections_max, raise_limit
 
 
 def test_some_file_descriptors_are_reserved_for_the_server() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.platform.file_limits import RESERVED, raise_limit
+from kvserver.platform.process_limits import RESERVED, raise_limit
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.testing.ports import free_port

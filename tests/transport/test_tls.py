@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.platform.file_limits import raise_limit
+from kvserver.platform.process_limits import raise_limit
 from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
 from kvserver.transport.http2 import frames
 from kvserver.transport.limits import TransportLimits

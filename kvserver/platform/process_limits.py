@@ -1,4 +1,4 @@
-"""Derives the listeners' connection limits from the process's limit on open files.
+"""The process's limits on open files and processors, and the connection limits that follow.
 
 Some file descriptors are reserved, as in etcd, because the member would have to stop if it couldn't
 open a WAL file."""
@@ -6,12 +6,18 @@ open a WAL file."""
 from __future__ import annotations
 
 import contextlib
+import os
 import resource
+from pathlib import Path
 from typing import NamedTuple
 
 from kvserver.errors import FatalError
 
 RESERVED = 150
+
+CGROUPS = "/sys/fs/cgroup"
+CPU_LIMITS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
+"""The cgroup files (v2 and v1) that hold a container's CPU quota and its period."""
 
 
 def raise_limit() -> int:
@@ -44,3 +50,17 @@ def connections_max(limit: int) -> ConnectionsMax:
     total = limit - RESERVED
     peers, small = max(1, total // 8), max(1, total // 32)
     return ConnectionsMax(max(1, total - peers - 2 * small), peers, small, small)
+
+
+def available_cores() -> int:
+    """Number of processors that this process may use, with regard to the limit of its container."""
+    cores = len(os.sched_getaffinity(0))
+    for names in CPU_LIMITS:
+        try:
+            text = " ".join(Path(CGROUPS, name).read_text() for name in names)
+            quota, period = map(int, text.split())
+        except (OSError, ValueError):
+            continue  # another version of control groups, or "max"
+        if quota > 0:
+            cores = min(cores, max(1, quota // period))
+    return cores
