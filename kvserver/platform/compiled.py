@@ -37,7 +37,7 @@ MODULES = {
     "member/disk": "storage worker_thread",
     "membership": "ids",
     "observability": "histogram request_times",
-    "platform": "clock failpoints scheduler",
+    "platform": "failpoints scheduler",
     "raft": """
         candidate codec commits confchange config election follower inflights invariants
         leader log plan progress quorum rawnode read_only ready reconfigure replication
