@@ -163,12 +163,12 @@ class Access:
             reply = await reply
         return reply
 
-    async def wait_for_token(self, stream: AnyStream) -> None:
+    async def wait_for_token(self, call: AnyCall | AnyStream) -> None:
         """Wait until this member has applied the Raft entry that created the auth token."""
         if not self.store.is_enabled:
             return
         try:
-            self.identity(stream)
+            self.identity(call)
         except TokenAhead:
             with suppress(errors.RequestError):  # an unknown token is rejected when it is used
                 await self._member.reads.readable()
@@ -185,9 +185,9 @@ class Access:
         if self.store.is_enabled:
             self.checker.permit_admin(self.identity(call))
 
-    def permit_watch(self, stream: AnyStream, key: bytes, range_end: bytes) -> None:
+    def permit_watch(self, call: AnyCall | AnyStream, key: bytes, range_end: bytes) -> None:
         """Check that the caller may watch this range (spec/watch.md A1)."""
-        self.permit(stream, rpc_pb2.WatchCreateRequest(key=key, range_end=range_end))
+        self.permit(call, rpc_pb2.WatchCreateRequest(key=key, range_end=range_end))
 
     def permit_lease_keys(
         self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]

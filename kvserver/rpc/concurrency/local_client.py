@@ -61,11 +61,11 @@ class LocalClient:
             await self._lease.keep_alive(stream)
 
     def watch(self, caller: Caller, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:
-        self._access.permit_watch(caller, request.key, request.range_end)  # type: ignore[arg-type]
+        self._access.permit_watch(caller, request.key, request.range_end)
         return LocalWatch(self._member, request)
 
     async def _request(self, caller: Caller, handler: Handler, request: Any) -> bytes:
-        await self._access.wait_for_token(caller)  # type: ignore[arg-type]
+        await self._access.wait_for_token(caller)
         call = LocalCall(caller.metadata, caller.remote)
         return await call.call_handler(handler, request.SerializeToString())
 
