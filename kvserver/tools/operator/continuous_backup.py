@@ -22,7 +22,7 @@ METRICS_PORT = 2382
 LAG_SECONDS_MAX = 60
 
 SCRIPT = f'exec kvctl backup run "$URL" --keep="$KEEP" --listen-metrics=0.0.0.0:{METRICS_PORT}'
-READINESS = f"""
+READINESS_SCRIPT = f"""
 from urllib.request import urlopen
 lines = urlopen("http://127.0.0.1:{METRICS_PORT}/metrics").read().decode().splitlines()
 found = dict(line.split() for line in lines if line.startswith("keydeck_backup_"))
@@ -87,7 +87,10 @@ def _pod(
     pod["spec"]["restartPolicy"] = "Always"
     pod["spec"]["containers"][0] |= {
         "ports": [{"name": "metrics", "containerPort": METRICS_PORT}],
-        "readinessProbe": {"exec": {"command": ["python", "-c", READINESS]}, "timeoutSeconds": 10},
+        "readinessProbe": {
+            "exec": {"command": ["python", "-c", READINESS_SCRIPT]},
+            "timeoutSeconds": 10,
+        },
     }
     # kvctl reads certificates and credentials only when it starts.
     names = (f"{spec.name}-client-tls", spec.root_secret, backup.target.get("s3", {}).get("secret"))

@@ -38,6 +38,7 @@ USER = 65532
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 PLACEHOLDER = "member"
 VERSION_LIMITS = {"cpu": "1", "memory": "256Mi"}
+CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +97,8 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     volumes.append({"name": "tmp", "emptyDir": {}})
     before = []
     if start.converts_to_etcd:
-        script = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
-        before.append(_container("convert", spec.tools_image, ["sh", "-c", script, f"{DATA}/data"]))
+        command = ["sh", "-c", CONVERT_SCRIPT, f"{DATA}/data"]
+        before.append(_container("convert", spec.tools_image, command))
     for container in before:
         container["imagePullPolicy"] = spec.image_pull_policy
         container["resources"] = spec.resources

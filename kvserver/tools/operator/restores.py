@@ -26,7 +26,7 @@ RESTORED_BY = "keydeck.dev/restored-by"
 REPLACED_BY = "keydeck.dev/replaced-by"
 """The label of a volume that is kept but no longer used. It holds the name of the EtcdRestore."""
 SCRIPT = """
-file=/tmp/backup.db
+file=${TMPDIR:-/tmp}/backup.db
 if [ -n "$FILE" ]; then
   python -P -m kvserver.tools.operator.transfer fetch -- "$URL" "$FILE" "$file"
 else
