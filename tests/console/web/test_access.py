@@ -42,8 +42,6 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "key_search": (Role.VIEWER, False),
     "new_key": (Role.EDITOR, True),
     "check_value": (Role.EDITOR, False),
-    "rules": (Role.VIEWER, False),
-    "edit_rule": (Role.EDITOR, False),
     "copy_keys": (Role.EDITOR, False),
     "upload_value": (Role.EDITOR, True),
     "key": (Role.VIEWER, False),

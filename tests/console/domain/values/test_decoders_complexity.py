@@ -7,8 +7,6 @@ import resource
 import subprocess
 import sys
 
-import pytest
-
 from tests.support.etcd_binaries import REPOSITORY
 
 CPU_SECONDS_MAX = 40
@@ -19,7 +17,7 @@ MEMORY_BYTES_MAX = 1024**3
 
 READ_ALL = r"""
 import gzip
-from console.domain.values import decoders, diff, merge
+from console.domain.values import decoders, diff
 
 size = 60_000
 values = [
@@ -37,11 +35,10 @@ for value in values:
 
 old, new = ("".join(f"{side}{n}\nshared\n" for n in range(2_400)) for side in ("a", "b"))
 assert diff.compare(old, new).added
-assert merge.merge(old, new, old) == new
+assert diff.merge(old, new, old) == new
 """
 
 
-@pytest.mark.processes
 def test_hostile_values_are_read_in_bounded_time_and_memory() -> None:
     def limit() -> None:
         resource.setrlimit(resource.RLIMIT_CPU, (CPU_SECONDS_MAX, CPU_SECONDS_MAX))
