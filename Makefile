@@ -1,4 +1,5 @@
-# The project's one-command tasks. `make run` and `make test` do all their own set-up.
+# The project's one-command tasks. They install Python packages into .venv, and name system packages
+# that are missing. ARGS is passed on to a target's main command.
 # The first suitable Python, if possible one with the headers that compiling the server needs. The
 # distribution's comes first, because it is optimized: the server needs a fifth more processor time
 # with one that pyenv has compiled.
@@ -17,7 +18,7 @@ BIOME := $(PY) -m tests.support.biome
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run cluster tools test quick processes alone node check docs format lock compile bench \
+.PHONY: help run cluster test test-integration test-system check docs format lock compile bench \
   bench-console bench-kubernetes chaos soak differential takeover sim fuzz proto image dist manifests screenshots clean
 
 help: ## List the targets; their options are described in the Makefile
@@ -27,7 +28,8 @@ help: ## List the targets; their options are described in the Makefile
 # configuration: if it fails, pip is tried.
 PACKAGES = -c constraints.txt --config-settings editable_mode=compat -e '.[$(1)]'
 define INSTALL
-@$(PYTHON) -c '$(SUITABLE)' 2> /dev/null || tests/install-packages python3-venv
+@$(PYTHON) -c '$(SUITABLE)' 2> /dev/null \
+  || { echo "Keydeck needs Python 3.11 or newer with its module venv. On Debian, install: python3-venv"; exit 1; }
 @test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
 @$(PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 @$(VENV)/bin/uv pip install --quiet --compile-bytecode --python $(PY) $(PACKAGES) \
@@ -46,67 +48,65 @@ $(STAMP): pyproject.toml constraints.txt
 	$(call INSTALL,$(EXTRAS))
 
 run: $(RUN_STAMP) ## Start a member and the console, and print the address and the initial password
-	@$(PY) manage.py serve
+	@$(PY) manage.py serve $(ARGS)
 
 cluster: $(RUN_STAMP) ## The same with three members (MEMBERS=5 for five)
-	@$(PY) manage.py serve --members $(or $(MEMBERS),3)
+	@$(PY) manage.py serve --members $(or $(MEMBERS),3) $(ARGS)
 
-# Takes about two minutes. ARGS="-n 0 -k lease tests/raft" selects, as in pytest;
-# COVERAGE=1 lists the lines that none of them runs.
-quick: $(STAMP) ## Run the tests that start no process
-	$(PY) $(if $(COVERAGE),-m slipcover) -m pytest -n 2 --dist worksteal -m "not processes" $(ARGS)
+# See docs/explanations/testing.md. ARGS="-k lease tests/raft" selects, as in pytest, and ARGS="-n 0"
+# runs in one process. Many tests wait for servers, so there are more processes than a laptop has cores.
+PYTEST = $(PY) $(if $(COVERAGE),-m slipcover) -m pytest --durations=20 --dist=loadfile --no-loadscope-reorder
+# These tiers start Keydeck's programs from a compiled wheel of the checkout, or from WHEEL=file.
+PREPARE = KEYDECK_WHEEL="$(abspath $(WHEEL))" $(PY) -m tests.support
+INSTALLED = KEYDECK_WHEEL="$(abspath $(WHEEL))" KEYDECK_PROGRAMS="$(CURDIR)/build/installation/bin"
 
-# Tests that start processes mostly wait, so four run at once. Their servers use compiled modules if
-# this machine can compile them.
-test: quick processes alone node ## Run all tests: quick, processes, alone and node
+# COVERAGE=1 lists the lines that no test runs.
+test: $(STAMP) ## Run the tests that need only Python (about five minutes)
+	$(PYTEST) -n 4 $(ARGS)
 
-# System packages need root or sudo; etcd and Kubernetes are installed in the user's cache
-# directory. Tests that still lack one are skipped, and fail if CI is set.
-tools: $(STAMP) ## Install the programs that tests run
-	@tests/install-packages $$(awk '!/^#/ { print $$1 }' tests/system-packages.txt)
-	$(PY) -m tests.support
+test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 15 minutes)
+	$(PREPARE) integration
+	$(INSTALLED) $(PYTEST) -n 4 --tier=integration $(ARGS)
 
-processes: tools ## Run the tests that start servers and browsers
-	-$(PY) -m kvserver.tools.compile --quick
-	KEYDECK_COMPILED=servers $(PY) -m pytest -n 4 --dist loadfile --no-loadscope-reorder -m "processes and not alone and not node"
-
-alone: tools ## Run the tests that need the machine to themselves (benchmarks, chaos)
-	-$(PY) -m kvserver.tools.compile --quick
-	KEYDECK_COMPILED=1 $(PY) -m pytest -m alone tests/bench tests/e2e/chaos
-
-# Needs root. ARGS="-k backup" selects, as in pytest.
-node: tools ## Run the tests of the image, the chart and the operator on a real Kubernetes node
-	$(PY) -m pytest tests/kubernetes_node $(ARGS)
+# PARTS="release chaos" chooses among the parts in tests/support/tiers.py. Those in ALONE need the
+# whole machine.
+PARTS = $(shell $(PY) -c 'from tests.support.tiers import PARTS; print(*PARTS)')
+ALONE := kubernetes chaos bench
+test-system: $(STAMP) ## Run the remaining tests, as root on a disposable machine
+	$(PREPARE) system
+	@failed=; $(foreach part,$(PARTS),echo "System tier: $(part)"; \
+	  $(INSTALLED) $(PYTEST) -n $(if $(filter $(part),$(ALONE)),0,3) --tier=$(part) $(ARGS) || failed="$$failed $(part)";) \
+	  test -z "$$failed" || { echo "These parts failed:$$failed"; exit 1; }
 
 check: $(STAMP) ## Check formatting, lint, types, imports and the documentation
-	$(VENV)/bin/ruff format --check .
-	$(VENV)/bin/ruff check .
+	$(VENV)/bin/ruff format --check $(or $(ARGS),.)
+	$(VENV)/bin/ruff check $(or $(ARGS),.)
 	$(BIOME) format
 	$(VENV)/bin/mypy
 	PYTHONPATH=. $(VENV)/bin/lint-imports --no-logo
 	$(VENV)/bin/deptry kvserver console
-	@$(MAKE) --no-print-directory docs
+	@$(MAKE) --no-print-directory docs ARGS=
 
 # Always a full build, because Sphinx doesn't know which code the reference is generated from.
 docs: $(STAMP) ## Build the documentation site
-	$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs . build/site
+	$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs $(ARGS) . build/site
 	@echo "Open $(CURDIR)/build/site/docs/index.html"
 
 # Needs root.
-screenshots: tools ## Take the tutorial's screenshots
-	KEYDECK_COMPILED=0 $(PY) -m tests.docs.screenshots
+screenshots: $(STAMP) ## Take the tutorial's screenshots
+	KEYDECK_COMPILED=0 $(PY) -m tests.docs.screenshots $(ARGS)
 
 format: $(STAMP) ## Format Python, CSS and JavaScript
-	$(VENV)/bin/ruff format .
+	$(VENV)/bin/ruff format $(or $(ARGS),.)
 	$(BIOME) format --write
 
 lock: $(STAMP) ## Update the pinned versions in constraints.txt
 	$(VENV)/bin/uv pip compile --quiet --upgrade --all-extras --universal --python-version 3.11 \
-	  --no-emit-index-url --no-annotate --custom-compile-command 'make lock' pyproject.toml -o constraints.txt
+	  --no-emit-index-url --no-annotate --custom-compile-command 'make lock' $(ARGS) pyproject.toml -o constraints.txt
 
 # `make run` does this in the background.
 compile: $(RUN_STAMP) ## Compile the server's busiest modules
-	$(PY) -m kvserver.tools.compile
+	$(PY) -m kvserver.tools.compile $(if $(filter compile,$(MAKECMDGOALS)),$(ARGS))
 
 # Takes about 35 minutes. For example, ARGS="--only tls --rounds 3"
 bench: $(STAMP) compile ## Compare Keydeck's speed with etcd's
@@ -132,12 +132,12 @@ soak: $(STAMP) compile ## Look for growth in a cluster, its console and a backup
 
 # MINUTES=10 runs new seeds; SEED=n replays one.
 takeover: $(STAMP) ## Replace the members of etcd clusters by Keydeck, and back
-	$(PY) -m tests.support.takeover $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
+	$(PY) -m tests.support.takeover $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 # Options: MINUTES=5 SEED=… ETCD=3.5
 differential: $(STAMP) ## Compare etcd and Keydeck members under unusual requests
 	$(PY) -m tests.support.differential $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
-		$(if $(ETCD),--etcd $(ETCD))
+		$(if $(ETCD),--etcd $(ETCD)) $(ARGS)
 
 # SEED=n replays one run. HOURS=1, MINUTES=5 or RUNS=100 runs new seeds until one fails (GO_ON=1
 # continues), JOBS=2 on two cores. COMPILED=1 compiles the server's busiest modules and runs them.
@@ -145,18 +145,18 @@ sim: $(STAMP) $(if $(COMPILED),compile) ## Run simulated clusters with random fa
 	KEYDECK_COMPILED=$(if $(COMPILED),1,0) $(PY) -m tests.support.sim $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(HOURS),--minutes $$(($(HOURS) * 60))) $(if $(MINUTES),--minutes $(MINUTES)) \
 	  $(if $(RUNS),--runs $(RUNS)) $(if $(FIRST),--first $(FIRST)) $(if $(JOBS),--jobs $(JOBS)) \
-	  $(if $(GO_ON),--go-on)
+	  $(if $(GO_ON),--go-on) $(ARGS)
 
 # Options: MINUTES=5 SEED=… TARGET=peers,wal; INPUT=file replays
 # a failure. On platforms for which atheris has no wheel, inputs are random instead of guided by coverage.
 fuzz: $(STAMP) ## Fuzz the parsers of requests, peer messages and files
 	-$(PY) -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt atheris
 	$(PY) -m tests.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
-	  $(if $(TARGET),--target $(TARGET)) $(if $(INPUT),--input $(INPUT))
+	  $(if $(TARGET),--target $(TARGET)) $(if $(INPUT),--input $(INPUT)) $(ARGS)
 
 proto: $(STAMP) ## Generate the Python code for the .proto files
-	$(PY) -m grpc_tools.protoc -I. --python_out=. --pyi_out=. kvserver/proto/*.proto
-	$(PY) -m grpc_tools.protoc -I. --grpc_python_out=. $(foreach f,rpc lock election health changes clients,kvserver/proto/$(f).proto)
+	$(PY) -m grpc_tools.protoc -I. --python_out=. --pyi_out=. $(ARGS) kvserver/proto/*.proto
+	$(PY) -m grpc_tools.protoc -I. --grpc_python_out=. $(ARGS) $(foreach f,rpc lock election health changes clients,kvserver/proto/$(f).proto)
 
 # The console's code editor in one file. Its makers publish modules only; needs npm.
 CODEMIRROR := @codemirror/state@6.7.6 @codemirror/view@6.44.3 @codemirror/commands@6.11.2 \
@@ -180,7 +180,8 @@ RELEASE := dist/keydeck-$(VERSION)
 BUILD := $(VENV)/bin/uv build --quiet --python $(PY) --build-constraints constraints.txt --no-create-gitignore
 dist: $(STAMP) ## Build a release in dist/: sdist, wheels, image, chart and checksums
 	@$(PY) -c 'import sys; sys.version_info[:2] == (3, 11) or sys.exit("The image needs a wheel for Python 3.11. Run: make clean dist PYTHON=python3.11")'
-	@tests/install-packages buildah gcc libc6-dev python3-dev
+	@command -v buildah > /dev/null && $(PY) -c 'from kvserver.tools.compile import can_compile; assert can_compile()' 2> /dev/null \
+	  || { echo "A release needs buildah, a C compiler and Python's headers. On Debian, install: buildah gcc libc6-dev python3-dev"; exit 1; }
 	rm -rf dist build/wheel *.egg-info
 	$(BUILD) --sdist
 	KEYDECK_COMPILED=0 $(BUILD) --wheel $(RELEASE).tar.gz --out-dir dist
@@ -197,7 +198,7 @@ dist: $(STAMP) ## Build a release in dist/: sdist, wheels, image, chart and chec
 HELM ?= helm
 MANIFESTS ?= deploy/manifests
 RENDER = { echo '\# Generated by `make manifests`. Needs the namespace keydeck and your image: see docs/guides/kubernetes.md.'; \
-  $(HELM) template keydeck deploy/chart --namespace keydeck $(2); } > $(MANIFESTS)/$(1).yaml
+  $(HELM) template keydeck deploy/chart --namespace keydeck $(2) $(ARGS); } > $(MANIFESTS)/$(1).yaml
 manifests: ## Generate deploy/manifests from the Helm chart
 	$(call RENDER,operator,--include-crds)
 	$(call RENDER,cluster,--set operator.enabled=false --set cluster.enabled=true --set cluster.certificate=keydeck-tls)

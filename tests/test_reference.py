@@ -64,7 +64,6 @@ def test_resources_page_has_every_described_field() -> None:
     assert absent(fields, "custom-resources") <= {"openAPIV3Schema", "items"}
 
 
-@pytest.mark.processes
 def test_metrics_page_has_every_metric(db) -> None:
     pattern = r'\(\s*"((?:etcd|grpc|keydeck|process)_[a-z_]+)",'
     sources = "kvserver/http/metrics/*.py", "kvserver/tools/operator/*.py", "console/web/probes.py"

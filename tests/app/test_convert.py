@@ -22,7 +22,7 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.in_process import running
-from tests.support.missing import require_root
+from tests.support.tiers import require_root
 
 SERVICE_USER = (4711, 4712)
 
@@ -163,6 +163,7 @@ async def test_data_directory_conversion_with_the_wrong_wal_directory_is_refused
         await create_data_dir(tmp_path)
 
 
+@pytest.mark.system("host")
 async def test_commands_run_as_root_keep_the_owner_of_the_files(tmp_path: Path) -> None:
     require_root("files of another user")
     await create_data_dir(tmp_path)
@@ -177,6 +178,7 @@ async def test_commands_run_as_root_keep_the_owner_of_the_files(tmp_path: Path) 
         assert database.stat().st_mode & 0o777 == 0o640
 
 
+@pytest.mark.system("host")
 async def test_files_created_by_root_belong_to_the_owner_of_the_data_directory(
     tmp_path: Path,
 ) -> None:
@@ -191,6 +193,7 @@ async def test_files_created_by_root_belong_to_the_owner_of_the_data_directory(
     assert not [path for path in files(tmp_path) if path.stat().st_uid == 0]
 
 
+@pytest.mark.system("host")
 async def test_root_does_not_change_the_owner_of_files_behind_a_symlink(
     tmp_path: Path,
 ) -> None:

@@ -15,8 +15,6 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.support.auth_session import SHORT, AuthSession, Caller, Refusal
 from tests.support.servers import ServerProcess, wait_until
 
-pytestmark = pytest.mark.processes
-
 READ, WRITE = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE
 EMPTY, DENIED = "user name is empty", "permission denied"
 FAILED = "authentication failed, invalid user ID or password"

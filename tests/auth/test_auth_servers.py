@@ -18,8 +18,6 @@ from tests.support.auth_session import AuthSession, Caller
 from tests.support.certificates import Authority, Identity
 from tests.support.servers import ServerProcess, keydeck_server, running
 
-pytestmark = pytest.mark.processes
-
 OLD, BAD_TOKEN = "revision of auth store is old", "invalid auth token"
 SECRET = b"0123456789abcdef" * 4
 

@@ -23,8 +23,6 @@ from tests.support.auth_session import AuthSession, Caller
 from tests.support.certificates import Authority
 from tests.support.servers import ServerProcess, keydeck_server, running, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 20.0
 SECRETS = ("canary-root-Xq7", "canary-user-Zr8", "canary-next-Lp9", "canary-wrong-Kd5")
 ROOT, USER, NEXT, WRONG = SECRETS

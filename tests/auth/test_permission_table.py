@@ -20,8 +20,6 @@ from tests.auth.fakes import AuthSetup
 from tests.support.auth_session import METHODS, SHORT, AuthSession, Caller
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.processes
-
 OK, EMPTY, DENIED = "ok", "user name is empty", "permission denied"
 AUTH_TEXTS = {EMPTY, DENIED, "invalid auth token", "revision of auth store is old"}
 MINE, FOREIGN = b"a1", b"zz"

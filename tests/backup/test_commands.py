@@ -30,10 +30,8 @@ from kvserver.tools.kvutl.main import run as run_kvutl
 from tests.backup.helpers import SECONDS_MAX, backing_up, client_of, wait_restorable
 from tests.support.clusters import running_cluster
 from tests.support.s3 import READER, WRITER, S3Server, running_s3, variables
-from tests.support.servers import KEYDECK, ServerProcess, wait_until
+from tests.support.servers import KEYDECK, PROGRAMS, ServerProcess, wait_until
 from tests.tools.cli.calling import Result, call
-
-pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +68,7 @@ def refusal(result: Result) -> str:
 
 @contextmanager
 def runner_process(*arguments: str, **environment: str) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-m", "kvserver.tools.kvctl", "backup", "run", *arguments]
+    command = [PROGRAMS / "kvctl", "backup", "run", *arguments]
     options = {"stderr": subprocess.PIPE, "text": True, "env": os.environ | environment}
     with subprocess.Popen(command, **options) as process:
         try:
@@ -172,6 +170,7 @@ def test_other_commands_do_not_load_the_backup_library() -> None:
     assert not {"kvserver.backup", "obstore"} & set(modules)
 
 
+@pytest.mark.integration
 def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp_path) -> None:
     url, address = s3.url("cluster/one"), f"127.0.0.1:{free_port()}"
     target, credentials = open_target(url, WRITER), variables(WRITER)
@@ -219,6 +218,7 @@ def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp
     assert len(read_catalog(target).periods) == len(target.list("heads")) == 1
 
 
+@pytest.mark.integration
 def test_s3_refusals_are_explained_without_credentials(client: Client, s3: S3Server) -> None:
     wrong = variables({**WRITER, "secret_access_key": "wrong"})
     closed = f"s3://backups/x?endpoint=http://127.0.0.1:{free_port()}"

@@ -48,7 +48,6 @@ def test_period_in_the_future_is_neither_fresh_nor_the_newest(url: str) -> None:
     assert call("get", "k", f"--backup={url}", "--rev=4").out == "k\nv4\n"
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize(("seconds", "revision"), [(None, 4), (15, 3)])
 def test_script_of_an_etcdrestore_restores_its_time_or_the_newest(
     url: str, tmp_path: Path, seconds: int | None, revision: int

@@ -46,7 +46,6 @@ from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import ETCD, KEYDECK, ServerProcess, kinds, program, running, wait_until
 from tests.support.snapshots import etcdutl, run_tool
 
-pytestmark = pytest.mark.processes
 ALL = prefix_range(b"")
 
 
@@ -103,6 +102,7 @@ def restore_over(member: ServerProcess, moment: Moment, tool: Path | None = None
         assert (run_tool([tool, *words]).returncode if tool else kvutl(words)) == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds("3.4"))
 def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path) -> None:
     with running_cluster(kind, tmp_path) as [original], client_of(original) as client:

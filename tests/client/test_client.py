@@ -15,8 +15,6 @@ from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 

@@ -134,7 +134,6 @@ class Frozen:
         os.kill(self._pid, signal.SIGCONT)
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_stopped_member_does_not_delay_reads_or_writes(
     three: list[ServerProcess], number: int
@@ -169,7 +168,6 @@ def put_with_retries(client: Client) -> int:
             get_with_retries(client)
 
 
-@pytest.mark.processes
 def test_watch_moves_away_from_a_stopped_member(three: list[ServerProcess], monkeypatch) -> None:
     monkeypatch.setattr("kvserver.client.watch_stream.IDLE_SECONDS", 0.2)
     endpoints = tuple(server.client_endpoint for server in three)

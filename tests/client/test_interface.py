@@ -35,8 +35,6 @@ from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 

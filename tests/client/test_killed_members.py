@@ -17,8 +17,6 @@ from tests.support.clusters import Cluster, cluster_of
 from tests.support.peer_proxy import PeerProxy, apart
 from tests.support.servers import kinds, program, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
 
@@ -79,6 +77,7 @@ def test_no_write_is_repeated_and_no_event_or_lock_is_lost(three: Cluster, urls,
     assert [(v, o, times[v]) for v, o in outcomes if times[v] not in allowed[o]] == []
 
 
+@pytest.mark.integration
 def test_without_members_the_lock_is_lost_and_calls_wait(three: Cluster, urls, connect) -> None:
     etcd = connect(urls)
     with (

@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import closing
 from itertools import islice
 
-import pytest
-
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.errors import NOT_FOR_LEARNER
 from kvserver.client.resumable_watch import Events, ResumableWatch
@@ -14,8 +12,6 @@ from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.clusters import join, running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, wait_until
-
-pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60.0
 

@@ -35,7 +35,6 @@ def test_p99_since_an_earlier_reading_counts_only_new_observations() -> None:
     assert restarted.p99_seconds(since=after) == {}
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("kind", kinds())
 def test_member_metrics_include_fsync_latency_after_a_put(kind: str, tmp_path: Path) -> None:
     with running_cluster(kind, tmp_path) as [server], closing(server.client()) as client:

@@ -17,7 +17,7 @@ from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster
 from tests.support.servers import ETCD, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.integration
 
 SECONDS_MAX = 120.0
 FOREVER = 86_400.0
@@ -39,6 +39,7 @@ def test_observer_waits_only_once_for_a_paused_member_and_notices_its_return(
         wait_until(lambda: observer.observe(SECONDS_MAX).has_quorum, SECONDS_MAX, "it is back")
 
 
+@pytest.mark.system("old-etcd")
 def test_observer_reports_a_wrong_password_when_etcd_3_4_is_reached_through_a_tunnel(
     tmp_path: Path,
 ) -> None:

@@ -14,8 +14,6 @@ from tests.support.certificates import Authority
 from tests.support.clusters import running_cluster
 from tests.support.servers import kinds
 
-pytestmark = pytest.mark.processes
-
 
 @dataclass(frozen=True)
 class TlsServer:

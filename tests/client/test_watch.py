@@ -18,8 +18,6 @@ from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds
 
-pytestmark = pytest.mark.processes
-
 NUL = b"\x00"
 SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""

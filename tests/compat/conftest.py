@@ -13,7 +13,7 @@ import pytest
 
 from tests.compat.etcdctl import KVCTL, Ctl, Kvctl, Twins
 from tests.compat.members import StartMember, quick_directory
-from tests.support.etcd_binaries import EtcdRelease, etcd_release
+from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
 from tests.support.servers import ServerProcess, etcd_server, make_subject
 
 
@@ -53,7 +53,7 @@ def starter(tmp_path: Path, name: str, make: Callable[..., ServerProcess]) -> It
             server.terminate()
 
 
-LINES = ("3.4", "3.7")
+LINES = releases("3.4", "3.7")
 
 
 def start_twins(line: str, base: Path) -> Iterator[Twins]:

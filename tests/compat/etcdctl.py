@@ -22,7 +22,7 @@ from click.testing import CliRunner
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.tools.kvctl.main import run_kvctl
-from tests.support.servers import ServerProcess, wait_for_output
+from tests.support.servers import PROGRAMS, ServerProcess, wait_for_output
 
 COMMAND_SECONDS_MAX = 120
 """Timeout that only a hanging test reaches."""
@@ -111,8 +111,7 @@ class Ctl:
 
     def popen(self, command: str, **options: object) -> subprocess.Popen[bytes]:
         arguments = [*self.program, *self.arguments(command)]
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("ETCDCTL_")}
-        environment |= VARIABLES
+        environment = os.environ | VARIABLES
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(arguments, env=environment, **pipes, **options)  # type: ignore[call-overload,no-any-return]
 
@@ -184,7 +183,7 @@ class Kvctl(Ctl):
 
     @property
     def program(self) -> Sequence[str]:
-        return [sys.executable, "-m", "kvserver.tools.kvctl"]
+        return [str(PROGRAMS / "kvctl")]
 
     def run(self, command: str, stdin: bytes = b"") -> Answer:
         if "lock" in command:

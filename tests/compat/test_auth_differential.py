@@ -23,8 +23,6 @@ from tests.support.auth_session import AuthSession, Caller, Refusal
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.processes
-
 SEEDS = (1, 2)
 OPERATIONS = int(os.environ.get("KEYDECK_AUTH_DIFFERENTIAL_OPERATIONS", "2500"))
 LOGINS_MAX = 20

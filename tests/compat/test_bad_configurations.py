@@ -24,8 +24,6 @@ from kvserver.testing.ports import free_port
 from tests.support.certificates import Authority
 from tests.support.etcd_binaries import etcd_release
 
-pytestmark = pytest.mark.processes
-
 START_SECONDS_MAX = 90.0
 PEER = ("--listen-peer-urls", "http://127.0.0.1:{peer}")
 CLIENT = (

@@ -26,6 +26,7 @@ def wait_for_34(member: ClusterMember) -> None:
     wait_until(is_decided, SECONDS_MAX, "the cluster version is 3.4")
 
 
+@pytest.mark.system("old-etcd")
 def test_etcd_3_4_applies_every_entry_that_a_joining_keydeck_member_proposes(
     tmp_path: Path,
 ) -> None:
@@ -48,6 +49,7 @@ def test_etcd_3_4_applies_every_entry_that_a_joining_keydeck_member_proposes(
         assert retry_during_elections(lambda: old.auth.Authenticate(login, timeout=timeout)).token
 
 
+@pytest.mark.system("old-etcd")
 @pytest.mark.parametrize("is_learner", [False, True])
 def test_etcd_3_4_member_that_was_down_while_keydeck_started_can_rejoin(
     is_learner: bool, tmp_path: Path

@@ -12,13 +12,13 @@ import pytest
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.clusters import CALL_SECONDS_MAX, SECONDS_MAX, ClusterMember, cluster_of
-from tests.support.etcd_binaries import etcd_release
+from tests.support.etcd_binaries import etcd_release, releases
 from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
 PUTS = 230
 """The number of puts, which is enough for more than four Raft snapshots."""
-RELEASES = ("3.4", "3.5", "3.7")
+RELEASES = releases("3.4", "3.5", "3.7")
 
 
 def command(line: str) -> tuple[str, ...]:
@@ -100,6 +100,7 @@ def put_v2(member: ClusterMember, key: str, method: str = "PUT") -> None:
     urlopen(Request(url, b"value=v", method=method), timeout=CALL_SECONDS_MAX).close()
 
 
+@pytest.mark.system("old-etcd")
 @pytest.mark.parametrize("puts", [0, 60], ids=["in the log", "in the snapshot"])
 def test_data_directory_conversion_drops_v2_keys_only_on_request(puts: int, tmp_path: Path) -> None:
     with cluster_of(tmp_path, command("3.4"), flags=(*SHORT_LOG, "--enable-v2")) as cluster:
@@ -119,6 +120,7 @@ def test_data_directory_conversion_drops_v2_keys_only_on_request(puts: int, tmp_
         change_program(member, command("3.7"))
 
 
+@pytest.mark.system("old-etcd")
 def test_member_does_not_join_a_cluster_with_v2_keys(tmp_path: Path) -> None:
     with cluster_of(tmp_path, command("3.4"), flags=("--enable-v2",)) as cluster:
         old, ours = cluster[0], cluster.joiner("ours")
@@ -129,6 +131,7 @@ def test_member_does_not_join_a_cluster_with_v2_keys(tmp_path: Path) -> None:
         assert "v2 API, such as '/k'" in refusal(ours), "a second start"
 
 
+@pytest.mark.system("old-etcd")
 def test_running_member_reports_a_v2_write_and_continues(tmp_path: Path) -> None:
     with cluster_of(tmp_path, command("3.4"), flags=("--enable-v2",)) as cluster:
         old, ours = cluster[0], cluster.joiner("ours")

@@ -13,11 +13,9 @@ import pytest
 
 from tests.compat.members import StartMember
 from tests.compat.runner import Comparison
-from tests.support.etcd_binaries import EtcdRelease
+from tests.support.etcd_binaries import OLD_ETCD, EtcdRelease
 
-pytestmark = pytest.mark.processes
-
-RUNS = [("3.4", 1), ("3.5", 2), ("3.7", 1)]
+RUNS = [pytest.param("3.4", 1, marks=OLD_ETCD), pytest.param("3.5", 2, marks=OLD_ETCD), ("3.7", 1)]
 """The etcd release and the seed of each run."""
 OPERATIONS = int(os.environ.get("KEYDECK_DIFFERENTIAL_OPERATIONS", "8000"))
 """The number of operations in each run."""

@@ -20,7 +20,8 @@ from tests.support.etcd_binaries import etcd_release, source_tool
 from tests.support.servers import ServerProcess, etcd_server, running
 from tests.support.snapshots import fill
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("old-etcd")
+
 
 SECONDS_MAX = 120
 """Timeout that only a hanging program reaches."""

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.compat.members import StartMember, run_etcd3_session
 from tests.support.etcd_binaries import EtcdRelease
-
-pytestmark = pytest.mark.processes
 
 
 def test_python_etcd3_client_gets_the_same_results_as_with_etcd(

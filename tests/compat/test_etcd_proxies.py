@@ -17,8 +17,6 @@ from tests.support.clusters import SECONDS_MAX, Cluster, cluster_of
 from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
 
-pytestmark = pytest.mark.processes
-
 ONLY_GRPC_PROXY = pytest.mark.parametrize("proxy", ["grpc-proxy"], indirect=True)
 
 

@@ -16,10 +16,8 @@ import pytest
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.driver import KV, MAINTENANCE, Driver
 from tests.compat.etcdctl import Ctl, Kvctl, Twins
-from tests.support.etcd_binaries import etcd_release
+from tests.support.etcd_binaries import etcd_release, releases
 from tests.support.servers import etcd_server, running, wait_for_output, wait_until
-
-pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 120
 """Timeout that only a hanging test reaches."""
@@ -342,7 +340,7 @@ def test_make_mirror_copies_keys_to_another_prefix(fresh: Twins) -> None:
             ctl.interrupt(process)
 
 
-@pytest.mark.parametrize("fresh", ["3.4"], indirect=True)  # later ones leave this to etcdutl
+@pytest.mark.parametrize("fresh", releases("3.4"), indirect=True)  # later ones use etcdutl
 def test_snapshot_saved_from_keydeck_can_be_restored_into_etcd(
     fresh: Twins, tmp_path: Path
 ) -> None:

@@ -8,11 +8,7 @@ maintenance by a user without the role root, leases and member changes without a
 
 from __future__ import annotations
 
-import pytest
-
 from tests.compat.etcdctl import Twins
-
-pytestmark = pytest.mark.processes
 
 ROOT = "--user root:pw"
 

@@ -11,11 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from tests.support.etcd_binaries import etcd_release
-
-pytestmark = pytest.mark.processes
 
 HERE = Path(__file__).parent
 SCRIPTS = sorted(HERE.glob("test_etcdctl*.py"))

@@ -19,7 +19,6 @@ from tests.compat.etcdctl import KVCTL, Answer, Ctl, Kvctl, Twins
 from tests.support.servers import wait_for_output
 
 pytestmark = [
-    pytest.mark.processes,
     pytest.mark.parametrize("twins", ["3.7", KVCTL], indirect=True, scope="module"),
 ]
 

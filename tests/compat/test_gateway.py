@@ -16,8 +16,6 @@ from tests.compat.members import StartMember
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.gateway_client import SECONDS_MAX, Answer, GatewayClient, Refused, b64
 
-pytestmark = pytest.mark.processes
-
 IDS = {"cluster_id", "member_id", "raft_term"}
 
 KEY, KEY2, KEY3 = b64(b"foo"), b64(b"fop"), b64(b"fo\xff\x00")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat import differences
 from tests.compat.compare import Outcome, summarize_stream
@@ -84,7 +82,6 @@ def rpc_kv(key: bytes, revision: int) -> Any:
     return reply.kvs[0]
 
 
-@pytest.mark.processes
 def test_comparing_etcd_with_itself_finds_no_difference(
     release: EtcdRelease, start_etcd: StartMember
 ) -> None:
@@ -93,7 +90,6 @@ def test_comparing_etcd_with_itself_finds_no_difference(
     assert not report.differences, str(report)
 
 
-@pytest.mark.processes
 def test_comparison_detects_an_altered_response(
     release: EtcdRelease, start_etcd: StartMember
 ) -> None:
@@ -118,7 +114,6 @@ def test_comparison_detects_an_altered_response(
     assert afterwards[0] == afterwards[1] != ""
 
 
-@pytest.mark.processes
 def test_comparison_detects_a_write_on_only_one_member(
     release: EtcdRelease, start_etcd: StartMember
 ) -> None:

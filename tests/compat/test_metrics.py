@@ -13,9 +13,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from tests.compat.members import StartMember
-from tests.support.etcd_binaries import EtcdRelease
-
-pytestmark = pytest.mark.processes
+from tests.support.etcd_binaries import EtcdRelease, releases
 
 LEFT_OUT = {
     "go_": "the Go runtime",
@@ -110,7 +108,7 @@ def touch(port: int) -> None:
         rpc_pb2_grpc.MaintenanceStub(channel).HashKV(rpc_pb2.HashKVRequest())
 
 
-@pytest.mark.parametrize("release", ["3.4", "3.5", "3.7"], indirect=True)
+@pytest.mark.parametrize("release", releases("3.4", "3.5", "3.7"), indirect=True)
 def test_keydeck_exports_every_metric_that_etcd_exports(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
 ) -> None:

@@ -23,11 +23,11 @@ from tests.support.clusters import (
     cluster_of,
     retry_during_elections,
 )
-from tests.support.etcd_binaries import EtcdRelease, etcd_release
+from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
 from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
-BOTH_SNAPSHOT_FORMS = pytest.mark.parametrize("release", ["3.5", "3.7"], indirect=True)
+BOTH_SNAPSHOT_FORMS = pytest.mark.parametrize("release", releases("3.5", "3.7"), indirect=True)
 """Runs a test with both snapshot formats. Up to 3.5, a snapshot's members are read from its v2
 store."""
 KEPT_ENTRIES = 5000
@@ -256,7 +256,7 @@ def test_keydeck_and_etcd_can_each_join_and_lead_a_loaded_cluster_of_the_other(
             assert "found data inconsistency" not in member.process.log_path.read_text()
 
 
-@pytest.mark.parametrize("release", ["3.5"], indirect=True)
+@pytest.mark.parametrize("release", releases("3.5"), indirect=True)
 def test_etcd_3_5_cannot_join_a_cluster_of_keydeck_members_only(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
@@ -291,6 +291,7 @@ def join_as_learner(member: ClusterMember, joiner: ClusterMember) -> int:
     return int(added.member.ID)
 
 
+@pytest.mark.system("old-etcd")
 def test_keydeck_joins_a_cluster_of_etcd_3_4(tmp_path: Path) -> None:
     """Attributes and cluster version are proposed in the form that 3.4 knows, whoever leads, so
     that a restarted 3.4 member can apply the whole log (spec/raft-wire.md W6, case 13)."""

@@ -21,18 +21,21 @@ from tests.support.auth_session import Refusal
 from tests.support.clusters import SECONDS_MAX, cluster_of
 from tests.support.differential.cluster import Member, mixed_cluster
 from tests.support.differential.run import run
-from tests.support.etcd_binaries import etcd_release
+from tests.support.etcd_binaries import OLD_ETCD, etcd_release
 from tests.support.servers import KEYDECK_COMMAND, wait_until
 from tests.support.wire import OVERFLOWING, delimited, groups, nested_put
-
-pytestmark = pytest.mark.processes
 
 PUT = b"\x0a\x01k\x12\x01v"
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 @pytest.mark.parametrize(
-    ("line", "seed", "count"), [("3.7", 1, 600), ("3.5", 2, 200), ("3.4", 3, 200)]
+    ("line", "seed", "count"),
+    [
+        ("3.7", 1, 600),
+        pytest.param("3.5", 2, 200, marks=OLD_ETCD),
+        pytest.param("3.4", 3, 200, marks=OLD_ETCD),
+    ],
 )
 def test_etcd_and_keydeck_members_keep_identical_data_after_unusual_requests(
     tmp_path: Path, line: str, seed: int, count: int
@@ -114,6 +117,7 @@ def test_last_common_name_of_a_certificate_is_the_user_name(members: list[Member
     assert {outcome(member, "KV/Put", PUT, "v") for member in members} == {"permission denied"}
 
 
+@pytest.mark.system("old-etcd")
 def test_txn_with_a_failing_range_is_not_applied_by_etcd_3_5_members(tmp_path: Path) -> None:
     """Keydeck rejects the transaction, and etcd must not apply its put (spec/raft-wire.md W4)."""
     with mixed_cluster(tmp_path, etcd_release("3.5")) as members:

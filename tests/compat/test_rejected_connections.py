@@ -16,8 +16,6 @@ from tests.support.certificates import Authority, Identity
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 60.0
 Attempt = Callable[[int], None]
 

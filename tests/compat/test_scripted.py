@@ -21,8 +21,6 @@ from tests.compat.operations import World
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.processes
-
 LOCK, ELECTION = "/v3lockpb.Lock/", "/v3electionpb.Election/"
 compare.REQUESTS |= {
     LOCK + "Lock": lock.LockRequest,

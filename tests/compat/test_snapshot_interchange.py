@@ -21,7 +21,7 @@ from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.wal import Wal
 from kvserver.testing.ports import free_port
 from tests.compat.members import StartMember
-from tests.support.etcd_binaries import EtcdRelease, etcd_release
+from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running, wait_until
 from tests.support.snapshots import (
     change,
@@ -34,8 +34,7 @@ from tests.support.snapshots import (
     save,
 )
 
-pytestmark = pytest.mark.processes
-EVERY_FORMAT = pytest.mark.parametrize("release", ["3.4", "3.5", "3.7"], indirect=True)
+EVERY_FORMAT = pytest.mark.parametrize("release", releases("3.4", "3.5", "3.7"), indirect=True)
 """Runs a test with each release whose backups have different tables."""
 
 

@@ -12,6 +12,8 @@ from tests.support.servers import KEYDECK_COMMAND
 from tests.support.takeover.plan import plan_of
 from tests.support.takeover.run import command_of, take_over
 
+pytestmark = pytest.mark.system("old-etcd")
+
 SEEDS = {
     "3.4 restored, with a Keydeck learner": 76,
     "3.5.16 with promoted learners and a changed URL": 1825,

@@ -48,7 +48,8 @@ TIMEOUTS = (
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Run tests against Keydeck, and those with the marker `also_on_etcd` against etcd too."""
     if "server" in metafunc.fixturenames:
-        wanted = kinds() if metafunc.definition.get_closest_marker("also_on_etcd") else [KEYDECK]
+        both = kinds(etcd=pytest.mark.system("console"))
+        wanted = both if metafunc.definition.get_closest_marker("also_on_etcd") else [KEYDECK]
         metafunc.parametrize("server", wanted, indirect=True, scope="session")
 
 

@@ -29,8 +29,6 @@ from tests.support.servers import (
     wait_until,
 )
 
-pytestmark = pytest.mark.processes
-
 WAIT_SECONDS = 120.0
 """A timeout that only ends a hanging test."""
 _tokens = itertools.count()

@@ -48,6 +48,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.docs.examples import Example, PageError, read_examples
+from tests.support.environment import cleaned
 
 HERE = Path(__file__).parent
 EXAMPLE_SECONDS_MAX = 180
@@ -146,10 +147,9 @@ def _run_examples(page: Path, logs: Path) -> None:
 
 def _enter(directory: Path, programs: list[Path]) -> None:
     """Prepare the environment of a new user who has activated the programs."""
-    for name in list(os.environ):
-        is_ours = re.match("ETCD|KEYDECK_(?!COMPILED)|PYTEST_|DJANGO_|PYTHONPATH", name)
-        if is_ours or name.lower().endswith("_proxy"):
-            del os.environ[name]
+    variables = cleaned(os.environ)  # without those that pytest and its plugins have set
+    os.environ.clear()
+    os.environ.update({k: v for k, v in variables.items() if not k.startswith("PYTEST_")})
     os.environ["PATH"] = os.pathsep.join([*map(str, programs), os.environ["PATH"], "/usr/sbin"])
     # The default in a checkout is the checkout's own data directory.
     os.environ["KEYDECK_DATA_DIR"] = str(directory / "data")

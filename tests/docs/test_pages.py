@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from tests.docs.runner import run_page
 from tests.docs.screenshots import take_screenshots
 from tests.support.etcd_binaries import REPOSITORY, etcd_release
 from tests.support.restricted import check_requirements
+from tests.support.servers import PROGRAMS
 from tests.support.tools import system_program
 
 ON_A_NODE = "kubernetes.md"
@@ -23,13 +23,13 @@ PAGES = [REPOSITORY / "README.md", TUTORIAL, *GUIDES]
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 
 
-@pytest.mark.processes
+@pytest.mark.system("guides")
 @each_page
 def test_examples_work_as_written(page: Path) -> None:
     check_requirements()
     system_program("curl")
     system_program("openssl")
-    programs = [Path(sys.executable).parent]
+    programs = [PROGRAMS]
     if any(example.code.startswith("etcd") for example in read_examples(page.read_text())):
         programs.append(etcd_release().etcd.parent)
     run_page(page, *programs)
@@ -42,7 +42,7 @@ def test_example_that_is_not_run_names_an_existing_test(page: Path) -> None:
             assert "def test_" in (REPOSITORY / name).read_text(), name
 
 
-@pytest.mark.processes
+@pytest.mark.system("guides")
 def test_steps_in_the_console_lead_to_the_tutorials_screenshots(tmp_path: Path) -> None:
     check_requirements()
     system_program("chromium-headless-shell")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -10,6 +9,7 @@ import pytest
 from tests.docs.examples import PageError, read_examples
 from tests.docs.runner import run_page
 from tests.support.restricted import check_requirements
+from tests.support.servers import PROGRAMS
 
 WRONG = {
     "early command fails": ("```sh\nfalse\ntrue\n```", "Exit status 1"),
@@ -27,14 +27,14 @@ WRONG = {
 }
 
 
-@pytest.mark.processes
+@pytest.mark.system("guides")
 @pytest.mark.parametrize(("text", "message"), WRONG.values(), ids=WRONG)
 def test_wrong_example_fails(text: str, message: str, tmp_path: Path) -> None:
     check_requirements()
     page = tmp_path / "page"
     page.write_text(text)
     with pytest.raises(PageError, match=message):
-        run_page(page, Path(sys.executable).parent)
+        run_page(page, PROGRAMS)
 
 
 @pytest.mark.parametrize(

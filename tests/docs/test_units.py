@@ -6,7 +6,6 @@ systemd itself isn't run, so the units' restrictions aren't tested.
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ import pytest
 from tests.docs.runner import run_page
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.restricted import check_requirements
+from tests.support.servers import PROGRAMS
 
 UNITS = REPOSITORY / "deploy/systemd"
 PAGE = """
@@ -46,10 +46,10 @@ def script(unit: str, variables: str = "") -> str:
     return f"set -a\n{defaults}\n{variables}\n{command}"
 
 
-@pytest.mark.processes
+@pytest.mark.system("guides")
 def test_commands_of_the_units_start_a_member_and_its_console(tmp_path: Path) -> None:
     check_requirements()
     server = script("keydeck.service", (UNITS / "server.env").read_text())
     page = tmp_path / "units"
     page.write_text(PAGE.format(server=server, console=script("keydeck-console.service")))
-    run_page(page, Path(sys.executable).parent)
+    run_page(page, PROGRAMS)

@@ -19,8 +19,6 @@ import pytest
 from tests.support.clusters import CALM, Cluster, ClusterMember, cluster_of
 from tests.support.servers import KEYDECK_COMMAND, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 120.0
 SECONDS_BETWEEN = 60.0
 """The assumed time between two scrapes, used for rates."""

@@ -19,8 +19,6 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.support.servers import ServerProcess, make_subject, running, wait_until
 
-pytestmark = pytest.mark.processes
-
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = bytes(3) + b"\x04\x00" + bytes(4)
 CALL_SECONDS_MAX = 3.0

@@ -14,6 +14,8 @@ import yaml
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.tools import kubernetes_programs
 
+pytestmark = pytest.mark.system("kubernetes")
+
 CHART = REPOSITORY / "deploy/chart"
 ALL_PARTS = {
     "cluster.enabled": True,

@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-import pytest
-
 from kvserver.platform.process_limits import RESERVED, raise_limit
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
@@ -19,8 +17,6 @@ from kvserver.transport.http2.frames import PREFACE
 from tests.support.certificates import Authority
 from tests.support.clusters import cluster_of
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
-
-pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60
 FILES_MAX = 400

@@ -13,8 +13,6 @@ from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import SECONDS_MAX, Housekeeping, Ledger, Load, audit
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.processes
-
 ROUNDS = 8
 
 

@@ -19,8 +19,6 @@ from tests.support.clusters import cluster_of
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, make_subject, wait_until
 
-pytestmark = pytest.mark.processes
-
 DEATH_SECONDS_MAX = 90
 UNDER_WRITES = (
     "raftBeforeSave",

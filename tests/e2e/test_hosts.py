@@ -13,10 +13,11 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import MakeMember
 from tests.support.chaos.disks import mount_tmpfs, unmount
-from tests.support.missing import missing
+from tests.support.tiers import missing
 from tests.support.tools import system_program
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("host")
+
 
 MEGABYTE = 1_000_000
 
@@ -27,7 +28,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     directory = tmp_path / "disk"
     directory.mkdir()
     if not mount_tmpfs(directory, 185 * MEGABYTE):
-        missing("the right to mount file systems", "run `make test` as root")
+        missing("the right to mount file systems", "run `make test-system` as root")
     yield directory
     unmount(directory)
 

@@ -12,6 +12,8 @@ from tests.console.support.serving import ServeProcess
 from tests.support.checkout import copy_checkout, run
 from tests.support.tools import system_program
 
+pytestmark = pytest.mark.system("release")
+
 FAULTS = ("no C compiler", "mypy rejects the sources")
 
 

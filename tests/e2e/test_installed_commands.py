@@ -348,6 +348,7 @@ def test_operator_scripts_run_and_restore_a_continuous_backup(shell: Shell) -> N
     shell.run("kvctl get color", "^red$")
 
 
+@pytest.mark.system("kubernetes")
 def test_operator_creates_the_first_pod_of_a_cluster(shell: Shell) -> None:
     programs, (metrics, health) = kubernetes_programs(), free_ports(2)
     with api_server(programs, shell.directory / "kubernetes", [shell.serve("data")]) as plane:

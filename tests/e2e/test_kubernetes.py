@@ -20,7 +20,8 @@ from tests.support.kubernetes import api_server
 from tests.support.servers import KEYDECK_COMMAND, wait_until
 from tests.support.tools import kubernetes_programs
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("kubernetes")
+
 
 OBJECTS = 300
 SECONDS_MAX = 120.0

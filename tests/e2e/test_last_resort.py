@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.clusters import SECONDS_MAX, cluster_of
-from tests.support.servers import KEYDECK_COMMAND
+from tests.support.servers import KEYDECK_COMMAND, PROGRAMS
 
 
 def test_database_of_a_member_with_a_damaged_wal_can_be_restored(
@@ -54,6 +53,6 @@ def test_database_of_a_member_with_a_damaged_wal_can_be_restored(
     size = os.path.getsize(copy)
     os.truncate(copy, size // 2)
     for _ in range(2):
-        status = [sys.executable, "-m", "kvserver.tools.kvutl", "snapshot", "status", copy]
+        status = [PROGRAMS / "kvutl", "snapshot", "status", copy]
         assert subprocess.run(status, timeout=SECONDS_MAX).returncode == 1
         os.truncate(copy, size)

@@ -15,8 +15,6 @@ from tests.support.clusters import SECONDS_MAX, cluster_of
 from tests.support.database_files import PAGE_BYTES, zero_page
 from tests.support.servers import KEYDECK_COMMAND
 
-pytestmark = pytest.mark.processes
-
 DAMAGES: dict[str, Callable[[Path], None]] = {
     "SIGBUS": lambda path: os.truncate(path, 2 * PAGE_BYTES),
     "SIGABRT": lambda path: zero_page(path, b"value 10"),

@@ -18,10 +18,8 @@ from kvserver.limits import SHUTDOWN_GRACE_SECONDS_MIN
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import Ledger, Load, audit
-from tests.support.missing import require_root
 from tests.support.servers import KEYDECK_COMMAND, STOPPED, ServerProcess, wait_until
-
-pytestmark = pytest.mark.processes
+from tests.support.tiers import require_root
 
 STOP_SECONDS_MAX = 60.0
 """Timeout for a stop on a busy machine. The first test checks the server's own limits."""
@@ -42,6 +40,7 @@ def test_member_stopped_by_sigint_reports_sigint_as_its_exit_status(member: Serv
     assert member.wait_exit(STOP_SECONDS_MAX) == -signal.SIGINT
 
 
+@pytest.mark.system("host")
 def test_member_running_as_pid_1_exits_with_status_0_on_sigterm(make_member) -> None:  # type: ignore[no-untyped-def]
     require_root("namespaces")
     member = make_member()

@@ -26,10 +26,12 @@ from tests.docs.runner import run_page
 from tests.support.checkout import copy_checkout, run
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.image import Builder
-from tests.support.missing import missing
 from tests.support.restricted import check_requirements
 from tests.support.servers import wait_until
+from tests.support.tiers import missing
 from tests.support.tools import kubernetes_programs, newest_python, system_program
+
+pytestmark = pytest.mark.system("release")
 
 NAME = f"keydeck-{__version__}"
 PURE = f"{NAME}-py3-none-any.whl"
@@ -56,7 +58,7 @@ def builder() -> Builder:
 def dist(builder: Builder, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The result of `make dist` in a copy of the checkout that shares its environment."""
     if sys.version_info[:2] != (3, 11):
-        missing("the image's Python, 3.11", "run `make clean test PYTHON=python3.11`")
+        missing("the image's Python, 3.11", "run `make clean test-system PYTHON=python3.11`")
     system_program("gcc")
     kubernetes_programs()
     checkout = copy_checkout(tmp_path_factory.mktemp("checkout"))

@@ -142,6 +142,7 @@ def test_damaged_member_changes_nothing_with_repair_off_or_without_a_majority(
         assert repairs(member) == 1
 
 
+@pytest.mark.system("old-etcd")
 def test_member_with_a_separate_wal_directory_is_repaired_from_etcd_3_5_over_tls(
     tmp_path: Path,
 ) -> None:

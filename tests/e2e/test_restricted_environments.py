@@ -9,7 +9,8 @@ import pytest
 from tests.support.restricted import Restriction, restricted
 from tests.support.servers import STOPPED
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("host")
+
 
 WITHOUT_IPV6 = """echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6
     printf '127.0.0.1 localhost\\n::1 localhost\\n' > $BASE/hosts

@@ -28,8 +28,6 @@ from tests.support.clusters import running_cluster
 from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 60.0
 """Timeout that only a hanging test reaches."""
 READ = rpc.RangeRequest(key=b"k")

@@ -31,8 +31,6 @@ from tests.fixtures.write_data_directory import LEASE, PASSWORD, describe
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import KEYDECK_COMMAND, keydeck_server, running
 
-pytestmark = pytest.mark.processes
-
 ARCHIVES = sorted((REPOSITORY / "tests" / "fixtures").glob("data-*.tar.xz"))
 CALL_SECONDS_MAX = 60
 

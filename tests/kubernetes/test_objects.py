@@ -36,7 +36,7 @@ def is_stored(path: Path) -> bool:
     return table().has_kind(*type_of(path.read_bytes()))
 
 
-@pytest.mark.processes
+@pytest.mark.system("kubernetes")
 def test_every_kubernetes_kind_is_decoded_and_encoded(samples: list[Path]) -> None:
     for path in samples:
         stored, content = path.read_bytes(), json.loads(path.with_suffix(".json").read_text())
@@ -50,7 +50,7 @@ def test_every_kubernetes_kind_is_decoded_and_encoded(samples: list[Path]) -> No
         assert encode(content) == stored, path.name
 
 
-@pytest.mark.processes
+@pytest.mark.system("kubernetes")
 def test_yaml_output_matches_kubectl(samples: list[Path]) -> None:
     for path in samples:
         content, text = (path.with_suffix(suffix).read_text() for suffix in (".json", ".yaml"))

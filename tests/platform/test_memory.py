@@ -20,7 +20,6 @@ print(anonymous_kb() - before)
 """
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize(
     ("setting", "is_kept"), [("keep_freed_memory", True), ("return_freed_memory", False)]
 )
@@ -51,6 +50,5 @@ print(anonymous_kb() - before)
 """
 
 
-@pytest.mark.processes
 def test_threads_reuse_the_ten_megabytes_that_another_thread_has_freed() -> None:
     assert int(subprocess.check_output([sys.executable, "-c", THREADS])) < 25_000

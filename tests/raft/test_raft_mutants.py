@@ -26,6 +26,8 @@ from tests.support.raft_checker import SafetyViolation
 from tests.support.raft_cluster import Cluster, Faults
 from tests.support.raft_member import SimMember
 
+pytestmark = pytest.mark.system("planted-bugs")
+
 EVENTS = 800
 FAULTS = Faults(drop=0.1, reorder=0.5, duplicate=0.1, crash=1.0, partition=2.0, read=6.0)
 

@@ -162,7 +162,6 @@ def token(client: GatewayClient) -> str:
     return str(login.json["token"])
 
 
-@pytest.mark.processes
 def test_gateway_requires_a_valid_token(guarded: GatewayClient) -> None:
     """See spec/wire-api.md §3.1, §4.4, §4.5."""
     anonymous = guarded.ask("/v3/kv/range", {"key": KEY})
@@ -181,7 +180,6 @@ def test_gateway_requires_a_valid_token(guarded: GatewayClient) -> None:
         assert answer.json["count"] == "1"
 
 
-@pytest.mark.processes
 def test_cors_and_host_whitelist_apply_to_the_gateway(guarded: GatewayClient) -> None:
     """See spec/wire-api.md §3.4, §4.7, and test_gateway_access_control.py for details."""
     page = {"Content-Type": "application/json", "Origin": "https://evil.example"}
@@ -191,7 +189,6 @@ def test_cors_and_host_whitelist_apply_to_the_gateway(guarded: GatewayClient) ->
     assert guarded.ask("/version", method="GET", headers={"Host": "evil.example"}).status == 421
 
 
-@pytest.mark.processes
 def test_gateway_lock_request_uses_the_permissions_of_its_caller(guarded: GatewayClient) -> None:
     """See spec/concurrency.md L7."""
     anonymous = guarded.ask("/v3/lock/lock", {"name": KEY})
@@ -202,7 +199,6 @@ def test_gateway_lock_request_uses_the_permissions_of_its_caller(guarded: Gatewa
     assert guarded.ask("/v3/election/leader", {"name": KEY}, headers=headers).status == 200
 
 
-@pytest.mark.processes
 def test_gateway_watch_without_credentials_is_cancelled(guarded: GatewayClient) -> None:
     """The error is in the watch response, not in the status (spec/wire-api.md §5.4)."""
     with guarded.stream("/v3/watch", {"create_request": {"key": KEY}}) as lines:

@@ -20,8 +20,6 @@ from tests.rpc.member import SECONDS_MAX, RpcClient, refusal
 from tests.support.servers import keydeck_server, running, wait_until
 from tests.transport.running import H2Client, message
 
-pytestmark = pytest.mark.processes
-
 
 async def test_write_timeout_after_waiting_for_a_token_is_not_reported_as_invalid_token() -> None:
     async def readable() -> None:

@@ -11,8 +11,10 @@ import sys
 
 import pytest
 
-from kvserver.platform.compiled import SWITCH, compiled_directory
-from tests.support.missing import missing
+from kvserver.platform.compiled import SWITCH
+from tests.support.installation import installed_programs
+
+pytestmark = pytest.mark.integration
 
 SECONDS = 30.0
 SEEDS = (*range(1, 7), 54, 56)
@@ -42,10 +44,8 @@ def replay_all(*, compiled: bool) -> list[str]:
     return traces
 
 
-@pytest.mark.processes
 def test_compiled_modules_give_the_same_simulation_traces_as_the_sources() -> None:
-    if compiled_directory() is None:
-        missing("compiled modules", "install gcc and python3-dev, then run `make compile`")
+    installed_programs()  # leaves the compiled modules in the checkout's cache, too
     traces = replay_all(compiled=True)
     assert traces == replay_all(compiled=False)
     assert [len(trace.split()) for trace in traces] == [2] * len(SEEDS), "a run has a violation"

@@ -12,6 +12,8 @@ import pytest
 from tests.sim.mutants import MUTANTS
 from tests.support.sim.scripted import Scripted
 
+pytestmark = pytest.mark.system("planted-bugs")
+
 SEEDS_MAX = 10
 """The number of consecutive seeds, starting at the mutant's, within which the bug must appear."""
 BY_SCHEDULE = sorted(name for name, mutant in MUTANTS.items() if mutant.schedule)

@@ -16,8 +16,6 @@ from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import wait_for_output
 from tests.support.sim import runner
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 60.0
 
 

@@ -109,7 +109,7 @@ def test_simulation_produces_enough_activity_to_be_meaningful() -> None:
     assert sum(lease_client.renewals for lease_client in cluster.lease_clients) > 5
 
 
-@pytest.mark.processes
+@pytest.mark.integration
 def test_same_simulation_seed_gives_the_same_trace_in_every_process() -> None:
     """The order of sets, which depends on the hashes of strings, must not change a run."""
     assert {profile_of(seed).has_auth for seed in REPLAYED} == {True, False}

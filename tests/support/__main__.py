@@ -1,25 +1,48 @@
-"""Installs the programs that tests would otherwise install on first use: `make tools`."""
+"""Prepares a tier of tests: `python -m tests.support integration|system`.
 
+Names the system packages that are missing, and installs the programs that need no root.
+"""
+
+import argparse
 import sys
-from functools import partial
 
+from kvserver.tools.compile import can_compile
+from tests.support import tools
 from tests.support.etcd_binaries import SOURCE_TOOLS, VERSIONS, etcd_release, source_tool
-from tests.support.tools import (
-    coredns_programs,
-    kubernetes_programs,
-    newest_python,
-    seaweedfs_programs,
-)
+from tests.support.installation import installed_programs
+from tests.support.tiers import Tier
 
-for install in (
-    *(partial(etcd_release, name) for name in VERSIONS),
-    *(partial(source_tool, name) for name in SOURCE_TOOLS),
-    kubernetes_programs,
-    coredns_programs,
-    seaweedfs_programs,
-    newest_python,
-):
-    try:
-        install()
-    except SystemExit as reason:  # the tests that need the program are skipped, or fail in CI
-        print(reason, file=sys.stderr)
+
+def check_system_packages(tier: Tier) -> None:
+    absent = [
+        package.name
+        for package in tools.system_packages()
+        if package.tier <= tier and not all(map(tools.find_program, package.programs))
+    ]
+    if not can_compile():
+        absent += ["libc6-dev", "python3-dev"]
+    if absent:
+        sys.exit(f"These tests need more programs. On Debian, install: {' '.join(absent)}")
+
+
+def install_programs(tier: Tier) -> None:
+    etcd_release()
+    tools.seaweedfs_programs()
+    if tier is Tier.SYSTEM:
+        for name in VERSIONS:
+            etcd_release(name)
+        for name in SOURCE_TOOLS:
+            source_tool(name)
+        tools.go_program()
+        tools.kubernetes_programs()
+        tools.coredns_programs()
+        tools.newest_python()
+    installed_programs()
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(prog="python -m tests.support", description=__doc__)
+    parser.add_argument("tier", choices=["integration", "system"])
+    chosen = Tier[parser.parse_args().tier.upper()]
+    check_system_packages(chosen)
+    install_programs(chosen)

@@ -10,9 +10,15 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
+from tests.support.tiers import Tier
 from tests.support.tools import from_conda, from_go
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+REFERENCE = "3.7"
+OLD_ETCD = pytest.mark.system("old-etcd")
+"""The marker of tests that run a release before the reference."""
 VERSIONS = {
     "3.4": "3.4.16",
     "3.5": "3.5.36",
@@ -44,14 +50,23 @@ class EtcdRelease:
         return ".".join(self.version.split(".")[:2])
 
 
-def etcd_release(name: str = "3.7") -> EtcdRelease:
-    """Return the etcd release with this name in `VERSIONS`. Installs it on first use."""
+def releases(*names: str) -> list[object]:
+    """Return names in `VERSIONS` as parameters of a test, each with the marker of its tier."""
+    return [
+        pytest.param(name, marks=pytest.mark.integration if name == REFERENCE else OLD_ETCD)
+        for name in names
+    ]
+
+
+def etcd_release(name: str = REFERENCE) -> EtcdRelease:
+    """Return the etcd release with this name in `VERSIONS`."""
     version = VERSIONS[name]
     if name == "3.4":  # 3.4 isn't published as versioned Go modules
         directory = from_conda(f"etcd-{version}", f"etcd={version}")
     else:
         modules = [f"{module}@v{version}" for module in PROGRAMS.values()]
-        directory = from_go(f"etcd-{version}", modules, PROGRAMS)
+        tier = Tier.INTEGRATION if name == REFERENCE else Tier.SYSTEM
+        directory = from_go(f"etcd-{version}", modules, PROGRAMS, tier)
     return EtcdRelease(version, directory / "etcd", directory / "etcdctl")
 
 
@@ -70,7 +85,7 @@ def release_at(etcd: Path) -> EtcdRelease:
 
 
 def source_tool(name: str) -> Path:
-    """Return the path of a tool in `SOURCE_TOOLS`. Builds it on first use."""
+    """Return the path of a tool in `SOURCE_TOOLS`."""
     version = SOURCE_TOOLS[name]
     programs = {name: f"go.etcd.io/etcd/v3/tools/{name}"}
     return from_go(f"{name}-{version}", [f"go.etcd.io/etcd/v3@v{version}"], programs) / name

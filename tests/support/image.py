@@ -13,7 +13,7 @@ import subprocess
 import tempfile
 
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.missing import require_root
+from tests.support.tiers import require_root
 from tests.support.tools import cache_directory, system_program
 
 SECONDS_MAX = 1800

@@ -1,7 +1,6 @@
 """Installs Keydeck as users get it: a wheel with compiled modules, in a virtual environment that
 has only its declared dependencies.
 
-`python -m tests.support.installation` does it in advance and prints the directory of the programs.
 If KEYDECK_WHEEL names a wheel, that one is installed instead of a wheel of this checkout.
 """
 
@@ -22,7 +21,7 @@ from pathlib import Path
 from kvserver.platform.compiled import SWITCH
 from tests.support.checkout import run
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.missing import missing
+from tests.support.tiers import Tier, missing, require_tier
 
 DIRECTORY = REPOSITORY / "build" / "installation"
 EXTRAS = "operator,tracing,postgres"
@@ -35,6 +34,7 @@ PRINT_COMPILED_DIRECTORY = "import kvserver.platform.compiled as c; print(c.comp
 def installed_programs() -> Path:
     """The `bin` directory of the installation, which is updated first if the checkout has changed.
     A process checks that only once."""
+    require_tier(Tier.INTEGRATION, "a compiled wheel")
     if error := _update():
         raise RuntimeError(f"Keydeck couldn't be installed:\n{error}")
     return DIRECTORY / "bin"
@@ -114,7 +114,3 @@ def _install(wheel: Path) -> None:
     except (AssertionError, FileNotFoundError):
         venv.create(DIRECTORY, symlinks=True, clear=True)
         run(sys.executable, "-m", "pip", python, "install", *packages, directory=DIRECTORY)
-
-
-if __name__ == "__main__":
-    print(installed_programs())

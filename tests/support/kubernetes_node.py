@@ -25,7 +25,7 @@ from lightkube import Client, KubeConfig
 
 from tests.support.etcd_binaries import REPOSITORY, etcd_release
 from tests.support.image import Builder
-from tests.support.missing import require_root
+from tests.support.tiers import require_root
 from tests.support.tools import coredns_programs, kubernetes_programs, system_program
 
 SCRIPT = Path(__file__).with_name("kubernetes-node")

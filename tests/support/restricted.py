@@ -5,7 +5,6 @@ Each program has its own network, so all of them can use the default ports.
 
 from __future__ import annotations
 
-import os
 import shlex
 import signal
 import subprocess
@@ -17,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.missing import missing, require_root
 from tests.support.servers import wait_until
+from tests.support.tiers import missing, require_root
 from tests.support.tools import system_program
 
 SECONDS_MAX = 120.0
@@ -49,7 +48,7 @@ def check_requirements() -> None:
     for tool in TOOLS:
         system_program(tool)
     if subprocess.run(["unshare", "--mount", "--net", "true"], capture_output=True).returncode:
-        missing("namespaces", "run `make test` outside of a container, or in a privileged one")
+        missing("namespaces", "run the tests outside of a container, or in a privileged one")
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +129,6 @@ def restricted(restriction: Restriction, arguments: Sequence[str]) -> Iterator[P
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env={k: v for k, v in os.environ.items() if not k.startswith("KEYDECK_")},
             )
         program = Program(process, log)
         try:

@@ -23,17 +23,21 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import pytest
 
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.testing.process import POLL_SECONDS, MemberProcess, polls
-from tests.support.etcd_binaries import REPOSITORY, EtcdRelease, etcd_release, release_at
+from tests.support.etcd_binaries import OLD_ETCD, EtcdRelease, etcd_release, release_at
 
 ETCD = "etcd"
 KEYDECK = "keydeck"
+PROGRAMS = Path(os.environ.get("KEYDECK_PROGRAMS") or Path(sys.executable).parent)
+"""The directory with the `kvserver`, `kvctl`, `kvutl` and `keydeck` that tests start. Those of
+`.venv` run the checkout's sources; the slower tiers use a compiled wheel (`installation.py`)."""
 KEYDECK_COMMAND = tuple(
-    shlex.split(os.environ.get("KEYDECK_COMMAND", "")) or (sys.executable, "-m", "kvserver")
+    shlex.split(os.environ.get("KEYDECK_COMMAND", "")) or [str(PROGRAMS / "kvserver")]
 )
 """The command that runs a Keydeck member. The environment variable can replace it, for example with
 a profiler."""
@@ -77,8 +81,9 @@ class ServerProcess(MemberProcess):
         """The client URL as an `Endpoint` for `kvserver.client`."""
         return Endpoint.parse(self.client_url)
 
-    def variables(self) -> dict[str, str]:
-        return {**super().variables(), "PYTHONPATH": str(REPOSITORY)}
+    @property
+    def is_keydeck(self) -> bool:
+        return tuple(self.command) == KEYDECK_COMMAND
 
     def answers(self) -> bool:
         """Whether a linearizable read succeeds. `/health` would be false during an alarm."""
@@ -147,10 +152,11 @@ def etcd_server(release: EtcdRelease, data_dir: Path, **options: object) -> Serv
     return ServerProcess([str(release.etcd)], data_dir, flags=flags, **options)  # type: ignore[arg-type]
 
 
-def kinds(*older: str) -> list[str]:
-    """Return the kinds of server that a test runs against: the `older` etcd releases (such as
-    "3.4"), the reference etcd, and Keydeck."""
-    return [*(f"{ETCD}-{line}" for line in older), ETCD, KEYDECK]
+def kinds(*older: str, etcd: pytest.MarkDecorator = pytest.mark.integration) -> list[object]:
+    """Return the kinds of server that a test runs against, as its parameters: the `older` etcd
+    releases (such as "3.4"), the reference etcd with the marker `etcd`, and Keydeck."""
+    old = (pytest.param(f"{ETCD}-{line}", marks=OLD_ETCD) for line in older)
+    return [*old, pytest.param(ETCD, marks=etcd), KEYDECK]
 
 
 def program(kind: str) -> list[str]:

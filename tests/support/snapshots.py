@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ from kvserver.proto import auth_pb2, kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.support.etcd_binaries import REPOSITORY, EtcdRelease
-from tests.support.servers import ServerProcess
+from tests.support.servers import PROGRAMS, ServerProcess
 
 COMMAND_SECONDS_MAX = 180
 LEASES = 40
@@ -147,7 +146,7 @@ def run_tool(command: list[object]) -> subprocess.CompletedProcess[str]:
 
 
 def kvutl(*arguments: object) -> subprocess.CompletedProcess[str]:
-    return run_tool([sys.executable, "-m", "kvserver.tools.kvutl", *arguments])
+    return run_tool([str(PROGRAMS / "kvutl"), *arguments])
 
 
 def restore_arguments(snapshot: Path, data_dir: Path) -> list[object]:

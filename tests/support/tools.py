@@ -1,8 +1,8 @@
 """Finds the programs that tests run, and installs those that need no root.
 
 System programs come from the Debian packages in `tests/system-packages.txt`. All others are
-downloaded from conda-forge or built from Go modules into the user's cache directory on first use.
-`make tools` installs both kinds in advance.
+downloaded from conda-forge or built from Go modules into the user's cache directory. A test never
+installs one: `python -m tests.support TIER` does, before the tier's tests run.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
-from tests.support.missing import missing
+from tests.support.tiers import Tier, missing, require_tier
 
 SYSTEM_PACKAGES = Path(__file__).parents[1] / "system-packages.txt"
 BUILD_SECONDS_MAX = 1800
@@ -36,16 +37,30 @@ GO_SETTINGS = {
     "GOMEMLIMIT": "2GiB",
 }
 
-_errors: dict[str, str] = {}
-"""The errors of failed installations, by name. A process attempts each installation only once."""
+
+class SystemPackage(NamedTuple):
+    """A line of `tests/system-packages.txt`."""
+
+    tier: Tier
+    name: str
+    programs: list[str]
+
+
+def system_packages() -> list[SystemPackage]:
+    lines = SYSTEM_PACKAGES.read_text().splitlines()
+    rows = (line.split() for line in lines if not line.startswith("#"))
+    return [SystemPackage(Tier[tier.upper()], name, programs) for tier, name, *programs in rows]
+
+
+def find_program(name: str) -> str | None:
+    return shutil.which(name) or shutil.which(name, path="/usr/sbin")
 
 
 def system_program(name: str) -> str:
     """The path of a program that is listed in `tests/system-packages.txt`."""
-    rows = (line.split() for line in SYSTEM_PACKAGES.read_text().splitlines())
-    (package,) = (row[0] for row in rows if name in row[1:] and row[0] != "#")
-    found = shutil.which(name) or shutil.which(name, path="/usr/sbin")
-    return found or missing(name, f"run `apt-get install {package}` as root")
+    [package] = (package for package in system_packages() if name in package.programs)
+    require_tier(package.tier, name)
+    return find_program(name) or missing(name, f"install the package {package.name}")
 
 
 def kubernetes_programs() -> Path:
@@ -61,7 +76,7 @@ def coredns_programs() -> Path:
 
 def seaweedfs_programs() -> Path:
     """The directory with `weed`, an S3 server."""
-    return from_conda("seaweedfs", "seaweedfs")
+    return from_conda("seaweedfs", "seaweedfs", tier=Tier.INTEGRATION)
 
 
 def newest_python() -> Path:
@@ -70,11 +85,14 @@ def newest_python() -> Path:
     return from_conda(f"python-{NEWEST_PYTHON}", f"python {NEWEST_PYTHON}.* {build}") / "python"
 
 
+def go_program() -> Path:
+    return from_conda(f"go-{GO_VERSION}", f"go-nocgo={GO_VERSION}") / "go"
+
+
 def run_go(*arguments: str, directory: Path) -> str:
     """Run the `go` command and return its output. Raises CalledProcessError if it fails."""
-    go = from_conda(f"go-{GO_VERSION}", f"go-nocgo={GO_VERSION}") / "go"
     return subprocess.run(
-        [go, *arguments],
+        [go_program(), *arguments],
         cwd=directory,
         env=os.environ | GO_SETTINGS,
         check=True,
@@ -84,7 +102,7 @@ def run_go(*arguments: str, directory: Path) -> str:
     ).stdout
 
 
-def from_conda(name: str, *packages: str) -> Path:
+def from_conda(name: str, *packages: str, tier: Tier = Tier.SYSTEM) -> Path:
     """Install `packages` from conda-forge if necessary, and return the directory of their
     programs."""
 
@@ -98,10 +116,12 @@ def from_conda(name: str, *packages: str) -> Path:
         with ThreadPoolExecutor(1) as thread:  # the caller may be running an event loop
             thread.submit(asyncio.run, download(target)).result()
 
-    return _installed(name, download_in_thread) / "bin"
+    return _installed(name, tier, download_in_thread) / "bin"
 
 
-def from_go(name: str, modules: Sequence[str], programs: Mapping[str, str]) -> Path:
+def from_go(
+    name: str, modules: Sequence[str], programs: Mapping[str, str], tier: Tier = Tier.SYSTEM
+) -> Path:
     """Build Go programs if necessary, and return their directory. `programs` maps names to Go
     packages, and `modules` are given as "path@version"."""
 
@@ -112,30 +132,32 @@ def from_go(name: str, modules: Sequence[str], programs: Mapping[str, str]) -> P
             for program, package in programs.items():
                 run_go("build", "-o", str(target / program), package, directory=Path(work))
 
-    return _installed(name, build)
+    return _installed(name, tier, build)
 
 
 def cache_directory(name: str) -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "keydeck", name)
 
 
-def _installed(name: str, install: Callable[[Path], None]) -> Path:
-    """Return the cache directory `name`. On first use, call `install` to fill it."""
+def _installed(name: str, tier: Tier, install: Callable[[Path], None]) -> Path:
+    """Return the cache directory `name`. Outside of tests, call `install` to fill it if needed."""
+    require_tier(tier, name)
     target = cache_directory(name)
     marker = target / ".complete"
-    if not marker.exists() and name not in _errors:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with open(target.with_name(f"{name}.lock"), "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # another test process may be installing it
-            if not marker.exists():
-                print(f"Installing {name} into {target}", file=sys.stderr)
-                shutil.rmtree(target, ignore_errors=True)
-                try:
-                    install(target)
-                    marker.touch()
-                except Exception as error:  # rattler's errors have no common base class
-                    detail = getattr(error, "stderr", None) or repr(error)
-                    _errors[name] = str(detail).strip().splitlines()[-1]
-    if not marker.exists():
-        missing(name, f"run `make tools` with network access (it failed with: {_errors[name]})")
+    if marker.exists():
+        return target
+    if "PYTEST_CURRENT_TEST" in os.environ:
+        missing(name, f"run `python -m tests.support {tier.name.lower()}`")
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with open(target.with_name(f"{name}.lock"), "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # another checkout may be installing it
+        if not marker.exists():
+            print(f"Installing {name} into {target}", file=sys.stderr)
+            shutil.rmtree(target, ignore_errors=True)
+            try:
+                install(target)
+            except Exception as error:  # rattler's errors have no common base class
+                detail = getattr(error, "stderr", None) or repr(error)
+                missing(name, f"installing it failed with: {detail}")
+            marker.touch()
     return target

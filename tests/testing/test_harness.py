@@ -21,8 +21,6 @@ from tests.support.certificates import Authority
 from tests.support.clusters import retry_during_elections
 from tests.support.servers import STOPPED, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 120
 RUN_UNTIL_KILLED = """
 import os, sys

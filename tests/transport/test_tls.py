@@ -296,6 +296,7 @@ async def test_eviction_chooses_the_address_with_most_stalled_connections() -> N
             await connection.close()
 
 
+@pytest.mark.integration
 async def test_burst_of_1000_handshakes_is_served(certificates: Certificates) -> None:
     raise_limit()
     context = client_context(certificates, ["http/1.1"])

@@ -22,7 +22,7 @@ from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 from tests.support.auth import AuthAdmin
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("console")
 
 
 GET_ROUTES = [name for name in ROUTES if "GET" in rule_of(name).methods]

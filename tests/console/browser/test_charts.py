@@ -14,8 +14,6 @@ from tests.console.support.browser import running_chromium, sign_in, visit
 from tests.console.support.serving import ServeProcess
 from tests.support.servers import KEYDECK, program
 
-pytestmark = pytest.mark.processes
-
 SHOTS = os.environ.get("KEYDECK_SHOTS", "")
 """Optional directory for screenshots of the charts."""
 

@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import re
 
-import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.console.support.browser import Visit, expect_state, expect_success, visit
 from tests.console.support.hostile import KEYS
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
-
-pytestmark = pytest.mark.processes
 
 
 def test_user_can_filter_the_key_list_and_open_a_key(tab: Visit) -> None:

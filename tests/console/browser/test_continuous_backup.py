@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
 from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit, expect_facts, expect_success
-
-pytestmark = pytest.mark.processes
 
 
 def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, served_store) -> None:

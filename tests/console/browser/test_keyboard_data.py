@@ -17,7 +17,8 @@ from tests.console.support.keyboard import Keyboard, keyboard_visit
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("console")
+
 
 EXPECTED = "409 .Conflict|404 .Not Found"
 """Expected responses that the browser logs as failed loads."""

@@ -24,7 +24,8 @@ from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import join, running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("console")
+
 
 PASSWORD = "typed by hand"
 

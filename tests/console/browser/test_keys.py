@@ -11,8 +11,6 @@ from tests.console.support.browser import Visit, expect_facts, expect_job, expec
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 
-pytestmark = pytest.mark.processes
-
 KEYS: dict[bytes, bytes] = {
     b"/tree/a": b"a key",
     b"/tree/a/": b"a key and a folder",

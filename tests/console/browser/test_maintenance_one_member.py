@@ -14,8 +14,6 @@ from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 from tests.support.servers import KEYDECK, program
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory) -> Iterator[ServeProcess]:

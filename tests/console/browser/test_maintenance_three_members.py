@@ -24,8 +24,6 @@ from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess
 
-pytestmark = pytest.mark.processes
-
 MAINTENANCE_URL = "/c/local/maintenance"
 
 

@@ -20,8 +20,6 @@ from tests.console.support.serving import ServeProcess, console_for
 from tests.support.clusters import join, running_cluster
 from tests.support.servers import KEYDECK, ServerProcess
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory) -> Path:

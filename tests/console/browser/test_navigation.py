@@ -11,8 +11,6 @@ from console.web.help import help_of
 from tests.console.support.browser import Visit, visit
 from tests.console.support.serving import ServeProcess
 
-pytestmark = pytest.mark.processes
-
 ACTIVE = '#palette-list [aria-selected="true"]'
 
 

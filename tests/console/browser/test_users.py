@@ -19,8 +19,6 @@ from tests.support.auth import AuthAdmin
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess
 
-pytestmark = pytest.mark.processes
-
 PASSWORD = "a password, typed"
 
 

@@ -6,15 +6,12 @@ import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
 from playwright.sync_api import Browser, WebSocketRoute, expect
 
 from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, expect_state, visit
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-
-pytestmark = pytest.mark.processes
 
 CHIP = "#watch-chips"
 ROWS = "#watch-rows > li"

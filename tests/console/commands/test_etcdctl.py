@@ -31,7 +31,6 @@ def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("data", HOSTILE)
 def test_shell_parses_a_quoted_argument_back_to_the_original_bytes(data: bytes) -> None:
     done = subprocess.run(
@@ -40,6 +39,7 @@ def test_shell_parses_a_quoted_argument_back_to_the_original_bytes(data: bytes) 
     assert done.stdout == data
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("data", HOSTILE)
 def test_put_and_delete_commands_compare_the_mod_revision(
     tool, store, prefix: bytes, data: bytes
@@ -55,6 +55,7 @@ def test_put_and_delete_commands_compare_the_mod_revision(
     assert store.get(key) is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("data", [*HOSTILE, b"nul\0inside"])
 def test_get_and_list_commands_find_the_key(tool, store, prefix: bytes, data: bytes) -> None:
     key = prefix + data
@@ -63,6 +64,7 @@ def test_get_and_list_commands_find_the_key(tool, store, prefix: bytes, data: by
     assert "here-it-is" in run(tool.list(key, limit=5))
 
 
+@pytest.mark.integration
 def test_generated_put_command_keeps_the_lease_when_the_edit_keeps_it(
     tool, store, prefix: bytes
 ) -> None:

@@ -15,7 +15,7 @@ from tests.console.support.shell import run
 from tests.support.auth import AuthAdmin
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 NUMBERS = {"read": 0, "write": 1, "readwrite": 2}
 

@@ -46,6 +46,7 @@ def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("execute", [by_curl, by_python])
 @pytest.mark.parametrize("name", HOSTILE)
 def test_generated_code_for_a_get_finds_the_key(tool, store: Store, prefix, execute, name) -> None:
@@ -59,6 +60,7 @@ def test_generated_code_for_a_get_finds_the_key(tool, store: Store, prefix, exec
     assert [base64.b64decode(kv["key"]) for kv in listed["kvs"]] == [prefix + name]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("execute", [by_curl, by_python])
 def test_generated_code_for_a_conditional_write_succeeds_only_at_the_expected_revision(
     tool, store: Store, prefix, execute
@@ -71,6 +73,7 @@ def test_generated_code_for_a_conditional_write_succeeds_only_at_the_expected_re
     assert store.get(prefix) is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("execute", [by_curl, by_python])
 def test_every_txn_operation_and_compare_translates_to_a_gateway_call(
     tool, store: Store, prefix, execute
@@ -100,6 +103,7 @@ def test_every_txn_operation_and_compare_translates_to_a_gateway_call(
     assert store.get(prefix + b"a").lease == store.get(prefix + b"b").lease == lease
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "name",
     ["lease list", "endpoint status", "endpoint hashkv", "member list", "user list", "role list"],
@@ -109,10 +113,12 @@ def test_commands_without_operands_have_equivalent_gateway_calls(tool, name) -> 
     assert "header" in answer
 
 
+@pytest.mark.integration
 def test_etcdctl_arguments_become_fields_of_the_json_gateway_request(tool) -> None:
     assert by_curl(tool.line("lease grant", "60"))[0]["TTL"] == "60"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["it's", "-dash"])
 @pytest.mark.parametrize("key", [b"-dash", b"\xfe"])
 def test_gateway_call_and_etcdctl_command_grant_the_same_range(tool, name, key) -> None:
@@ -134,6 +140,7 @@ def test_operands_and_flags_are_quoted_for_the_shell() -> None:
     assert command.calls[0].body == {"peerURLs": ["http://[::1]:2"], "isLearner": True}
 
 
+@pytest.mark.integration
 def test_lease_ids_are_decimal_in_json(tool, store: Store, prefix) -> None:
     lease = store.grant_lease(3600, 0x7FFF_FFFF_FFFF_FF01)  # too large for a float
     [answer] = by_curl(tool.line("lease timetolive", lease, keys=True))

@@ -38,7 +38,6 @@ def keydeck(*arguments: str, before: str = "", **settings: str) -> tuple[int, st
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.processes
 def test_command_offers_nothing_of_django() -> None:
     assert keydeck("--version") == (0, f"keydeck {__version__}\n")
     assert re.findall(r"^    ([a-z-]+)", keydeck()[1], re.MULTILINE) == ["serve", "reset-password"]
@@ -47,7 +46,6 @@ def test_command_offers_nothing_of_django() -> None:
     assert status == 0 and "--endpoints" in output and "--settings" not in output
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -66,7 +64,6 @@ def test_unusable_setting_is_named(tmp_path: Path, name: str, value: str) -> Non
     assert status == 1 and name in output and "hunter2" not in output
 
 
-@pytest.mark.processes
 def test_missing_driver_names_the_extra() -> None:
     url = "postgresql://db/keydeck"
     status, output = keydeck(
@@ -75,7 +72,6 @@ def test_missing_driver_names_the_extra() -> None:
     assert status == 1 and "[postgres]" in output
 
 
-@pytest.mark.processes
 def test_reset_password_in_the_wrong_directory_creates_nothing(tmp_path: Path) -> None:
     status, output = keydeck("reset-password", "--data-dir", str(tmp_path))
     assert status == 1 and str(tmp_path) in output and "--data-dir" in output

@@ -16,7 +16,8 @@ from tests.console.support.pages import states, text_of
 from tests.console.support.serving import ServeProcess
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("host")
+
 
 LOCATION = guide_block("nginx")
 ROOT_LOCATION = LOCATION.replace("/keydeck/", "/")

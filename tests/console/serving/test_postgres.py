@@ -24,7 +24,8 @@ from tests.console.support.webhook import running_webhook
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.system("host")
+
 
 LONG_AGO = "now() - interval '1 hour'"
 

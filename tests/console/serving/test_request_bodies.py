@@ -19,8 +19,6 @@ import pytest
 
 from tests.console.support.serving import ServeProcess
 
-pytestmark = pytest.mark.processes
-
 MIB = 1024 * 1024
 UPLOAD_MIB = 100
 UPLOAD = "/c/local/maintenance/snapshots/upload"

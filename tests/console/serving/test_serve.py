@@ -29,7 +29,7 @@ from tests.console.support.serving import ServeProcess
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import ETCD, KEYDECK, kinds, program
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.integration
 
 ATTEMPTS_MAX = 20
 

@@ -14,6 +14,8 @@ from tests.console.support.admin_session import AdminSession
 from tests.console.support.serving import SECONDS_MAX, console_for
 from tests.support.servers import ServerProcess
 
+pytestmark = pytest.mark.integration
+
 
 def test_size_limit_of_messages_applies_only_to_the_browser(
     server: ServerProcess, tmp_path: Path

@@ -14,14 +14,15 @@ from typing import Any
 import psycopg
 
 from kvserver.testing.ports import free_ports
-from tests.support.missing import missing
+from tests.support.tiers import Tier, missing, require_tier
 
 
 class Postgres:
     def __init__(self, directory: Path) -> None:
+        require_tier(Tier.SYSTEM, "PostgreSQL")
         versions = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
         if not versions:
-            missing("PostgreSQL", "run `apt-get install postgresql` as root")
+            missing("PostgreSQL", "install the package postgresql")
         self._programs, self._directory = versions[-1].parent, directory
         self._user = "nobody" if os.geteuid() == 0 else None  # it refuses to run as root
         if self._user:

@@ -1,4 +1,4 @@
-"""Runs `manage.py serve` on free ports for tests."""
+"""Runs `keydeck serve` on free ports for tests."""
 
 from __future__ import annotations
 
@@ -7,21 +7,19 @@ import re
 import signal
 import sqlite3
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from kvserver.testing.ports import free_ports
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.servers import PROGRAMS, ServerProcess, wait_until
 
 SECONDS_MAX = 120.0
 START_ATTEMPTS_MAX = 3
 
 
 class ServeProcess:
-    """A `manage.py serve` process. `member` is the command of its member; without it, `flags` must
+    """A `keydeck serve` process. `member` is the command of its member; without it, `flags` must
     select a cluster. `command` starts the console and runs in `directory`."""
 
     def __init__(
@@ -31,8 +29,8 @@ class ServeProcess:
         member: Sequence[str] = (),
         flags: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
-        command: Sequence[str] = (sys.executable, "manage.py"),
-        directory: Path = REPOSITORY,
+        command: Sequence[str] = (str(PROGRAMS / "keydeck"),),
+        directory: Path | None = None,
     ) -> None:
         self.data_dir = data_dir
         self.client_port, self.peer_port, self.console_port = free_ports(3)
@@ -41,7 +39,7 @@ class ServeProcess:
         self._flags = list(flags)
         self._environment = dict(environment or {})
         self._command = command
-        self._directory = directory
+        self._directory = directory or data_dir.parent
         self._log = data_dir.with_name("serve.log")
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -60,10 +58,8 @@ class ServeProcess:
             f"--console-port={self.console_port}",
         ]
         command = [*self._command, "serve", f"--data-dir={self.data_dir}"]
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("KEYDECK_")}
-        environment |= {"KEYDECK_MEMBER_COMMAND": self._member, "PYTHONUNBUFFERED": "1"}
-        environment["KEYDECK_COMPILED"] = os.environ.get("KEYDECK_COMPILED", "1")
-        environment |= self._environment
+        settings = {"KEYDECK_MEMBER_COMMAND": self._member, "PYTHONUNBUFFERED": "1"}
+        environment = os.environ | settings | self._environment
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [*command, *ports, *self._flags],

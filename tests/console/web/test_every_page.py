@@ -23,8 +23,6 @@ from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import kinds
 
-pytestmark = pytest.mark.processes
-
 CALLS_MAX = 8
 TREE_CALLS_MAX = 64
 """The call limit of the key tree, which reads a listing, a level of folders, and the levels

@@ -29,8 +29,8 @@ from tests.support.chaos.faults import (
 )
 from tests.support.chaos.namespaces import Namespaces
 from tests.support.chaos.rounds import Rounds
-from tests.support.missing import missing
 from tests.support.servers import wait_until
+from tests.support.tiers import missing
 
 PORT = 7000
 SECONDS_MAX = 20.0

@@ -35,11 +35,10 @@ from tests.support.chaos.replacement import Replace
 from tests.support.chaos.rounds import Rounds
 from tests.support.damage import BIT, ZEROED_END
 from tests.support.linearizability import Operation, check
-from tests.support.missing import missing
 from tests.support.peer_proxy import apart
 from tests.support.servers import wait_until
+from tests.support.tiers import missing
 
-pytestmark = pytest.mark.processes
 ROUNDS_MAX = 10
 
 
@@ -119,7 +118,7 @@ def test_simulated_power_loss_exposes_acknowledged_writes_that_were_not_synced(
     tmp_path: Path,
 ) -> None:
     if not can_mount():
-        missing("loop devices and ext4", "run `make test` as root")
+        missing("loop devices and ext4", "run `make test-system` as root")
     members, flags = planted("early_durability"), ("--self-repair=false",)
     with chaos_cluster(tmp_path, 3, keydeck=members, flags=flags, has_disks=True) as cluster:
         result = Rounds(cluster, seed=1).run([at(0.2, PowerLoss("all"), 0.3)], 0)

@@ -12,15 +12,12 @@ import threading
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.support.chaos.cluster import ChaosCluster, ChaosMember, chaos_cluster
 from tests.support.chaos.load import CallHistory, start_clients
 from tests.support.clusters import CALM
 from tests.support.linearizability import Operation
 from tests.support.servers import wait_until
 
-pytestmark = pytest.mark.processes
 WRITES = 100
 EXIT_SECONDS_MAX = 120.0
 

@@ -7,13 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.support.chaos.namespaces import INSIDE, NamespacesUnavailable, prefix
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.missing import missing
+from tests.support.tiers import missing
 
-pytestmark = pytest.mark.processes
 SECONDS_MAX = 400.0
 
 
@@ -23,7 +20,7 @@ def test_network_namespaces_reach_each_other_unless_the_path_between_them_is_cut
     try:
         before = prefix()
     except NamespacesUnavailable as reason:
-        missing("network namespaces", f"run `make test` as root ({reason})")
+        missing("network namespaces", f"run `make test-system` as root ({reason})")
     tests = REPOSITORY / "tests/e2e/chaos/inside_namespaces.py"
     done = subprocess.run(
         [*before, sys.executable, "-m", "pytest", tests, "-q", "-s", "-p", "no:cacheprovider",

@@ -20,8 +20,6 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.storage.backend.backends import MAP_SIZE_BYTES
 from tests.storage.backend.crash_child import ENTRIES_PER_FLUSH, KEPT_RECORDS
 
-pytestmark = pytest.mark.processes
-
 ROOT = Path(__file__).parents[3]
 
 

@@ -6,12 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from kvserver.storage.backend.check import check_file
 from kvserver.storage.backend.file_reader import open_file
-
-pytestmark = pytest.mark.processes
 
 APPEND = """
 import sys

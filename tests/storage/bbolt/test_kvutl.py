@@ -403,7 +403,6 @@ def test_interrupted_restore_leaves_no_usable_directory(workdir: Path) -> None:
         prepare(RealFileSystem(), DataDir.at("killed", "w"))
 
 
-@pytest.mark.processes
 def test_kvutl_prefers_compiled_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv(compiled.SWITCH)

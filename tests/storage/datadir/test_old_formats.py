@@ -72,7 +72,6 @@ def assert_advice(text: str) -> None:
     assert "kvctl snapshot save" in text
 
 
-@pytest.mark.processes
 def test_server_refuses_an_old_format_and_changes_nothing(old: Path) -> None:
     before = state_of(old)
     command = [sys.executable, "-m", "kvserver", f"--data-dir={old}"]

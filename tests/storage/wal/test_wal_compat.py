@@ -29,15 +29,14 @@ from kvserver.storage.wal.reader import SegmentReader
 from kvserver.storage.wal.wal import Wal
 from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.wal_frame import RecordType, encode_entries, encode_record
-from tests.support.etcd_binaries import EtcdRelease, etcd_release
+from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
 from tests.support.servers import ServerProcess, etcd_server
 
-pytestmark = pytest.mark.processes
 FS = RealFileSystem()
 KEYS = 130
 
 
-@pytest.fixture(params=["3.4", "3.5", "3.7"])
+@pytest.fixture(params=releases("3.4", "3.5", "3.7"))
 def release(request: pytest.FixtureRequest) -> EtcdRelease:
     return etcd_release(request.param)
 

@@ -12,15 +12,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from kvserver.client import AsyncClient, Client
 from kvserver.storage.author_log import ENTRY_BYTES
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 from tests.tools.cli.calling import Result, call
-
-pytestmark = pytest.mark.processes
 
 Run = Callable[..., Result]
 Done = Callable[..., str]

@@ -13,8 +13,6 @@ from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from tests.support.servers import ServerProcess
 from tests.tools.cli.calling import Result
 
-pytestmark = pytest.mark.processes
-
 Run = Callable[..., Result]
 Done = Callable[..., str]
 

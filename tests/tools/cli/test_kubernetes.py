@@ -15,8 +15,6 @@ from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, wait_until
 from tests.tools.cli.calling import Result, call
 
-pytestmark = pytest.mark.processes
-
 
 def pod(name: str, namespace: str, image: str = "nginx") -> Json:
     return {

@@ -13,10 +13,8 @@ import pytest
 
 from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
-from tests.support.etcd_binaries import etcd_release
+from tests.support.servers import PROGRAMS
 from tests.tools.cli.calling import Result
-
-pytestmark = pytest.mark.processes
 
 Run = Callable[..., Result]
 Done = Callable[..., str]
@@ -71,8 +69,7 @@ def test_edit_does_not_overwrite_a_concurrent_change(
     kvctl: Run, done: Done, editor: Callable[[str], str], server
 ) -> None:
     done("put", "edit/c", "old")
-    etcdctl = etcd_release().etcdctl
-    other = f"{etcdctl} --endpoints={server.client_url} put edit/c other && printf mine > $1"
+    other = f"{PROGRAMS}/kvctl --endpoints={server.client_url} put edit/c other && printf mine > $1"
     result = kvctl("edit", "edit/c", VISUAL=editor(other))
     assert result.code == 1
     assert "was changed by somebody else meanwhile" in result.err

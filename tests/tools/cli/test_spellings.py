@@ -20,8 +20,6 @@ from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import ServerProcess
 from tests.tools.cli.calling import call
 
-pytestmark = pytest.mark.processes
-
 NOT_OFFERED = {"etcdutl migrate --target-version", "etcdutl migrate --force"}
 """The flags that kvutl lacks: `migrate` converts between etcd and Keydeck, not storage versions."""
 
@@ -57,11 +55,13 @@ def missing_from(
                 yield " ".join([*words, name])
 
 
+@pytest.mark.integration
 def test_every_command_and_flag_of_etcds_tools_exists_except_two_migrate_flags() -> None:
     found = {*missing_from(["etcdctl"], kvctl), *missing_from(["etcdutl"], kvutl)}
     assert found == NOT_OFFERED
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "line",
     [
@@ -114,12 +114,14 @@ def keys(server: ServerProcess) -> None:
     assert run_kvctl([f"--endpoints={server.client_url}", "del", "s/5"]) == 0
 
 
+@pytest.mark.integration
 def test_endpoint_status_has_the_fields_of_etcdctl(server: ServerProcess) -> None:
     words = (f"--endpoints={server.client_url}", "endpoint", "status", "-w", "fields")
     actual, expected = call(*words).out, etcd_tool("etcdctl", *words).stdout
     assert re.findall('"(.*)" :', actual) == re.findall('"(.*)" :', expected) != []
 
 
+@pytest.mark.integration
 def test_snapshot_status_matches_etcdutl(
     done: Callable[..., str], keys: None, tmp_path: Path
 ) -> None:

@@ -6,11 +6,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-import pytest
-
 from tests.support.servers import ServerProcess
-
-pytestmark = pytest.mark.processes
 
 LIST_IMPORTS = """
 import sys, click, grpc, kvserver.proto.rpc_pb2

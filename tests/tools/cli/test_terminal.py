@@ -17,8 +17,6 @@ from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from tests.support.bbolt_image import write_image
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.processes
-
 HOSTILE = "\x1b]0;T\x07\x9b2J"
 ESCAPED = rb"\x1b]0;T\a\u009b2J"
 KEY = f"t/{HOSTILE}\nfake"

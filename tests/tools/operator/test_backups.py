@@ -227,7 +227,6 @@ def test_continuous_backup_follows_its_settings_and_reports_its_state() -> None:
     assert not api.names("Pod")
 
 
-@pytest.mark.processes
 def test_backup_keeps_earlier_files_unless_a_verified_one_replaces_them(tmp_path: Path) -> None:
     def run(keep: int) -> Any:
         variables = {"URL": str(tmp_path / "d"), "DIRECTORY": "d", "KEEP": str(keep)}

@@ -29,7 +29,7 @@ from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.integration
 
 CHECKS = 3000
 USERS, ROLES, LEASES = 10, 12, 6

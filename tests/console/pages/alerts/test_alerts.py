@@ -386,7 +386,6 @@ def test_stalled_background_work_alerts(cluster, as_admin, recipient) -> None:
     ]
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("kind", kinds())
 def test_real_outage_fires_and_resolves(kind, tmp_path, recipient) -> None:
     hook = recipient(level=2)

@@ -73,7 +73,6 @@ def test_connection_test_gives_a_hint_when_tls_is_used_with_a_plaintext_server(
     assert "doesn't use TLS; try http://" in plain(text)
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("kind", kinds())
 def test_connection_test_names_the_cause_of_a_tls_error(as_root, kind: str, tmp_path) -> None:
     authority = Authority()

@@ -168,7 +168,7 @@ def test_key_list_omits_values_if_they_are_too_large(as_viewer, store, prefix) -
 
 @pytest.mark.also_on_etcd
 def test_key_page_shows_metadata(as_viewer, server, store, prefix) -> None:
-    is_keydeck = "kvserver" in server.command  # etcd doesn't record who changed a key
+    is_keydeck = server.is_keydeck  # etcd doesn't record who changed a key
     created = store.put(prefix, b"one")
     modified = store.put(prefix, b'{"a": [1]}')
     text = page_of(as_viewer, prefix).text

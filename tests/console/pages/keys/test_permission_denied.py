@@ -20,8 +20,6 @@ from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture(scope="module", params=kinds())
 def auth_server(request, tmp_path_factory) -> Iterator[ServerProcess]:

@@ -157,7 +157,6 @@ def as_operator_of_three(db, three: list[ServerProcess]) -> Browser:
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 
 
-@pytest.mark.processes
 def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operator_of_three, three):
     client = three[0].client()
     fill_and_free(Store(client))
@@ -180,7 +179,6 @@ def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operato
     assert fact(text, "steps-ended") == "3"
 
 
-@pytest.mark.processes
 def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_three, three) -> None:
     client = three[0].client()
     fill_and_free(Store(client))
@@ -205,7 +203,6 @@ def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_thr
     assert sum(1 for old, new in zip(before, after, strict=True) if new < old) == 1
 
 
-@pytest.mark.processes
 def test_hash_comparison_of_three_healthy_members_shows_equal_hashes(as_operator_of_three) -> None:
     text = as_operator_of_three.get(reverse("hashes", args=["three"])).text
     assert states(text) == ["ok"]

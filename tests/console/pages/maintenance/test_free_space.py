@@ -21,8 +21,6 @@ from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
 
-pytestmark = pytest.mark.processes
-
 QUOTA_BYTES = 4 * 1024 * 1024
 VALUE_BYTES = 100_000
 PUTS_MAX = 200

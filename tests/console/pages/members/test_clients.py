@@ -25,7 +25,7 @@ def test_clients_and_watches_are_listed_and_a_watch_can_be_cancelled(
     as_admin, server: ServerProcess, store: Store, prefix
 ) -> None:
     page = as_admin.get(PAGE).text
-    if "kvserver" not in server.command:
+    if not server.is_keydeck:
         assert "unsupported" in states(page)
         return
     create = rpc_pb2.WatchCreateRequest(key=prefix, range_end=prefix[:-1] + b"0")
@@ -64,6 +64,6 @@ def test_clients_page_counts_the_requests_of_the_busiest_keys(
     finally:
         is_over.set()
         reader.join()
-    is_counted = "kvserver" in server.command
+    is_counted = server.is_keydeck
     assert ("unsupported" in states(response)) is not is_counted
     assert (f"{prefix.decode()}busy</a>" in response.text) is is_counted

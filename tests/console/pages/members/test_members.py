@@ -26,8 +26,6 @@ from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import join, running_cluster
 from tests.support.servers import ServerProcess, kinds, wait_until
 
-pytestmark = pytest.mark.processes
-
 SECONDS_MAX = 60
 
 

@@ -42,7 +42,7 @@ from tests.support.clusters import CALM, cluster_of, running_cluster
 from tests.support.clusters import Cluster as Servers
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, kinds, program, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.parametrize("kind", kinds())]
+pytestmark = [pytest.mark.integration, pytest.mark.parametrize("kind", kinds())]
 
 SECONDS_MAX = 120.0
 TIMEOUT_SECONDS = 2.0

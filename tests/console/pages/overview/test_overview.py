@@ -126,7 +126,7 @@ def three_browser(three: list[ServerProcess]) -> Browser:
     return browser_of(make_account("vera", cluster, Role.VIEWER))
 
 
-@pytest.mark.processes
+@pytest.mark.integration
 def test_overview_shows_every_member_as_members_fail(db, three: list[ServerProcess]) -> None:
     make_leader(three, three[0])  # the killed member must not be the leader
     browser = three_browser(three)
@@ -174,7 +174,6 @@ def production_timeouts(long_timeouts, monkeypatch) -> None:
     monkeypatch.setattr(maintenance, "COMPARISON_SECONDS_MAX", COMPARISON_SECONDS_MAX)
 
 
-@pytest.mark.processes
 @pytest.mark.usefixtures("production_timeouts")
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_stopped_member_does_not_delay_pages(
@@ -263,7 +262,7 @@ def operations_page(browser: Browser, name: str, slug: str):
     return browser.get(reverse(name, args=[slug]) + QUERY_BY_PAGE.get(name, ""))
 
 
-@pytest.mark.processes
+@pytest.mark.integration
 @pytest.mark.usefixtures("production_timeouts")
 def test_only_the_first_page_load_waits_for_a_stopped_member_to_time_out(
     db, three: list[ServerProcess], monkeypatch

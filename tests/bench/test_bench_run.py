@@ -1,0 +1,15 @@
+"""One short run of `make bench`, with etcd's `benchmark` program and real clusters."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench.__main__ import main
+from bench.throughput import LOADS
+
+
+@pytest.mark.system("bench")
+def test_benchmark_prints_a_row_for_every_load(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--only=user", "--rounds=1", "--scale=0.001"])
+    table = capsys.readouterr().out
+    assert [load.name for load in LOADS if f"| {load.name} |" not in table] == []

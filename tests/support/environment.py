@@ -1,0 +1,53 @@
+"""Gives the tests, and all programs that they start, the same environment on every machine.
+
+This is a plugin (`addopts` in pyproject.toml), because Django reads the console's settings before
+any conftest.py is imported.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import time
+from collections.abc import Iterator, Mapping
+
+import pytest
+
+KEPT = re.compile(
+    "PATH|HOME|USER|LOGNAME|TMPDIR|XDG_CACHE_HOME|LD_LIBRARY_PATH|TERM|PYTEST_.*"
+    # for the tests that compile or install something
+    "|CC|PIP_.*|UV_.*|GO(PROXY|SUMDB|PATH|CACHE|MODCACHE)|SSL_CERT_(FILE|DIR)"
+    # options of the tests: docs/explanations/testing.md
+    "|KEYDECK_(PROGRAMS|WHEEL|COMMAND|COMPAT_SUBJECT|CHAOS_KEEP|SHOTS|.*DIFFERENTIAL_OPERATIONS)"
+)
+"""All other variables are removed, such as http_proxy, ETCDCTL_ENDPOINTS, KEYDECK_DATABASE_URL and
+AWS_ACCESS_KEY_ID."""
+CLEANED = "PYTEST_ENVIRONMENT_IS_CLEAN"
+"""Tells a pytest that a test has started to keep the variables that the test has set."""
+FIXED = {"LANG": "C.UTF-8", "TZ": "UTC", "KEYDECK_COMPILED": "0", CLEANED: "1"}
+
+
+def cleaned(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in variables.items() if KEPT.fullmatch(name)} | FIXED
+
+
+def _reset_signals() -> None:
+    """A shell starts background jobs with SIGINT ignored, and `nohup` ignores SIGHUP. Programs
+    inherit that, and wouldn't end when a test interrupts them."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_load_initial_conftests() -> Iterator[None]:
+    if CLEANED not in os.environ:
+        variables = cleaned(os.environ)
+        os.environ.clear()
+        os.environ.update(variables)
+        time.tzset()
+        os.umask(0o022)
+        _reset_signals()
+    return (yield)
