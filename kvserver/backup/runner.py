@@ -113,6 +113,7 @@ class Runner:
             periods = read_catalog(self.target).periods
             self.restorable_until = periods[-1].end if periods else 0.0
         first = source.read_sample(self.client)
+        source.check_watch(self.client)
         self.target = self.target_for(first.cluster_id)
         source.check_cluster(self.target, first.cluster_id)
         self._errors.clear()

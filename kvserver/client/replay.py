@@ -22,7 +22,12 @@ from typing import Any
 from kvserver.client.client import Client
 from kvserver.client.errors import CallFailed
 from kvserver.client.key_ranges import FROM_NUL
-from kvserver.client.watch_stream import WatchStream, cancellation_error, is_progress
+from kvserver.client.watch_stream import (
+    FIRST_CHOSEN_ID,
+    WatchStream,
+    cancellation_error,
+    is_progress,
+)
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -151,7 +156,7 @@ class _Watchers:
     def __init__(self, stream: WatchStream, until: int) -> None:
         self._stream = stream
         self._until = until
-        self._id = 0
+        self._id = FIRST_CHOSEN_ID
         self.main_id = self._sentinel_id = 0
         self._pending_ids: list[int] = []
         self._passes = self._progress_responses = self._revisions = 0

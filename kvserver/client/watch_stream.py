@@ -29,12 +29,20 @@ drops packets doesn't close the connection."""
 _NAMES = {code.name.title().replace("_", ""): code for code in Code}
 """The status codes by the names that Go prints, such as PermissionDenied."""
 
+FIRST_CHOSEN_ID = 100
+"""The lowest ID that a caller should choose for a watch. etcd's gRPC proxy ignores chosen IDs and
+counts from 0, so a lower one in a response shows that the endpoint is that proxy."""
+PROXIED = "this doesn't work through etcd's gRPC proxy: connect to the members or a gateway"
+
 COMPACTED = "required revision has been compacted"
 
 
 class WatchStream:
     """A bidirectional Watch call. Iteration raises `CallFailed` if it breaks, but not after
-    `close`."""
+    `close`.
+
+    A stream on which a watch has a chosen ID fails if it goes through etcd's gRPC proxy. The proxy
+    answers no progress request, and may remove a namespace from the keys."""
 
     def __init__(
         self,
@@ -54,7 +62,7 @@ class WatchStream:
         self._last_response_at = monotonic()
         self.polls_progress = False
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
-        self._is_closed = False
+        self._is_closed = self._chooses_ids = False
         extra = (("hasleader", "true"),) if needs_leader else ()
         self._call: Any = transport.stream(
             endpoint, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
@@ -63,6 +71,7 @@ class WatchStream:
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
         # Without fragments a batch of a thousand large values would not fit one message.
         request.fragment = True
+        self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
 
     def cancel(self, watch_id: int) -> None:
@@ -82,6 +91,8 @@ class WatchStream:
         try:
             for response in self._call:
                 self._last_response_at = monotonic()
+                if response.created and self._chooses_ids:
+                    self._check_id(response)
                 yield response
         except grpc.RpcError as error:
             if self._is_lost:
@@ -91,6 +102,10 @@ class WatchStream:
                 ) from None
             if not self._is_closed:
                 raise CallFailed.from_rpc(error, str(self.endpoint), is_write=False) from None
+
+    def _check_id(self, response: rpc_pb2.WatchResponse) -> None:
+        if not response.canceled and response.watch_id < FIRST_CHOSEN_ID:
+            raise CallFailed(Code.UNIMPLEMENTED, PROXIED, str(self.endpoint), was_sent=True)
 
     def _outgoing(self) -> Iterator[rpc_pb2.WatchRequest]:
         """Yield the requests to send. Runs in a gRPC thread, which ends with the call."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +17,7 @@ from kvserver.client import CallFailed, Client, Compare, Denied, Get, Put, Watch
 from tests.compat.members import quick_directory
 from tests.support.clusters import SECONDS_MAX, Cluster, cluster_of
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
+from tests.support.servers import KEYDECK_COMMAND, PROGRAMS, ServerProcess, running, wait_until
 
 ONLY_GRPC_PROXY = pytest.mark.parametrize("proxy", ["grpc-proxy"], indirect=True)
 
@@ -162,3 +164,22 @@ def test_writes_and_watches_continue_after_a_member_is_killed(
         member.process.kill()
         wait_until(is_written, SECONDS_MAX, "a write succeeds")
         assert next_value(watch) == b"after"
+
+
+@ONLY_GRPC_PROXY
+@pytest.mark.parametrize(
+    "command", ["history wanted", "undelete wanted --yes", "backup run TARGET"]
+)
+def test_commands_that_need_a_members_own_watch_refuse_the_grpc_proxy(
+    proxy: Proxy, client: Client, command: str, tmp_path: Path
+) -> None:
+    """The proxy numbers watches itself, answers no progress request, and may rename keys."""
+    for key in ("wanted", "other"):
+        client.put(key, "v")
+        client.delete(key)
+    words = command.replace("TARGET", str(tmp_path)).split()
+    kvctl = [PROGRAMS / "kvctl", f"--endpoints={proxy.endpoint}", "--command-timeout=30s"]
+    done = subprocess.run([*kvctl, *words], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "gRPC proxy" in done.stderr
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
