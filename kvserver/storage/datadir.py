@@ -160,6 +160,14 @@ def reject_old_format(fs: FileSystem, layout: DataDir) -> None:
         )
 
 
+def reject_old_database(fs: FileSystem, path: str) -> None:
+    """Call `reject_old_format` if `path` is the database in a data directory. Otherwise its missing
+    checksums would be reported as damage."""
+    layout = DataDir.at(os.path.abspath(os.path.join(path, "../../..")))
+    if layout.database == os.path.abspath(path):
+        reject_old_format(fs, layout)
+
+
 def _format_text(fs: FileSystem, layout: DataDir) -> str:
     """Return the content of the format file, or nothing if it is missing."""
     path = os.path.join(layout.member, FORMAT_NAME)

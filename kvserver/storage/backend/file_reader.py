@@ -26,6 +26,8 @@ from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.pages import MAGIC
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.backend.write_buffer import slices
+from kvserver.storage.datadir import reject_old_database
+from kvserver.storage.filesystem import RealFileSystem
 
 PIECE_PAIRS = 1000
 MAGIC_OFFSET = 16
@@ -83,6 +85,7 @@ class FileReader:
 def open_file(path: str) -> Iterator[FileReader]:
     """Check all of a backend file, and open it for reading. Raises `DamagedDatabase` or another
     `FatalError`."""
+    reject_old_database(RealFileSystem(), path)
     with lmdb_errors(f"cannot read {path}"), open_pages(path):  # checks the meta pages
         environment = lmdb.open(
             path,

@@ -15,7 +15,13 @@ from kvserver.storage.backend.file_reader import FileReader, open_file
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.format import BRANCH, LEAF, ImageError
 from kvserver.storage.bbolt.reader import Bucket, Image
-from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET, DataDir, reject_old_format
+from kvserver.storage.datadir import (
+    BBOLT_MAGIC,
+    BBOLT_MAGIC_OFFSET,
+    DataDir,
+    reject_old_database,
+    reject_old_format,
+)
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.cli.arguments import CommandFailed
 
@@ -51,10 +57,11 @@ class Database(Protocol):
 
 
 def data_directory(path: str, wal_dir: str = "") -> DataDir:
-    """Return the paths of a data directory that is to be read. Raises `DataDirError` if it has an
-    old format."""
+    """Return the paths of a data directory that is to be read. Raises `DataDirError` if `path` is
+    a directory of an old format, or its database."""
     layout = DataDir.at(path, wal_dir)
     reject_old_format(RealFileSystem(), layout)
+    reject_old_database(RealFileSystem(), path)
     return layout
 
 

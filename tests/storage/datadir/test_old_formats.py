@@ -33,6 +33,10 @@ KVUTL_COMMANDS = (
     "migrate --to keydeck --data-dir DIR",
     "salvage DIR --output OUT",
     "stats DIR",
+    "check FILE",
+    "hashkv FILE",
+    "snapshot status FILE",
+    "snapshot restore FILE --skip-hash-check --data-dir OUT",
 )
 
 
@@ -88,7 +92,7 @@ def test_kvutl_refuses_an_old_format_and_changes_nothing(
     old: Path, command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = state_of(old)
-    paths = {"DIR": str(old), "OUT": str(tmp_path / "output")}
+    paths = {"DIR": str(old), "FILE": f"{old}/member/snap/db", "OUT": str(tmp_path / "output")}
     assert kvutl([paths.get(word, word) for word in command.split()]) == 1
     output = capsys.readouterr()
     assert_advice(output.err)
