@@ -11,8 +11,11 @@
   // --- change only what differs, so that focus, selection and scroll positions stay ---------------
   // Idiomorph pairs elements by id, and others by tag. So an element needs an id if it must never
   // become another one: a row with a checkbox, or a link that htmx handles.
+  // A fresh page has such an element without the content that htmx has loaded into it.
+  const isLoadedOnce = (node) => node.id && node.getAttribute("hx-trigger") === "load";
   const callbacks = {
     beforeNodeMorphed(node, fresh) {
+      if (isLoadedOnce(node) && node.id === fresh.id) return false;
       if (node.dataset?.revision !== fresh.dataset?.revision) flash(node);
       return !node.isEqualNode(fresh);
     },

@@ -83,7 +83,11 @@ def test_emptied_folder_offers_to_restore_its_keys(tab: Visit, served_store: Sto
     tab.open("/c/local/history?prefix=/emptied/")
     tab.assert_accessible_in_all_layouts()
     tab.open("/c/local/keys?prefix=/emptied/")
-    tab.page.get_by_role("link", name="Restore them").click()
+    offer = tab.page.get_by_role("link", name="Restore them")
+    expect(offer).to_be_visible()
+    revision = served_store.put(b"/unrelated", b"v")
+    expect(tab.page.locator(f"#live[data-seen='{revision}']")).to_be_attached()
+    offer.click()
     tab.page.get_by_role("button", name="Revert").click()
     expect(tab.page.locator("#job")).to_have_attribute("data-state", "done")
     assert served_store.get(b"/emptied/c").value == b"c"
