@@ -1,5 +1,5 @@
 """Installs Keydeck as users get it: a wheel with compiled modules, in a virtual environment that
-has only its declared dependencies.
+has only its declared dependencies, and pytest for the guide to its fixtures.
 
 If KEYDECK_WHEEL names a wheel, that one is installed instead of a wheel of this checkout.
 """
@@ -45,7 +45,8 @@ def _update() -> str:
     """Install Keydeck if necessary. Return the error, so that later tests don't compile again."""
     given = os.environ.get("KEYDECK_WHEEL")
     files = [Path(given).resolve()] if given else sorted(_wheel_sources())
-    fingerprint, marker = _fingerprint([CONSTRAINTS, *files]), DIRECTORY / ".fingerprint"
+    fingerprint = _fingerprint([Path(__file__), CONSTRAINTS, *files])
+    marker = DIRECTORY / ".fingerprint"
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     with open(DIRECTORY.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # another test process may be installing it
@@ -101,10 +102,10 @@ def _build_wheel(files: list[Path], work: Path) -> Path:
 
 
 def _install(wheel: Path) -> None:
-    """Make `wheel` and its dependencies the only packages of the environment. uv keeps those that
+    """Install `wheel` and remove packages that aren't needed any more. uv keeps those that
     haven't changed, but doesn't read pip's configuration: if it fails, pip is tried."""
     python = f"--python={DIRECTORY}/bin/python"
-    packages = (f"--constraint={CONSTRAINTS}", f"{wheel}[{EXTRAS}]")
+    packages = (f"--constraint={CONSTRAINTS}", f"{wheel}[{EXTRAS}]", "pytest")
     uv = Path(sysconfig.get_path("scripts"), "uv")
     options = ("--exact", "--reinstall-package=keydeck", "--compile-bytecode")
     is_other_python = (DIRECTORY / "bin/python").resolve() != Path(sys.executable).resolve()
