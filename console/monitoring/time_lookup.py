@@ -154,6 +154,8 @@ def revision_at_time(
     at = time_text(requested)
     if requested > now:
         raise NoRevisionAtTime(f"{at} is in the future.")
+    if requested == now and newest:
+        return RevisionAtTime(requested, newest, newest)
     lowest, highest = revision_bounds(cluster, requested, newest)
     if not lowest:
         raise NoRevisionAtTime(

@@ -238,4 +238,4 @@ def _message(exception: Exception | None) -> str:
 
 
 def sentence(error: Exception) -> str:
-    return f"{str(error)[:1].upper()}{str(error)[1:]}."
+    return f"{str(error)[:1].upper()}{str(error)[1:].removesuffix('.')}."

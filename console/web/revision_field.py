@@ -64,23 +64,24 @@ def revision_of(request: HttpRequest, reader: Reader, text: str) -> int:
     return found.revision
 
 
-def time_of(text: str, *, is_since: bool = False) -> datetime | None:
+def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) -> datetime | None:
     """Parse a field in the user's zone. Returns None if it is empty or a number, which is a
-    revision. Raises BadAddress."""
+    revision. `at` replaces the current time. Raises BadAddress."""
     if not text.strip() or text.strip().isdecimal():
         return None
     try:
-        return parse_time(text, now(), get_current_timezone(), is_since=is_since)
+        return parse_time(text, at or now(), get_current_timezone(), is_since=is_since)
     except BadTime as error:
         raise BadAddress(f"{error}.") from None
 
 
 def _look_up(reader: Reader, text: str) -> RevisionAtTime | None:
-    requested = time_of(text)
+    asked = now()
+    requested = time_of(text, asked)
     if requested is None:
         return None
     try:
         newest, compacted = reader.retained(EVERYTHING)
     except ClusterError:
         newest = compacted = 0  # the page itself reports what it can't read
-    return revision_at_time(reader.cluster, requested, now(), newest=newest, compacted=compacted)
+    return revision_at_time(reader.cluster, requested, asked, newest=newest, compacted=compacted)

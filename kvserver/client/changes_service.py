@@ -9,8 +9,10 @@ from kvserver.proto import changes_pb2
 def revision_bounds(client: Client, wall_seconds: float, seconds: float) -> tuple[int, int] | None:
     """Return a lower and an upper bound for the revision that was current at a Unix time, from the
     records of all endpoints. An unknown bound is 0. Returns None if no endpoint has responded with
-    bounds within `seconds`."""
-    request = changes_pb2.RevisionAtRequest(time=int(wall_seconds))
+    bounds within `seconds`.
+
+    Members record whole seconds. The time is rounded down, so that no later write is included."""
+    request = changes_pb2.RevisionAtRequest(time=int(wall_seconds) - 1)
     results = client.fan_out(
         client.config.endpoints, lambda stubs: stubs.changes.RevisionAt, request, seconds
     )

@@ -6,6 +6,7 @@ A `zone` of None is this machine's time zone.
 
 from __future__ import annotations
 
+import os
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 
@@ -34,7 +35,7 @@ AMBIGUOUS = {
     r"\d\d?\.\d\d?\.?": "it can be a date or a time of day",
     r"\d\d?([/-]\d\d?|[/.-]\d\d?[/.-]\d*)( .*)?": "the order of day and month is ambiguous",
     r".*\d ?(months?|years?)( ago)?": "months and years differ in length",
-    r"(.*[ t])?\d\d?:\d\d-\d\d:\d\d": "it can be a period (put a space before an offset)",
+    r"(.* )?\d\d?:\d\d-\d\d:\d\d": "it can be a period (put a space before an offset)",
     r".*\d ?[ap]m": "it must use the 24-hour clock",
 }
 
@@ -86,7 +87,7 @@ def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> dat
         text += " 00:00"
     if found := re.fullmatch(DAY_AND_CLOCK, text):
         return _day_and_clock(found, now, zone)
-    if re.fullmatch(r"\d\d? ?h", text) and int(text[:-1]) <= 24 and not is_since:
+    if re.fullmatch(r"([01]?\d|2[0-4]) ?h( ?[0-5]\d ?(m|min))?", text) and not is_since:
         raise ValueError(f"it can be a time of day or `{text} ago`")
     return now.astimezone(UTC) - _duration(text.removesuffix(" ago"))
 
@@ -142,6 +143,8 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
     found = _occurrences(naive, zone)
     if not found:
         raise ValueError("the clocks skipped it in your zone, so it needs an offset such as +01:00")
+    if zone is None:
+        _check_machine_zone(found[0])
     found = [moment for moment in found if abbreviation in ("", (moment.tzname() or "").upper())]
     if not found:
         raise ValueError(
@@ -152,6 +155,13 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
         choices = " or ".join(f"`{moment.isoformat(' ')}`" for moment in found)
         raise ValueError(f"it occurs twice in your zone, so it needs an offset: {choices}")
     return found[0]
+
+
+def _check_machine_zone(local: datetime) -> None:
+    """The C library takes a zone that it doesn't know for UTC, and names it "Europe", say."""
+    name = os.environ.get("TZ", "")
+    if name.removeprefix(":").startswith(f"{local.tzname()}/"):
+        raise ValueError(f"this machine doesn't know the zone TZ={name}, so it needs an offset")
 
 
 def _occurrences(naive: datetime, zone: tzinfo | None) -> list[datetime]:

@@ -29,7 +29,7 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
-from kvserver.tools.kvctl.revision_at import AT, time_argument
+from kvserver.tools.kvctl.revision_at import AT, TIME_AND_REVISION, time_argument
 
 if TYPE_CHECKING:
     from kvserver.backup import Moment, Period, Runner
@@ -58,7 +58,7 @@ def find_moment(url: str, at: str, revision: int) -> Moment:
     from kvserver.backup import open_target, read_catalog
 
     if at and revision:
-        bad_arguments("choose a time or a revision, not both")
+        bad_arguments(TIME_AND_REVISION)
     time = time_argument(at).timestamp() if at else None
     catalog = read_catalog(open_target(url))
     if not (at or revision):

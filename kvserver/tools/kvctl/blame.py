@@ -7,7 +7,6 @@ so all members are queried.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from datetime import timedelta
 
 import click
 
@@ -79,9 +78,8 @@ def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit
 def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
     start = 1
     if since:
-        before = time_argument(since, is_since=True) - timedelta(seconds=1)
         # Changes in a gap of the records are shown: they may be recent enough.
-        start = recorded_bounds(settings, before)[0] + 1
+        start = recorded_bounds(settings, time_argument(since, is_since=True))[0] + 1
     _show(settings, (prefix,), is_prefix=True, start=start, limit=limit)
 
 

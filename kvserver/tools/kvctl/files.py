@@ -37,7 +37,7 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys, write_guarded
-from kvserver.tools.kvctl.revision_at import AT, revision_at
+from kvserver.tools.kvctl.revision_at import AT, chosen_revision
 
 KEYS_PER_READ = 100
 """How many keys of an imported file are compared with the cluster in one request."""
@@ -126,7 +126,7 @@ def export(
         kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev)
     else:
         connection = Connection(settings)
-        kvs = all_keys(connection, prefix, revision_at(settings, at, prefix) if at else rev)
+        kvs = all_keys(connection, prefix, chosen_revision(settings, at, rev, prefix))
     if output == "-":
         _write(kvs, kind, sys.stdout.buffer)
         return

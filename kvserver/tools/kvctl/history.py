@@ -22,7 +22,7 @@ from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.ranges import all_keys, write_guarded
-from kvserver.tools.kvctl.revision_at import revision_at
+from kvserver.tools.kvctl.revision_at import chosen_revision
 
 REPLAY_SECONDS = 60.0
 SHOWN_CHARACTERS = 60
@@ -127,7 +127,7 @@ def diff(
         if url:
             kvs, revision = keys_in_backup(url, keys, at, revision)
             return iter(kvs), revision
-        revision = revision_at(settings, at, prefix) if at else revision
+        revision = chosen_revision(settings, at, revision, prefix)
         revision = revision or connect().client.revision(keys.start, keys.end)
         return all_keys(connect(), prefix, revision), revision
 

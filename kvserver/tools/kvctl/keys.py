@@ -34,7 +34,7 @@ from kvserver.tools.kvctl.connection import (
     ctl_command,
     parse_id,
 )
-from kvserver.tools.kvctl.revision_at import AT, revision_at
+from kvserver.tools.kvctl.revision_at import AT, chosen_revision
 
 INTERRUPTIBLE_SECONDS = 2.0
 BOTH_PREFIX_AND_FROM_KEY = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
@@ -166,8 +166,8 @@ def get(
         bad_arguments("--count-only is only for `--write-out=fields`")
     if print_value_only and output.format != "simple":
         bad_arguments("print-value-only is only for `--write-out=simple`")
-    if at and not backup_url:
-        request.revision = revision_at(settings, at, request.key)
+    if not backup_url:
+        request.revision = chosen_revision(settings, at, request.revision, request.key)
     if backup_url:
         response = range_in_backup(backup_url, request, at)
     elif stream:

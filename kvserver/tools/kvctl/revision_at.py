@@ -11,7 +11,11 @@ from kvserver.platform.times import EXAMPLES, BadTime, format_time, parse_time
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, endpoint_texts
 
-NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: only Keydeck does"
+NOT_RECORDED = (
+    "these endpoints don't say when and by whom keys are changed: only Keydeck members do, not "
+    "etcd or its gRPC proxy"
+)
+TIME_AND_REVISION = "choose a time or a revision, not both"
 
 
 def _refuse_empty(ctx: click.Context, _option: click.Parameter, text: str) -> str:
@@ -36,17 +40,23 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
     return Connection(settings, list(dict.fromkeys([*endpoint_texts(settings), *urls])))
 
 
-def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
-    """Return the revision that was current at the time `text`. The user must be allowed to read
-    `key`. Raises `CommandFailed` if the exact revision isn't known."""
+def chosen_revision(settings: CtlSettings, at: str, revision: int, key: bytes) -> int:
+    """Return the revision that was current at the time `at`, or `revision` if `at` is empty. The
+    user must be allowed to read `key`. Raises `CommandFailed` if the exact revision isn't known."""
+    if not at:
+        return revision
+    if revision:
+        bad_arguments(TIME_AND_REVISION)
     now = datetime.now(UTC)
-    moment = time_argument(text)
+    moment = time_argument(at, now)
+    shown = format_time(moment, None)
+    if moment > now:
+        bad_arguments(f"{shown} is in the future; it is now {format_time(now, None)}")
     # Read first: a later write then can't look like a gap at the end of the records.
     current = Connection(settings).client.revision(key or b"\0")
-    if moment >= now:
+    if moment == now:
         return current
     lowest, highest = recorded_bounds(settings, moment)
-    shown = format_time(moment, None)
     if not lowest:
         raise CommandFailed(f"the records of the cluster don't go back to {shown}")
     highest = min(highest or current, current)
@@ -67,9 +77,9 @@ def recorded_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
     return bounds
 
 
-def time_argument(text: str, *, is_since: bool = False) -> datetime:
+def time_argument(text: str, now: datetime | None = None, *, is_since: bool = False) -> datetime:
     """Parse a time in this machine's zone."""
     try:
-        return parse_time(text, datetime.now(UTC), None, is_since=is_since)
+        return parse_time(text, now or datetime.now(UTC), None, is_since=is_since)
     except BadTime as error:
         bad_arguments(str(error))

@@ -138,8 +138,8 @@ def test_every_revision_field_takes_a_time(as_admin, cluster, store: Store, pref
 
 def test_time_is_exact_on_keydeck_without_samples(as_viewer, store: Store, prefix) -> None:
     old = store.put(prefix, b"before")
-    between = int(time())
-    wait_until(lambda: int(time()) > between, 60, "the next second")
+    between = int(time()) + 1
+    wait_until(lambda: time() > between, 60, "the next second")
     store.put(prefix, b"after")
     typed = datetime.fromtimestamp(between, ZoneInfo("Asia/Tokyo")).strftime("%Y-%m-%d %H:%M:%S")
     as_viewer.cookies["keydeck_zone"] = "Asia%2FTokyo"

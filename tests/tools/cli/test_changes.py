@@ -12,6 +12,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvserver.client import AsyncClient, Client
 from kvserver.storage.author_log import ENTRY_BYTES
 from tests.support.clusters import cluster_of, running_cluster
@@ -26,7 +28,7 @@ def moment() -> str:
     """Return a time after all writes so far and before all later ones. Writes are recorded in whole
     seconds."""
     second = int(time.time()) + 1
-    wait_until(lambda: time.time() > second + 1, 60, "the next second is over")
+    wait_until(lambda: time.time() > second, 60, "the next second has begun")
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
 
 
@@ -89,6 +91,22 @@ def test_at_option_reads_keys_as_of_a_past_time(kvctl: Run, done: Done) -> None:
     assert before.code == 1 and "don't go back" in before.err
     nonsense = kvctl("get", "at/a", "--at=whenever")
     assert nonsense.code != 0 and "is not a time" in nonsense.err
+
+
+def test_at_option_excludes_a_write_of_the_same_second(done: Done) -> None:
+    done("put", "second/a", "old")
+    moment()
+    done("put", "second/a", "new")
+    written = json.loads(done("blame", "second/a", "-w", "json"))[0]["time"]
+    assert done("get", "second/a", f"--at={written}") == "second/a\nold\n"
+
+
+@pytest.mark.parametrize("command", ["get a", "diff a", "export a"])
+def test_at_option_refuses_the_future_and_a_revision(kvctl: Run, command: str) -> None:
+    future = kvctl(*command.split(), "--at=2999-01-01 00:00")
+    assert future.code != 0 and "is in the future" in future.err
+    both = kvctl(*command.split(), "--at=now", "--from-rev=1" if "diff" in command else "--rev=1")
+    assert both.code != 0 and "not both" in both.err
 
 
 def test_get_at_a_past_time_finds_the_last_write_made_before_a_shutdown(tmp_path: Path) -> None:
