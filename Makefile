@@ -78,6 +78,7 @@ test-system: $(STAMP) ## Run the remaining tests, as root on a disposable machin
 	  $(INSTALLED) $(PYTEST) -n $(if $(filter $(part),$(ALONE)),0,3) --tier=$(part) $(ARGS) || failed="$$failed $(part)";) \
 	  test -z "$$failed" || { echo "These parts failed:$$failed"; exit 1; }
 
+# ARGS names the files for ruff, as in `make format`.
 check: $(STAMP) ## Check formatting, lint, types, imports and the documentation
 	$(VENV)/bin/ruff format --check $(or $(ARGS),.)
 	$(VENV)/bin/ruff check $(or $(ARGS),.)
