@@ -24,7 +24,7 @@ def test_network_namespaces_reach_each_other_unless_the_path_between_them_is_cut
     tests = REPOSITORY / "tests/e2e/chaos/inside_namespaces.py"
     done = subprocess.run(
         [*before, sys.executable, "-m", "pytest", tests, "-q", "-s", "-p", "no:cacheprovider",
-         f"--basetemp={tmp_path / 'inside'}"],
+         "--tier=chaos", f"--basetemp={tmp_path / 'inside'}"],
         cwd=REPOSITORY, env={**os.environ, INSIDE: "1"}, capture_output=True, text=True,
         check=False, timeout=SECONDS_MAX,
     )  # fmt: skip

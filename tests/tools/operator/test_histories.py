@@ -102,6 +102,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.system("planted-bugs")
 def test_histories_find_a_planted_bug(bug: type[World]) -> None:
     with pytest.raises(AssertionError, match=BUGS[bug]):
         for seed in range(HISTORIES):
