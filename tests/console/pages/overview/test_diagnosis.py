@@ -130,7 +130,10 @@ class Tools:
 
     def chart_alerts(self) -> set[str]:
         cluster = Cluster.objects.get(slug=self._slug)
-        record(cluster, sampler.poll(cluster).health, int(time.time()))
+        health, now = sampler.poll(cluster).health, int(time.time())
+        if "collecting" in states(self.page("over_time")):  # charts need an earlier sample
+            record(cluster, health, now - 60)
+        record(cluster, health, now)
         return set(states(self.page("over_time")))
 
     def operator(self) -> set[str]:
