@@ -60,8 +60,8 @@ def test_script_of_an_etcdrestore_restores_its_time_or_the_newest(
         "TIME": f"{utc(start + seconds):%FT%TZ}" if seconds else "",
         "DATA": str(tmp_path / "data"),
         "FLAGS": "",
+        "TMPDIR": str(tmp_path),
         "RESULT": str(tmp_path / "result"),
     }
-    script = restores.SCRIPT.replace("/tmp/", f"{tmp_path}/")
-    subprocess.run(["sh", "-euc", script], env=os.environ | variables, check=True)
+    subprocess.run(["sh", "-euc", restores.SCRIPT], env=os.environ | variables, check=True)
     assert json.loads((tmp_path / "result").read_text())["revision"] == revision

@@ -25,8 +25,9 @@ def revision(done: Done) -> int:
 
 
 @pytest.fixture
-def editor(tmp_path: Path) -> Callable[[str], str]:
+def editor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], str]:
     """A function that creates a fake editor: a shell script that gets the file as `$1`."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # kvctl keeps edits that it can't store
 
     def make(script: str) -> str:
         path = tmp_path / "editor"
