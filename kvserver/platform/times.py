@@ -19,6 +19,8 @@ UNIT_SECONDS = {
     **dict.fromkeys(("w", "week", "weeks"), 7 * 86400),
 }
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+AT_UTC = ("UTC", "GMT", "WET")
+"""Zones at UTC whose abbreviation is their name."""
 LENGTH_MAX = 60
 OUT_OF_RANGE = "it isn't between the years 1970 and 2999"
 END = datetime(3000, 1, 1, tzinfo=UTC)
@@ -51,6 +53,8 @@ def parse_time(
 
     With `is_since`, the time begins a period, so a day means its start, and `2h` is a duration."""
     try:
+        if re.search(r"\d ?M(?![A-Za-z])", text):
+            raise ValueError("M can mean minutes or months")
         found = _parse(" ".join(text.lower().split()), now, zone, is_since).astimezone(UTC)
         if found.timestamp() >= 0 and found < END:
             return found
@@ -87,7 +91,10 @@ def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> dat
         text += " 00:00"
     if found := re.fullmatch(DAY_AND_CLOCK, text):
         return _day_and_clock(found, now, zone)
-    if re.fullmatch(r"([01]?\d|2[0-4]) ?h( ?[0-5]\d ?(m|min))?", text) and not is_since:
+    if (
+        re.fullmatch(r"([01]?\d|2[0-4]) ?h( ?[0-5]\d ?(m|min)( ?[0-5]\d ?s)?)?", text)
+        and not is_since
+    ):
         raise ValueError(f"it can be a time of day or `{text} ago`")
     return now.astimezone(UTC) - _duration(text.removesuffix(" ago"))
 
@@ -158,9 +165,15 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
 
 
 def _check_machine_zone(local: datetime) -> None:
-    """The C library takes a zone that it doesn't know for UTC, and names it "Europe", say."""
+    """The C library takes a zone that it doesn't know for UTC, and names it after the first word of
+    TZ, such as "Europe", if that has three letters or more."""
     name = os.environ.get("TZ", "")
-    if name.removeprefix(":").startswith(f"{local.tzname()}/"):
+    if not re.fullmatch(r":?[A-Za-z_/-]+", name) or local.utcoffset():
+        return
+    if (
+        local.tzname() in ("", *re.findall(r"^:?([A-Za-z]+)", name))
+        and name.lstrip(":") not in AT_UTC
+    ):
         raise ValueError(f"this machine doesn't know the zone TZ={name}, so it needs an offset")
 
 

@@ -58,6 +58,8 @@ CASES = {
     "2026-03-02": "needs a time of day",
     "12:01": "in the future today",
     "5:00 pm": "24-hour clock",
+    "17h30m20s": "a time of day",
+    "6M ago": "minutes or months",
     "17h30m": "a time of day or `17h30m ago`",
     "2026-03-02T17:03-05:00": "2026-03-02 22:03:00",
     "10:00-11:00": "a period",
@@ -149,13 +151,14 @@ def test_printed_time_is_parsed_as_the_same_time(second: int, name: str, is_mach
             assert parse_time(text, NOW, zone) == moment, text
 
 
-def test_local_time_is_refused_if_the_machine_does_not_know_its_zone() -> None:
+@pytest.mark.parametrize("name", ["Europe/Berlim", "US/Pacfic", "PST", "CEST"])
+def test_local_time_is_refused_if_the_machine_does_not_know_its_zone(name: str) -> None:
     """The C library takes an unknown zone for UTC: after a typo, or in an image without zones."""
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("TZ", "Europe/Berlim")
+            patch.setenv("TZ", name)
             time.tzset()
-            with pytest.raises(BadTime, match="TZ=Europe/Berlim"):
+            with pytest.raises(BadTime, match=f"TZ={name}"):
                 parse_time("2026-03-02 17:03", NOW, None)
             assert parse_time("2026-03-02 17:03 +01:00", NOW, None).hour == 16
     finally:
