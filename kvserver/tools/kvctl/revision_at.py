@@ -8,6 +8,7 @@ import click
 
 from kvserver.client.changes_service import revision_bounds
 from kvserver.platform.times import EXAMPLES, BadTime, format_time, parse_time
+from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, endpoint_texts
 
@@ -34,10 +35,25 @@ AT = click.option(
 
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
-    """Connect to all members, because each keeps its own record of when revisions were written."""
-    listed = Connection(settings).client.list_members(serializable=True)
-    urls = [url for member in listed.members for url in member.clientURLs]
-    return Connection(settings, list(dict.fromkeys([*endpoint_texts(settings), *urls])))
+    """Connect to all members, because each keeps its own record of when revisions were written.
+
+    Through a tunnel, an advertised URL such as localhost:2379 may lead to another cluster, which is
+    left out. Single members with default flags all have the same IDs, so their URL isn't tried."""
+    given = Connection(settings)
+    listed = given.client.list_members(serializable=True)
+    if len(listed.members) == 1:
+        return given
+    advertised = [url for member in listed.members for url in member.clientURLs]
+    urls = list(dict.fromkeys([*endpoint_texts(settings), *advertised]))
+    results = Connection(settings, urls).fan_out(
+        lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest()
+    )
+    ours = [
+        url
+        for url, result in zip(urls, results, strict=True)
+        if result.response is None or result.response.header.cluster_id == listed.header.cluster_id
+    ]
+    return Connection(settings, ours)
 
 
 def chosen_revision(settings: CtlSettings, at: str, revision: int, key: bytes) -> int:
@@ -60,7 +76,7 @@ def chosen_revision(settings: CtlSettings, at: str, revision: int, key: bytes) -
     if not lowest:
         raise CommandFailed(f"the records of the cluster don't go back to {shown}")
     highest = min(highest or current, current)
-    if lowest < highest:
+    if lowest != highest:
         raise CommandFailed(
             f"the revision at {shown} is not known: it is between {lowest} and "
             f"{highest}, and no member that responds has recorded when these were written"

@@ -109,6 +109,22 @@ def test_at_option_refuses_the_future_and_a_revision(kvctl: Run, command: str) -
     assert both.code != 0 and "not both" in both.err
 
 
+@pytest.mark.parametrize("size", [1, 2])
+def test_records_of_another_cluster_at_an_advertised_url_are_ignored(
+    server: ServerProcess, done: Done, tmp_path: Path, size: int
+) -> None:
+    """Through a tunnel, an advertised URL such as localhost:2379 may lead to another cluster."""
+    flags = [f"--advertise-client-urls={server.client_url}"]
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * size, flags=flags) as cluster:
+        leader = cluster.leader()
+        leader.put(b"k", b"old")
+        for _ in range(3):
+            done("put", "foreign", "v")
+        between = moment()
+        leader.put(b"k", b"new")
+        assert get_at(leader.process, between) == "old"
+
+
 def test_get_at_a_past_time_finds_the_last_write_made_before_a_shutdown(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
