@@ -29,7 +29,7 @@ END = datetime(3000, 1, 1, tzinfo=UTC)
 AMOUNT = r"([0-9]+) ?([a-z]+)"
 DAY = rf"today|yesterday|\d{{4}}-\d\d-\d\d|\d\d? (?:{'|'.join(MONTHS)})(?: \d{{4}})?"
 CLOCK = r"(\d\d?):(\d\d)(?::(\d\d)(?:[.,](\d+))?)?"
-OFFSET = r"[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?"
+OFFSET = r"[+-](?:0\d|1[0-4])(?::?[0-5]\d)?"
 DAY_AND_CLOCK = rf"(?:({DAY})(?:t|,? | at ))?{CLOCK} ?({OFFSET}|[a-z]{{1,5}})?"
 IN_FILE_NAME = r"\d{8}t\d{6}z"
 AMBIGUOUS = {
@@ -92,7 +92,7 @@ def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> dat
     if found := re.fullmatch(DAY_AND_CLOCK, text):
         return _day_and_clock(found, now, zone)
     if (
-        re.fullmatch(r"([01]?\d|2[0-4]) ?h( ?[0-5]\d ?(m|min)( ?[0-5]\d ?s)?)?", text)
+        re.fullmatch(r"([01]?\d|2[0-4]) ?h( ?[0-5]?\d ?(m|min)( ?\d\d? ?s)?)?", text)
         and not is_since
     ):
         raise ValueError(f"it can be a time of day or `{text} ago`")

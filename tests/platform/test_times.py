@@ -59,6 +59,8 @@ CASES = {
     "12:01": "in the future today",
     "5:00 pm": "24-hour clock",
     "17h30m20s": "a time of day",
+    "4h5m": "a time of day",
+    "2026-03-02T17:00-18:00": "form is unknown",
     "6M ago": "minutes or months",
     "17h30m": "a time of day or `17h30m ago`",
     "2026-03-02T17:03-05:00": "2026-03-02 22:03:00",
