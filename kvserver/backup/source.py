@@ -7,7 +7,7 @@ import os
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
 from kvserver.backup import format
@@ -18,7 +18,12 @@ from kvserver.backup.target import Target
 from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.snapshot_download import SnapshotDownload
-from kvserver.client.watch_stream import FIRST_CHOSEN_ID, WatchStream, cancellation_error
+from kvserver.client.watch_stream import (
+    FIRST_CHOSEN_ID,
+    WatchStream,
+    cancellation_error,
+    refuse_proxy,
+)
 from kvserver.errors import BackupError
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -56,8 +61,7 @@ def read_ttls(client: Client, leases: Iterable[int]) -> dict[int, int]:
 def check_watch(client: Client) -> None:
     """Fail if the changes would come through etcd's gRPC proxy, whose keys may differ from those in
     a snapshot."""
-    with closing(open_watch(client, 0)) as stream:
-        next(iter(stream))
+    refuse_proxy(client.transport, next(client.transport.reachable_endpoints()), FROM_NUL, FROM_NUL)
 
 
 def open_watch(client: Client, start_revision: int) -> WatchStream:

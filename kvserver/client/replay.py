@@ -23,6 +23,7 @@ from kvserver.client.client import Client
 from kvserver.client.errors import CallFailed
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.watch_stream import (
+    BATCH_REVISIONS,
     FIRST_CHOSEN_ID,
     WatchStream,
     cancellation_error,
@@ -33,7 +34,6 @@ from kvserver.proto import rpc_pb2
 
 SENTINEL_PASSES = 2
 PROGRESS_RESPONSES_WITHOUT_SENTINEL = 3
-FULL_PASS_REVISIONS = 1000
 
 SERVER_DEADLINE = "context deadline exceeded"
 """The text of a deadline error from the server; up to etcd 3.4 its code is UNKNOWN."""
@@ -193,7 +193,7 @@ class _Watchers:
         events."""
         if response.watch_id == self._sentinel_id and response.events and not response.fragment:
             self._stream.cancel(self._sentinel_id)
-            is_full = self._revisions >= FULL_PASS_REVISIONS
+            is_full = self._revisions >= BATCH_REVISIONS
             self._passes = 0 if is_full else self._passes + 1
             self._revisions = 0
             if self._passes >= SENTINEL_PASSES:

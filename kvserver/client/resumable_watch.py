@@ -15,7 +15,12 @@ from kvserver.client.config import Endpoint
 from kvserver.client.errors import TRANSIENT_CODES, CallFailed, is_member_at_fault, is_token_expired
 from kvserver.client.transport import Transport
 from kvserver.client.waiting import run
-from kvserver.client.watch_stream import WatchStream, cancellation_error
+from kvserver.client.watch_stream import (
+    BATCH_REVISIONS,
+    WatchStream,
+    cancellation_error,
+    refuse_proxy,
+)
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -137,6 +142,7 @@ class ResumableWatch:
                 if response.created and response.canceled:
                     raise cancellation_error(response, endpoint)
                 if response.created:
+                    self._check_backlog(endpoint, response.header.revision)
                     yield Progress(self.next_revision)
                 elif response.compact_revision:
                     yield Gap(self.next_revision, response.compact_revision, response.header)
@@ -158,6 +164,12 @@ class ResumableWatch:
             raise
         finally:
             stream.close()
+
+    def _check_backlog(self, endpoint: Endpoint, revision: int) -> None:
+        """etcd's gRPC proxy combines a watch with an equal one after the first batch of past
+        events, and drops the other batches."""
+        if revision - self.next_revision >= BATCH_REVISIONS:
+            refuse_proxy(self._transport, endpoint, self._request.key, self._request.range_end)
 
     def _deliver(
         self, response: rpc_pb2.WatchResponse, skip: int

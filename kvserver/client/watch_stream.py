@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import grpc
@@ -29,6 +30,8 @@ drops packets doesn't close the connection."""
 _NAMES = {code.name.title().replace("_", ""): code for code in Code}
 """The status codes by the names that Go prints, such as PermissionDenied."""
 
+BATCH_REVISIONS = 1000
+"""The most revisions with past events that a member sends at once (spec/watch.md V5)."""
 FIRST_CHOSEN_ID = 100
 """The lowest ID that a caller should choose for a watch. etcd's gRPC proxy ignores chosen IDs and
 counts from 0, so a lower one in a response shows that the endpoint is that proxy."""
@@ -137,6 +140,14 @@ class WatchStream:
     def _call_is_active(self) -> bool:
         call = getattr(self, "_call", None)
         return call is None or bool(call.is_active())
+
+
+def refuse_proxy(transport: Transport, endpoint: Endpoint, key: bytes, range_end: bytes) -> None:
+    """Raise `CallFailed` if the endpoint is etcd's gRPC proxy. Briefly watches the given keys."""
+    request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end, watch_id=FIRST_CHOSEN_ID)
+    with closing(WatchStream(transport, endpoint, needs_leader=True, probes_idle=True)) as stream:
+        stream.create(request)
+        next(iter(stream), None)
 
 
 def is_progress(response: rpc_pb2.WatchResponse) -> bool:

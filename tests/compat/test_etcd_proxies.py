@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.client import CallFailed, Client, Compare, Denied, Get, Put, Watch
+from kvserver.proto import rpc_pb2
 from tests.compat.members import quick_directory
 from tests.support.clusters import SECONDS_MAX, Cluster, cluster_of
 from tests.support.etcd_binaries import etcd_release
@@ -183,3 +184,19 @@ def test_commands_that_need_a_members_own_watch_refuse_the_grpc_proxy(
     assert (done.returncode, done.stdout) == (1, "")
     assert "gRPC proxy" in done.stderr
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+
+
+@ONLY_GRPC_PROXY
+def test_watch_that_is_a_thousand_revisions_behind_refuses_the_grpc_proxy(
+    client: Client, cluster: Cluster
+) -> None:
+    """Next to an equal watch, the proxy would drop all past events after the first batch."""
+    start = cluster[0].put(b"behind", b"first")
+    request = rpc_pb2.PutRequest(key=b"behind")
+    for call in [cluster[0].kv.Put.future(request, timeout=SECONDS_MAX) for _ in range(1000)]:
+        call.result()
+    with (
+        pytest.raises(CallFailed, match="gRPC proxy"),
+        client.watch("behind", start_revision=start) as watch,
+    ):
+        next_value(watch)
