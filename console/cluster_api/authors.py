@@ -10,7 +10,8 @@ from datetime import UTC, datetime
 
 from console.cluster_api.client_pool import clients
 from console.models import Cluster
-from kvserver.client.changes_service import revision_bounds
+from kvserver.admin.changes_service import revision_bounds
+from kvserver.admin.fan_out import fan_out
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
 
@@ -48,7 +49,8 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
             return {}
     client = clients.of(cluster)
     request = changes_pb2.AuthorsRequest(revisions=sorted(revisions)[-REVISIONS_MAX:])
-    answers = client.fan_out(
+    answers = fan_out(
+        client,
         client.config.endpoints,
         lambda stubs: stubs.changes.Authors,
         request,

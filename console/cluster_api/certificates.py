@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
 
+from kvserver.admin.observation import Member
+from kvserver.admin.observer import certificate_end
 from kvserver.client import Endpoint
-from kvserver.client.observation import Member
-from kvserver.client.observer import certificate_end
 
 REFRESH_SECONDS = 600.0
 CONNECT_SECONDS_MAX = 3.0

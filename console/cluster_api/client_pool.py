@@ -12,8 +12,8 @@ from django.conf import settings
 from console.cluster_api.personal_credentials import password_of
 from console.encryption import decrypt
 from console.models import Cluster, PersonalCredentials
+from kvserver.admin.observer import Observer
 from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.client.observer import Observer
 
 
 @dataclass(slots=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from console.cluster_api.client_pool import clients
 from console.cluster_api.errors import cluster_errors, domain_error
 from console.models import Cluster
-from kvserver.client import CallFailed, clients_service
+from kvserver.admin import clients_service
+from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.proto.clients_pb2 import BusyKey, ConnectedClient
 

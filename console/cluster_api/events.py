@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from console.cluster_api import conversion
 from console.cluster_api.errors import cluster_errors
 from console.domain.records import Event, History
+from kvserver.admin.replay import Replay
 from kvserver.client import Client
 from kvserver.client.key_ranges import KeyRange
-from kvserver.client.replay import Replay
 
 HISTORY_SECONDS = 8.0
 EVENTS_MAX = 1000

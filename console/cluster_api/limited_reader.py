@@ -24,8 +24,8 @@ from console.domain.users.directory import readable
 from console.domain.users.roots import roots_of
 from console.domain.users.spans import Span, earlier, span_of
 from console.models import Cluster
+from kvserver.admin.locks import HeldLock
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
-from kvserver.client.locks import HeldLock
 from kvserver.proto import rpc_pb2
 
 LEASED_KEYS_MAX = 20_000

@@ -12,11 +12,11 @@ from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from console.domain.maintenance.plan import MemberHash, Sizes
+from kvserver.admin.diagnosis import Health
+from kvserver.admin.fan_out import EndpointResult, fan_out
+from kvserver.admin.observation import Member, MemberStatus
+from kvserver.admin.observer import status_of
 from kvserver.client import Endpoint
-from kvserver.client.diagnosis import Health
-from kvserver.client.fan_out import EndpointResult
-from kvserver.client.observation import Member, MemberStatus
-from kvserver.client.observer import status_of
 from kvserver.proto import rpc_pb2
 
 DEFRAGMENT_SECONDS_MAX = 3600.0
@@ -52,7 +52,8 @@ def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberS
 
 def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc_pb2.StatusResponse:
     """Like `verify_member`, but return the whole response."""
-    [answer] = reader._client.fan_out(
+    [answer] = fan_out(
+        reader._client,
         [endpoint],
         lambda stubs: stubs.maintenance.Status,
         rpc_pb2.StatusRequest(),
@@ -81,7 +82,8 @@ def disarm(writer: Writer, kind: str, member_id: int) -> bool:
 def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[MemberHash]:
     """Request HashKV at one revision from all members in parallel."""
     reached = [member for member in members if member.reached_at]
-    answers = reader._client.fan_out(
+    answers = fan_out(
+        reader._client,
         [Endpoint.parse(member.reached_at) for member in reached],
         lambda stubs: stubs.maintenance.HashKV,
         rpc_pb2.HashKVRequest(revision=revision),
@@ -137,8 +139,8 @@ def read_on_members(
 def _ask(
     reader: Reader, endpoints: list[Endpoint], request: rpc_pb2.RangeRequest
 ) -> list[MemberAnswer]:
-    answers = reader._client.fan_out(
-        endpoints, lambda stubs: stubs.kv.Range, request, COMPARISON_SECONDS_MAX
+    answers = fan_out(
+        reader._client, endpoints, lambda stubs: stubs.kv.Range, request, COMPARISON_SECONDS_MAX
     )
     return [_member_answer(answer) for answer in answers]
 

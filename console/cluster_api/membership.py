@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from console.cluster_api.writer import Writer
+from kvserver.admin.observation import Member
 from kvserver.client import Endpoint
-from kvserver.client.observation import Member
 
 PROMOTE_SECONDS = 15.0
 MOVE_SECONDS = 15.0

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 from console.cluster_api.client_pool import client_config
 from console.models import Cluster
+from kvserver.admin.fan_out import EndpointResult, fan_out
+from kvserver.admin.observation import Cause
+from kvserver.admin.observer import cause_of, failure_reason
 from kvserver.client import CallFailed, Client
-from kvserver.client.fan_out import EndpointResult
-from kvserver.client.observation import Cause
-from kvserver.client.observer import cause_of, failure_reason
 from kvserver.client.tls import explained
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -71,7 +71,8 @@ def probe(cluster: Cluster) -> Probe:
     """Test a cluster connection, which may still be unsaved. Raises `ValueError` if its TLS
     certificates or private key are invalid."""
     with Client(client_config(cluster)).with_options(timeout_seconds=PROBE_SECONDS) as client:
-        answers = client.fan_out(
+        answers = fan_out(
+            client,
             client.config.endpoints,
             lambda stubs: stubs.maintenance.Status,
             rpc_pb2.StatusRequest(),

@@ -17,12 +17,12 @@ from console.cluster_api.repairs import repairs
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
+from kvserver.admin.diagnosis import Health, diagnose
+from kvserver.admin.locks import HeldLock, find_locks
+from kvserver.admin.metrics import LATENCIES, Metrics, read_metrics
+from kvserver.admin.observation import Member
 from kvserver.client import Client, Endpoint
-from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.key_ranges import KeyRange
-from kvserver.client.locks import HeldLock, find_locks
-from kvserver.client.metrics import LATENCIES, Metrics, read_metrics
-from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0

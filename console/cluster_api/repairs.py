@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 
+from kvserver.admin.metrics import LAST_REPAIR, read_metrics
+from kvserver.admin.observation import Member
 from kvserver.client import ClientConfig, Endpoint
-from kvserver.client.metrics import LAST_REPAIR, read_metrics
-from kvserver.client.observation import Member
 
 REFRESH_SECONDS = 600.0
 READ_SECONDS_MAX = 3.0

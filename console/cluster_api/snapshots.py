@@ -10,15 +10,15 @@ from console.cluster_api.errors import cluster_errors
 from console.cluster_api.maintenance import verified_response
 from console.cluster_api.reader import Reader
 from console.domain.records import Key
-from kvserver.client import Endpoint
-from kvserver.client.observation import Member
-from kvserver.client.snapshot_download import SnapshotDownload
-from kvserver.client.snapshot_files import (
+from kvserver.admin.observation import Member
+from kvserver.admin.snapshot_files import (
     BackupRecord,
     backup_record,
     backup_records,
     backup_status,
 )
+from kvserver.client import Endpoint
+from kvserver.client.snapshot_download import SnapshotDownload
 
 SNAPSHOT_SECONDS_MAX = 4 * 3600.0
 

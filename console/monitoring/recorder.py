@@ -23,8 +23,8 @@ from console.monitoring.background import exclusive, lease
 from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
-from kvserver.client.diagnosis import Health
-from kvserver.client.metrics import Metrics
+from kvserver.admin.diagnosis import Health
+from kvserver.admin.metrics import Metrics
 
 SAMPLE_SECONDS = 10
 THIN_EVERY_SECONDS = 300.0

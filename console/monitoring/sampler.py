@@ -11,8 +11,8 @@ from datetime import UTC, datetime, timedelta
 
 from console.cluster_api import NoLeader, Reader
 from console.models import Cluster
-from kvserver.client.diagnosis import Health
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health
+from kvserver.admin.observation import Member
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
 """The threads that poll members, so that a page can stop waiting after a timeout."""

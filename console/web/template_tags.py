@@ -36,7 +36,7 @@ from console.web import key_urls
 from console.web.help import guide_url
 from console.web.icons import PATHS
 from kvserver import guides
-from kvserver.client.diagnosis import Health
+from kvserver.admin.diagnosis import Health
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.client.txn import Compare, Operation, Put
 

@@ -4,8 +4,7 @@
 renew their auth token and resume watches. **A read may be tried on every endpoint; a write is sent
 at most once**, and raises `OutcomeUnknown` if its response is lost.
 
-The names in `__all__` are the public interface. The other modules hold the logic that kvctl, the
-console and the operator share, and may change in any release.
+The names in `__all__` are the public interface. The modules may change in any release.
 """
 
 from kvserver.client.client import AsyncClient, Client

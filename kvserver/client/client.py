@@ -11,9 +11,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 from kvserver.client.admin_calls import AuthCalls, ClusterCalls
 from kvserver.client.concurrency import ConcurrencyCalls
 from kvserver.client.config import DEFAULT_ENDPOINT, ClientConfig, Endpoint, Options
-from kvserver.client.fan_out import EndpointResult, fan_out
 from kvserver.client.key_ranges import Text
-from kvserver.client.stubs import MethodSelector
 from kvserver.client.transport import Transport
 from kvserver.client.waiting import run, run_context, run_generator
 from kvserver.client.watch import Watch
@@ -133,18 +131,6 @@ class Client:
         return self._async.watch(
             key, end, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv
         ).__enter__()
-
-    def fan_out(
-        self,
-        endpoints: Iterable[Endpoint],
-        method: MethodSelector,
-        request: Any,
-        seconds: float,
-        others_seconds: float | None = None,
-    ) -> list[EndpointResult]:
-        """Send a request to several members at once, and return their results in order. With
-        `others_seconds`, calls that still run that long after the first result are cancelled."""
-        return fan_out(self.transport, endpoints, method, request, seconds, others_seconds)
 
     # Keys and transactions
     get = _call(AsyncClient.get)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.admin.fan_out import fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -112,7 +113,8 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead: Endpoint) -
 def test_request_to_all_members_returns_one_result_per_member(
     client: Client, server: ServerProcess, dead: Endpoint
 ) -> None:
-    answers = client.fan_out(
+    answers = fan_out(
+        client,
         [dead, server.client_endpoint],
         lambda s: s.maintenance.Status,
         rpc_pb2.StatusRequest(),

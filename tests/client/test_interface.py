@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from kvserver.admin.snapshot_files import backup_status
 from kvserver.client import (
     AsyncClient,
     CallFailed,
@@ -29,7 +30,6 @@ from kvserver.client import (
     LockLost,
     Put,
 )
-from kvserver.client.snapshot_files import backup_status
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster
@@ -62,7 +62,6 @@ def test_both_clients_have_the_same_methods_and_parameters() -> None:
         return {n: [*inspect.signature(f).parameters.values()] for n, f in found if n[0] != "_"}
 
     blocking = methods(Client)
-    del blocking["fan_out"]
     assert blocking == methods(AsyncClient)
 
 

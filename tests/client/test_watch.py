@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
+from kvserver.admin.replay import Replay
 from kvserver.client import CallFailed, Client
-from kvserver.client.replay import Replay
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2

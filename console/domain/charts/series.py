@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from statistics import linear_regression
 
-from kvserver.client.diagnosis import Finding, Severity
+from kvserver.admin.diagnosis import Finding, Severity
 
 Point = tuple[int, float | None]
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from kvserver.client.diagnosis import Health, MemberHealth, State, quorum
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth, State, quorum
+from kvserver.admin.observation import Member
 
 IN_SYNC_PERCENT = 90
 """The share of the leader's log that a learner needs to be promoted (spec/cluster.md §3.4)."""

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvserver.client.diagnosis import Health, MemberHealth
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Member
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from kvserver.client.diagnosis import Health, MemberHealth, State
-from kvserver.client.observation import Member, MemberStatus
+from kvserver.admin.diagnosis import Health, MemberHealth, State
+from kvserver.admin.observation import Member, MemberStatus
 
 FRAGMENTED_PERCENT = 20
 """By default, defragmenting all members skips those whose database has less free space than

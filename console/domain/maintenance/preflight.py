@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from console.domain.maintenance.plan import MemberHash, verdict
-from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.admin.diagnosis import Health, MemberHealth
 
 SPACE_SHARE_MAX = 0.95
 """The share of the quota above which the next writes would raise NOSPACE again."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from console.domain.keys.txn import TxnResult
-from kvserver.client.batches import Change
+from kvserver.admin.batches import Change
 
 
 @dataclass(frozen=True, slots=True)

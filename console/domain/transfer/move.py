@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from console.domain.byte_text import parse, show
 from console.domain.records import Key, Part, read_parts
-from kvserver.client.batches import Change
+from kvserver.admin.batches import Change
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
 KEYS_PER_CALL, VALUES_PER_CALL = 1000, 64

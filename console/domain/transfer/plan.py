@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from console.domain.values.masking import labelled
-from kvserver.client.batches import Change
+from kvserver.admin.batches import Change
 
 SAMPLE = 20
 VALUE_BYTES_MAX = 64 * 1024

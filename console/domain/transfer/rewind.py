@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from console.domain.byte_text import describe_range, parse, show
 from console.domain.records import Event, Key, LeaseTime, Part, ReadPart, read_parts
-from kvserver.client.batches import Change
+from kvserver.admin.batches import Change
 from kvserver.client.key_ranges import KeyRange
 
 KEYS_PER_CALL = 1000

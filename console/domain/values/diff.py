@@ -19,7 +19,7 @@ from console.domain.values.decoders import (
 )
 from console.domain.values.encodings import INFLATED_BYTES_MAX, from_gzip
 from console.domain.values.masking import SecretValue, masked_pair
-from kvserver.client.line_diff import changes, hunks
+from kvserver.admin.line_diff import changes, hunks
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
 LINES_MAX = 5_000

@@ -19,8 +19,8 @@ from console.cluster_api import (
 from console.domain.maintenance.plan import Sizes, blockers, is_due, next_of, successor
 from console.jobs.worker import Actor, JobStep, Stopped, Worker
 from console.models import Cluster, Job
-from kvserver.client.diagnosis import Health, MemberHealth
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Member
 
 HEALTH_CHECKS_MAX = 120
 HEALTH_CHECK_SECONDS = 1.0

@@ -22,8 +22,8 @@ from console.jobs.maintenance.defragmentation import (
 from console.jobs.worker import Actor, JobStep, Stopped, stage
 from console.models import Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
-from kvserver.client.diagnosis import Alarm, Health
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Alarm, Health
+from kvserver.admin.observation import Member
 
 COMPACT, DISARM, TEST = "compact", "disarm", "test"
 TITLES = {

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from itertools import compress, islice
 
 from console.jobs.transfer.import_file import Source
-from kvserver.client.batches import Change
+from kvserver.admin.batches import Change
 
 
 @contextmanager

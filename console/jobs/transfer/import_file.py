@@ -19,8 +19,8 @@ from console.cluster_api import Reader, snapshots
 from console.domain.byte_text import parse
 from console.domain.records import Key, read_parts
 from console.domain.transfer.rewind import walk
-from kvserver.client.batches import Change
-from kvserver.client.key_files import KeyFileEntry, KeyFileError, encode_entry, read_entries
+from kvserver.admin.batches import Change
+from kvserver.admin.key_files import KeyFileEntry, KeyFileError, encode_entry, read_entries
 from kvserver.client.key_ranges import prefix_range
 
 ENTRIES_MAX = 100_000

@@ -9,7 +9,7 @@ from console.cluster_api import ClusterError, OutcomeUnknown, Writer
 from console.commands.command import Command
 from console.domain.transfer.batches import BatchResult, failed, result_of
 from console.models import Cluster
-from kvserver.client.batches import Change, txn_of
+from kvserver.admin.batches import Change, txn_of
 
 COMMAND_OPS_MAX = 8
 """The maximum number of operations shown in the etcdctl command for a batch of writes."""

@@ -25,8 +25,8 @@ from console.jobs.transfer.import_file import Source
 from console.jobs.transfer.write_batch import write_batch
 from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import Job, JobBatch
-from kvserver.client.batches import Change, batched
-from kvserver.client.key_files import KeyFileError
+from kvserver.admin.batches import Change, batched
+from kvserver.admin.key_files import KeyFileError
 from kvserver.client.key_ranges import one_key
 
 CONFLICTS_KEPT = 20

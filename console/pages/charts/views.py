@@ -23,7 +23,7 @@ from console.monitoring.sampler import sampler
 from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS, MAXIMA, by_slot
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
-from kvserver.client.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
+from kvserver.admin.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
 
 SPANS = {
     "1h": ("1 hour", 3600),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from console.domain.byte_text import show
 from console.web.access import ConsoleRequest
 from console.web.key_urls import BadAddress, bytes_of
-from kvserver.client.batches import OPS_MAX
+from kvserver.admin.batches import OPS_MAX
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
 

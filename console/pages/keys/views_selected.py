@@ -18,7 +18,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import attempt, plain, sentence
 from console.web.key_urls import BadAddress, list_url, number_of, page_url
-from kvserver.client.batches import Change, txn_of
+from kvserver.admin.batches import Change, txn_of
 from kvserver.client.key_ranges import after
 
 

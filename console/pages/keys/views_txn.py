@@ -18,7 +18,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again
 from console.web.key_urls import list_url
-from kvserver.client.batches import OPS_MAX
+from kvserver.admin.batches import OPS_MAX
 from kvserver.client.txn import Txn
 
 LEVELS = (

@@ -24,7 +24,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain, sentence
 from console.web.key_urls import BadAddress, bytes_of, lease_id, number_of
 from console.web.layout import is_dialog, page_context, pager
-from kvserver.client.locks import TooManyLeases
+from kvserver.admin.locks import TooManyLeases
 
 PAGE_LEASES = 100
 KEYS_SHOWN = 200

@@ -19,7 +19,7 @@ from console.pages.overview.context import MemberRow, health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
 from console.web.visibility import visible_jobs
-from kvserver.client.diagnosis import Alarm
+from kvserver.admin.diagnosis import Alarm
 
 JOBS_SHOWN = 8
 

@@ -22,7 +22,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import attempt, plain
 from console.web.layout import page_context
-from kvserver.client.diagnosis import Alarm, Health
+from kvserver.admin.diagnosis import Alarm, Health
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)

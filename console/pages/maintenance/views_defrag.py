@@ -25,7 +25,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import plain
 from console.web.layout import page_context
-from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.admin.diagnosis import Health, MemberHealth
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)

@@ -20,7 +20,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import attempt, plain
 from console.web.layout import page_context
-from kvserver.client.observation import Member
+from kvserver.admin.observation import Member
 
 TITLE = "Free up space"
 

@@ -12,8 +12,8 @@ from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import plain
 from console.web.redirects import next_path
-from kvserver.client.diagnosis import Health, MemberHealth
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Member
 
 NAME_CHARACTERS_MAX = 200
 URLS_CHARACTERS_MAX = 4000

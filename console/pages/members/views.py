@@ -16,8 +16,8 @@ from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
-from kvserver.client.diagnosis import Health, MemberHealth
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Member
 
 PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
 

@@ -31,7 +31,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import query_url
 from console.web.layout import page_context
-from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.admin.diagnosis import Health, MemberHealth
 
 NOT_MET = "A check failed, so nothing was changed."
 OUTCOME_UNKNOWN = (

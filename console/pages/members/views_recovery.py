@@ -10,7 +10,7 @@ from console.models import Snapshot
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
-from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.admin.diagnosis import Health, MemberHealth
 
 PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
 

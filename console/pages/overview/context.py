@@ -11,7 +11,7 @@ from django.template.loader import render_to_string
 from console.models import Cluster
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.summary import verdict_of
-from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.admin.diagnosis import Health, MemberHealth
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from console.jobs.transfer.import_file import Source
 from console.pages.keys.context import keys_context
 from console.web.access import ConsoleRequest
 from console.web.key_urls import BadAddress, list_url, page_url
-from kvserver.client.batches import Change
+from kvserver.admin.batches import Change
 
 PAGE_DIFFERENCES = 50
 DIFFED_BYTES_MAX = 64 * 1024

@@ -20,7 +20,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain, sentence
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import BadAddress, bytes_of, number_of
-from kvserver.client.key_files import FORMATS, encode_entry, encode_error
+from kvserver.admin.key_files import FORMATS, encode_entry, encode_error
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
 PAGE_KEYS = 200

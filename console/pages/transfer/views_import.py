@@ -49,8 +49,8 @@ from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, page
 from console.web.revision_field import revision_of, time_of
 from console.web.visibility import sees_all_results
 from kvserver import backup as backup_library
-from kvserver.client.batches import OPS_MAX
-from kvserver.client.key_files import KeyFileError
+from kvserver.admin.batches import OPS_MAX
+from kvserver.admin.key_files import KeyFileError
 from kvserver.client.key_ranges import one_key
 from kvserver.errors import BackupError
 

@@ -27,7 +27,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again, sentence
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
-from kvserver.client.batches import OPS_MAX, Change, batched, txn_of
+from kvserver.admin.batches import OPS_MAX, Change, batched, txn_of
 from kvserver.client.key_ranges import prefix_range
 
 TEMPLATE = "transfer/move.html"

@@ -31,7 +31,7 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, list_url, number_of, page_url
 from console.web.layout import page_context
-from kvserver.client.batches import OPS_MAX, Change
+from kvserver.admin.batches import OPS_MAX, Change
 from kvserver.client.key_ranges import KeyRange
 
 DETAILS_SHOWN = 5

@@ -6,7 +6,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvserver.client import CallFailed, clients_service
+from kvserver.admin import clients_service
+from kvserver.client import CallFailed
 from kvserver.client.key_ranges import prefix_end
 from kvserver.errors import Code
 from kvserver.platform.durations import format_duration

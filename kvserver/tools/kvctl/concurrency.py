@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import click
 
+from kvserver.admin.locks import LEASES_MAX, HeldLock, Participant, TooManyLeases, find_locks
 from kvserver.client import AsyncClient, LockLost
-from kvserver.client.locks import LEASES_MAX, HeldLock, Participant, TooManyLeases, find_locks
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import range_fields

@@ -14,10 +14,10 @@ from typing import Any
 
 import click
 
+from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFailed
 from kvserver.client.config import system_certificates
 from kvserver.client.errors import is_unreachable
-from kvserver.client.fan_out import EndpointResult
 from kvserver.client.stubs import MethodSelector
 from kvserver.errors import Code, FatalError
 from kvserver.tools.cli.arguments import (
@@ -174,7 +174,8 @@ class Connection:
     ) -> list[EndpointResult]:
         """Send a request to all endpoints concurrently; the results are in the order of
         `endpoints`."""
-        return self.client.fan_out(
+        return fan_out(
+            self.client,
             self.client.config.endpoints,
             select_method,
             request,

@@ -16,11 +16,11 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from kvserver.admin.clients_service import busy_keys, list_clients, traffic_bytes
+from kvserver.admin.metrics import Metrics, read_metrics
+from kvserver.admin.observation import Member
+from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Endpoint
-from kvserver.client.clients_service import busy_keys, list_clients, traffic_bytes
-from kvserver.client.metrics import Metrics, read_metrics
-from kvserver.client.observation import Member
-from kvserver.client.observer import Observer
 from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.client.waiting import monotonic
 from kvserver.proto import clients_pb2, rpc_pb2

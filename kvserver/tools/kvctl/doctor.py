@@ -13,8 +13,8 @@ from dataclasses import replace
 import click
 
 from kvserver import guides
+from kvserver.admin.diagnosis import Finding, Health, Severity, diagnose
 from kvserver.client import CallFailed, Client, Endpoint
-from kvserver.client.diagnosis import Finding, Health, Severity, diagnose
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import EXIT_FAILED
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
@@ -66,8 +66,8 @@ def examine(client: Client, seconds: float) -> Health:
     """Diagnose the cluster, including metrics and certificates. First waits briefly for a running
     leader election to end."""
     # These take a while to import, which other commands shouldn't pay for.
-    from kvserver.client.metrics import LAST_REPAIR, LATENCIES, read_metrics
-    from kvserver.client.observer import Observer, certificate_end
+    from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, read_metrics
+    from kvserver.admin.observer import Observer, certificate_end
 
     observer = Observer(client)
     observation = observer.observe(seconds)

@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 import yaml
 
-from kvserver.client.batches import Change, txn_of
+from kvserver.admin.batches import Change, txn_of
 from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from kvserver.client.fan_out import EndpointResult
+from kvserver.admin.fan_out import EndpointResult
 from kvserver.client.stubs import MethodSelector
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2

@@ -11,15 +11,15 @@ from typing import IO
 
 import click
 
-from kvserver.client import Get
-from kvserver.client.batches import Change
-from kvserver.client.key_files import (
+from kvserver.admin.batches import Change
+from kvserver.admin.key_files import (
     FORMATS,
     KeyFileEntry,
     KeyFileError,
     encode_entry,
     read_entries,
 )
+from kvserver.client import Get
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (

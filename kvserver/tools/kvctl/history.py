@@ -8,10 +8,10 @@ from functools import cache, partial
 
 import click
 
-from kvserver.client.batches import Change
+from kvserver.admin.batches import Change
+from kvserver.admin.line_diff import hunks
+from kvserver.admin.replay import Replay
 from kvserver.client.key_ranges import prefix_range
-from kvserver.client.line_diff import hunks
-from kvserver.client.replay import Replay
 from kvserver.platform.times import EXAMPLES
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from kvserver.client.batches import Change, batched
+from kvserver.admin.batches import Change, batched
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.resumable_watch import Events, Gap, ResumableWatch
 from kvserver.client.watch_stream import COMPACTED

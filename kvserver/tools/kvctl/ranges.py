@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from kvserver.client.batches import Change, batched, txn_of
+from kvserver.admin.batches import Change, batched, txn_of
 from kvserver.proto import kv_pb2
 from kvserver.tools.kvctl.connection import Connection
 

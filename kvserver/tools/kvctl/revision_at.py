@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import click
 
-from kvserver.client.changes_service import revision_bounds
+from kvserver.admin.changes_service import revision_bounds
 from kvserver.platform.times import EXAMPLES, BadTime, format_time, parse_time
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments

@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
+from kvserver.admin.diagnosis import Health, diagnose
+from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
+from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Compacted, Endpoint
-from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.errors import FAILOVER_CODES
-from kvserver.client.observation import Cause, Member, MemberStatus, Observation
-from kvserver.client.observer import Observer
 from kvserver.proto import rpc_pb2
 from kvserver.tools.operator.spec import ClusterSpec
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from lightkube.resources.core_v1 import Pod
 
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Observation
 from kvserver.client import Endpoint
-from kvserver.client.diagnosis import Health, MemberHealth
-from kvserver.client.observation import Observation
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
 from kvserver.tools.operator.images import ImageCheck

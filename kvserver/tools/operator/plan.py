@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvserver.client.diagnosis import quorum
+from kvserver.admin.diagnosis import quorum
 from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member
 from kvserver.tools.operator.steps import (
     AddLearner,

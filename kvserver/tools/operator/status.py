@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from kvserver.client.diagnosis import Health, MemberHealth, Severity
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth, Severity
+from kvserver.admin.observation import Member
 from kvserver.observability.logs import seconds_of
 from kvserver.platform.clock import utc
 from kvserver.tools.operator.manifests import CLUSTER, Manifest

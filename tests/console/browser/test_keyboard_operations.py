@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
+from kvserver.admin.snapshot_files import backup_status
 from kvserver.client import Client, ClientConfig
-from kvserver.client.snapshot_files import backup_status
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.console.support.browser import expect_job, expect_state, expect_success

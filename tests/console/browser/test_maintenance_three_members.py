@@ -13,8 +13,8 @@ import pytest
 from playwright.sync_api import expect
 
 from console.domain.maintenance.preflight import MEANINGS
+from kvserver.admin.snapshot_files import backup_status
 from kvserver.client import CallFailed, Client, ClientConfig
-from kvserver.client.snapshot_files import backup_status
 from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, expect_job, expect_state, expect_success
 from tests.console.support.free_pages import fill_and_free, wait_until_free

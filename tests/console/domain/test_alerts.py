@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from console.domain.alerts import cluster_problems
-from kvserver.client.diagnosis import diagnose
-from kvserver.client.observation import Observation
+from kvserver.admin.diagnosis import diagnose
+from kvserver.admin.observation import Observation
 from tests.support.observations import responding, silent
 
 

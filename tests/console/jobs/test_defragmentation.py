@@ -20,8 +20,8 @@ from console.jobs import worker as jobs
 from console.jobs.maintenance import defragmentation
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.pages.maintenance.job_context import job_context
-from kvserver.client.diagnosis import Health
-from kvserver.client.observation import Member, MemberStatus
+from kvserver.admin.diagnosis import Health
+from kvserver.admin.observation import Member, MemberStatus
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import numbers, toast
 from tests.support.observations import health_of

@@ -21,9 +21,9 @@ from console.jobs.transfer import import_file, write_job
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
 from console.pages.transfer import views_import, views_rewind
 from console.pages.transfer.job_context import DONE_SHOWN
-from kvserver.client import batches
-from kvserver.client.batches import Change
-from kvserver.client.key_files import encode_entry
+from kvserver.admin import batches
+from kvserver.admin.batches import Change
+from kvserver.admin.key_files import encode_entry
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.transport import Transport
 from tests.console.support.accounts import browser_of, make_account

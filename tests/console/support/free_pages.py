@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvserver.admin.fan_out import fan_out
 from kvserver.client import Client
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import Store
@@ -24,7 +25,8 @@ def wait_until_free(client: Client, servers: list[ServerProcess]) -> None:
 
     def is_free() -> bool:
         Store(client).put(b"/fill/after", b"again")  # pages count as free after a later commit
-        answers = client.fan_out(
+        answers = fan_out(
+            client,
             [server.client_endpoint for server in servers],
             lambda s: s.maintenance.Status,
             rpc_pb2.StatusRequest(),

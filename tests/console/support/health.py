@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvserver.client.diagnosis import Health
-from kvserver.client.observation import Member, MemberStatus
+from kvserver.admin.diagnosis import Health
+from kvserver.admin.observation import Member, MemberStatus
 from tests.support.observations import health_of
 
 

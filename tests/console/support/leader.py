@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from kvserver.admin.fan_out import fan_out
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.proto import rpc_pb2
 from tests.support.servers import ServerProcess, wait_until
@@ -48,7 +49,8 @@ class LeaderProbe:
 
     def leader(self) -> ServerProcess | None:
         """The leader, or None while the members disagree or one of them lags."""
-        answers = self._client.fan_out(
+        answers = fan_out(
+            self._client,
             [server.client_endpoint for server in self._servers],
             lambda s: s.maintenance.Status,
             rpc_pb2.StatusRequest(),

@@ -12,7 +12,7 @@ from console.cluster_api.client_pool import clients
 from console.cluster_api.directory_cache import CALLS_MAX as DIRECTORY_CALLS
 from console.models import Cluster
 from console.pages.leases.views import PAGE_LEASES
-from kvserver.client.locks import LEASES_MAX
+from kvserver.admin.locks import LEASES_MAX
 from kvserver.client.transport import Transport
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account

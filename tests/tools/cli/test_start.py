@@ -31,10 +31,10 @@ def test_get_imports_no_other_commands_and_no_further_libraries(
     key, value, *modules = output.split()
     assert (key, value) == ("key", "value")
     assert parts_of("", modules) <= sys.stdlib_module_names
-    assert parts_of("kvserver", modules) <= {
+    assert parts_of("kvserver", modules) <= {"admin", 
         "client", "errors", "guides", "platform", "tools", "version",
     }  # fmt: skip
     assert parts_of("kvserver.tools.kvctl", modules) <= {
         "backup", "connection", "keys", "main", "revision_at",
     }  # fmt: skip
-    assert not parts_of("kvserver.client", modules) & {"diagnosis", "key_files", "observation"}
+    assert not parts_of("kvserver.admin", modules) & {"diagnosis", "key_files", "observation"}

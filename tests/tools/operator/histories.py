@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from kvserver.client.diagnosis import quorum
+from kvserver.admin.diagnosis import quorum
 from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.steps import Step
 from tests.tools.operator.world import BAD_SETTINGS, MISSING, PROGRAMS, World

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
 
-from kvserver.client.observation import Cause, MemberStatus, Observation
+from kvserver.admin.observation import Cause, MemberStatus, Observation
 from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE
 from kvserver.tools.operator.members import diagnose_pods

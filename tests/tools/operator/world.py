@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from functools import cache
 from math import inf
 
-from kvserver.client import observation
-from kvserver.client.diagnosis import diagnose, quorum
-from kvserver.client.observation import Cause, Observation
+from kvserver.admin import observation
+from kvserver.admin.diagnosis import diagnose, quorum
+from kvserver.admin.observation import Cause, Observation
 from kvserver.tools.operator import steps
 from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.observer import Passwords

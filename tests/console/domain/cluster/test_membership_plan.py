@@ -15,8 +15,8 @@ from console.domain.cluster.membership_plan import (
     start_flags,
 )
 from console.domain.cluster.replacement import follow
-from kvserver.client.diagnosis import Health, MemberHealth
-from kvserver.client.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Member
 from tests.console.support.health import INDEX, health, member
 from tests.console.support.pages import numbers
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from console.domain.cluster.verdict import verdict_for
-from kvserver.client.diagnosis import Severity, diagnose
-from kvserver.client.observation import Member, Observation
+from kvserver.admin.diagnosis import Severity, diagnose
+from kvserver.admin.observation import Member, Observation
 from tests.support.observations import health_of, responding, silent
 
 FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))

@@ -18,8 +18,8 @@ from console.jobs import worker as jobs
 from console.jobs.backups import open_backup as open_job
 from console.jobs.backups.open_backup import file_of
 from console.models import AuditRow, Job
+from kvserver.admin.snapshot_files import backup_record, backup_records
 from kvserver.client.key_ranges import prefix_range
-from kvserver.client.snapshot_files import backup_record, backup_records
 from kvserver.errors import BackupError
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account

@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Iterator
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from cryptography.fernet import Fernet
@@ -31,9 +32,9 @@ from console.models import (
     Snapshot,
     SnapshotSchedule,
 )
+from kvserver.admin.observation import Member, MemberStatus
 from kvserver.backup import open_target, read_catalog
 from kvserver.client import CallFailed
-from kvserver.client.observation import Member, MemberStatus
 from kvserver.errors import BackupError, Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
@@ -137,16 +138,15 @@ class FakeClient:
         if self._fails:
             raise self._fails
 
-    def fan_out(self, endpoints, pick, request, seconds):
-        header = rpc_pb2.ResponseHeader(member_id=4, revision=9)
-        return [SimpleNamespace(response=rpc_pb2.StatusResponse(header=header), failure=None)]
-
     def cancel(self) -> None:
         self.is_cancelled = True
 
 
 def read(blobs: list[bytes], fails: Exception | None = None) -> tuple[bytes, SnapshotStream]:
-    stream = SnapshotStream(SimpleNamespace(_client=FakeClient(blobs, fails)), member(4))
+    status = rpc_pb2.StatusResponse(header=rpc_pb2.ResponseHeader(member_id=4, revision=9))
+    results = [SimpleNamespace(response=status, failure=None)]
+    with patch("console.cluster_api.maintenance.fan_out", return_value=results):
+        stream = SnapshotStream(SimpleNamespace(_client=FakeClient(blobs, fails)), member(4))
     return b"".join(stream), stream
 
 

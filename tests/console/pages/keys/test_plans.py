@@ -18,8 +18,8 @@ from console.domain.values.diff import merge
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster
 from console.web.key_urls import key_url
-from kvserver.client import batches
-from kvserver.client.batches import Change, batched
+from kvserver.admin import batches
+from kvserver.admin.batches import Change, batched
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from tests.console.support.pages import counts, errors, fact, hidden, plain
 from tests.console.support.store import Store

@@ -13,6 +13,7 @@ from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.models import Account, AuditRow, Cluster, Job
+from kvserver.admin.fan_out import fan_out
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.free_pages import fill_and_free, wait_until_free
@@ -187,8 +188,8 @@ def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_thr
 
     def sizes() -> list[int]:
         endpoints = [server.client_endpoint for server in three]
-        results = client.fan_out(
-            endpoints, lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), 5
+        results = fan_out(
+            client, endpoints, lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), 5
         )
         return [result.response.dbSize for result in results]
 

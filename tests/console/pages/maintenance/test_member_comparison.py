@@ -23,8 +23,8 @@ from console.domain.maintenance.preflight import data_checks, space_checks
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.models import Cluster
-from kvserver.client.fan_out import EndpointResult
-from kvserver.client.observation import Member, MemberStatus
+from kvserver.admin.fan_out import EndpointResult
+from kvserver.admin.observation import Member, MemberStatus
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
@@ -123,22 +123,20 @@ def test_space_check_compares_the_database_size_of_each_member_with_its_quota() 
     assert [check.level for check in data_checks(hashes)] == ["danger"]
 
 
-def test_key_comparison_reads_at_the_newest_revision_that_all_members_have() -> None:
+def test_key_comparison_reads_at_the_newest_revision_that_all_members_have(monkeypatch) -> None:
     requests: list[rpc_pb2.RangeRequest] = []
 
-    class FakeClient:
-        def fan_out(self, endpoints, pick, request, seconds):
-            requests.append(request)
-            headers = [rpc_pb2.ResponseHeader(revision=revision) for revision in (9, 7)]
-            answers = [rpc_pb2.RangeResponse(header=header) for header in headers]
-            return [
-                EndpointResult(e, a, None, 0.0) for e, a in zip(endpoints, answers, strict=True)
-            ]
+    def fan_out(client, endpoints, pick, request, seconds):
+        requests.append(request)
+        headers = [rpc_pb2.ResponseHeader(revision=revision) for revision in (9, 7)]
+        answers = [rpc_pb2.RangeResponse(header=header) for header in headers]
+        return [EndpointResult(e, a, None, 0.0) for e, a in zip(endpoints, answers, strict=True)]
 
+    monkeypatch.setattr("console.cluster_api.maintenance.fan_out", fan_out)
     members = [Member(i, f"m{i}", False, (), None, reached_at=f"http://m{i}:1") for i in (1, 2)]
     silent = Member(3, "m3", False, (), None, "gone")
     readings, revision_read = read_on_members(
-        SimpleNamespace(_client=FakeClient()), [members[0], silent, members[1]], b"k"
+        SimpleNamespace(_client=None), [members[0], silent, members[1]], b"k"
     )
     assert revision_read == 7
     assert [(r.serializable, r.revision) for r in requests] == [(False, 0), (True, 0), (True, 7)]

@@ -24,7 +24,7 @@ from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
-from kvserver.client.observer import Observer
+from kvserver.admin.observer import Observer
 from kvserver.client.transport import Transport
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account

@@ -16,8 +16,8 @@ from console.jobs import runner as work
 from console.jobs.transfer import import_file
 from console.models import AuditRow, Cluster
 from console.pages.transfer import views_import
-from kvserver.client import batches, key_files
-from kvserver.client.key_files import KeyFileError, encode_entry, read_entries
+from kvserver.admin import batches, key_files
+from kvserver.admin.key_files import KeyFileError, encode_entry, read_entries
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import counts, errors, fact, numbers, plain, states, text_of
 from tests.console.support.store import Store

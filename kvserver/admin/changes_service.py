@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvserver.admin.fan_out import fan_out
 from kvserver.client.client import Client
 from kvserver.proto import changes_pb2
 
@@ -13,8 +14,8 @@ def revision_bounds(client: Client, wall_seconds: float, seconds: float) -> tupl
 
     Members record whole seconds. The time is rounded down, so that no later write is included."""
     request = changes_pb2.RevisionAtRequest(time=int(wall_seconds) - 1)
-    results = client.fan_out(
-        client.config.endpoints, lambda stubs: stubs.changes.RevisionAt, request, seconds
+    results = fan_out(
+        client, client.config.endpoints, lambda stubs: stubs.changes.RevisionAt, request, seconds
     )
     known = [result.response for result in results if result.response is not None]
     if not known:

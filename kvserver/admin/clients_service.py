@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvserver.admin.fan_out import fan_out
 from kvserver.client.client import Client
 from kvserver.client.errors import CallFailed
 from kvserver.client.stubs import MethodSelector
@@ -70,7 +71,7 @@ def _call_all(
     client: Client, select_method: MethodSelector, request: Any, seconds: float
 ) -> list[Any]:
     """Call all endpoints and return the successful responses."""
-    results = client.fan_out(client.config.endpoints, select_method, request, seconds)
+    results = fan_out(client, client.config.endpoints, select_method, request, seconds)
     found = [result.response for result in results if result.response is not None]
     if found:
         return found

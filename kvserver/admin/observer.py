@@ -18,6 +18,9 @@ from typing import Any
 import grpc
 from cryptography import x509
 
+from kvserver.admin.fan_out import EndpointResult, Timer
+from kvserver.admin.metrics import read_metrics
+from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import (
@@ -28,10 +31,7 @@ from kvserver.client.errors import (
     code_of,
     is_token_expired,
 )
-from kvserver.client.fan_out import EndpointResult, Timer
 from kvserver.client.hedged_read import HedgedRead
-from kvserver.client.metrics import read_metrics
-from kvserver.client.observation import Cause, Member, MemberStatus, Observation
 from kvserver.client.tls import CLIENT_REJECTED, explained
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code, NoLeader, UserEmpty

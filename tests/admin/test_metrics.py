@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.client.metrics import LATENCIES, Metrics, read_metrics
+from kvserver.admin.metrics import LATENCIES, Metrics, read_metrics
 from kvserver.proto import rpc_pb2
 from tests.support.clusters import running_cluster
 from tests.support.servers import kinds

@@ -10,10 +10,10 @@ from typing import Any
 
 import grpc
 
+from kvserver.client import Client
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import FAILOVER_CODES, CallFailed, is_token_expired
 from kvserver.client.stubs import MethodSelector
-from kvserver.client.transport import Transport
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code
 
@@ -45,14 +45,16 @@ class Timer:
 
 
 def fan_out(
-    transport: Transport,
+    client: Client,
     endpoints: Iterable[Endpoint],
     select_method: MethodSelector,
     request: Any,
     seconds: float,
-    others_seconds: float | None,
+    others_seconds: float | None = None,
 ) -> list[EndpointResult]:
-    """See `Client.fan_out`."""
+    """Send a request to several members at once, and return their results in order. With
+    `others_seconds`, calls that still run that long after the first result are cancelled."""
+    transport = client.transport
     try:
         metadata = transport.metadata()
     except CallFailed as error:

@@ -1,4 +1,4 @@
-"""Reads snapshot files of Keydeck and etcd. `kvserver.client` doesn't import it by default."""
+"""Reads snapshot files of Keydeck and etcd."""
 
 from __future__ import annotations
 

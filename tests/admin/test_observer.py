@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.admin.observation import Cause
+from kvserver.admin.observer import Observer
 from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.client.observation import Cause
-from kvserver.client.observer import Observer
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
-from kvserver.client.observation import Cause, Member, MemberStatus, Observation
+from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.errors import NoLeader
 from kvserver.platform.clock import utc
 
