@@ -31,8 +31,8 @@ def test_get_imports_no_other_commands_and_no_further_libraries(
     key, value, *modules = output.split()
     assert (key, value) == ("key", "value")
     assert parts_of("", modules) <= sys.stdlib_module_names
-    assert parts_of("kvserver", modules) <= {"admin", 
-        "client", "errors", "guides", "platform", "tools", "version",
+    assert parts_of("kvserver", modules) <= {
+        "admin", "client", "errors", "guides", "platform", "tools", "version",
     }  # fmt: skip
     assert parts_of("kvserver.tools.kvctl", modules) <= {
         "backup", "connection", "keys", "main", "revision_at",
