@@ -220,15 +220,12 @@ class MemberLoop:
         """Process raft's pending Readys, then apply committed entries."""
         while self.node.has_ready():
             if failpoints.is_armed("raftBeforeSave") and self._ready_delay.holds_next_step():
-                self.reads.is_immediate = False
                 return
             ready = self.node.ready()
             if ready.soft_state is not None:
                 self._note_leader(ready.soft_state.leader)
             for step in self._plan(ready):
                 self._carry_out(step)
-        if not self.reads.is_immediate:
-            self.reads.is_immediate = self.node.read_index_now() is not None
         if (self.apply_loop.queue or self.reads.rounds) and self._apply():
             self._applying.wake()
 
@@ -345,7 +342,6 @@ class MemberLoop:
 
     def _follow_membership(self) -> None:
         """Update this member's components after the cluster's membership has changed."""
-        self.reads.is_immediate = False  # until the next iteration
         self.is_learner = self.member_id in self.node.conf_state.learners
         self._network.reconcile()
         self._on_membership()
@@ -365,7 +361,6 @@ class MemberLoop:
         return self.leader != 0
 
     def _note_leader(self, leader: int) -> None:
-        self.reads.is_immediate = False  # until the end of this iteration
         if leader and leader != self.leader:
             self.counters.leader_changes += 1
             self._timeouts.leader_since = self.clock.monotonic()

@@ -1,11 +1,12 @@
 """Linearizable reads of one member (spec/kv.md E2).
 
-A cluster's only voter reads at once. Otherwise, reads that arrive together share a "round": one
-raft ReadIndex request, identified by a unique context. A quorum confirms the round with a log
-index, and the reads run once this member has applied that index.
+Reads that arrive together share a "round": one raft ReadIndex request. A quorum confirms the round
+with a log index, and the reads run once this member has applied that index. A cluster's only voter
+that has applied its commit index would get there at once, so it starts no round.
 
-A retry reuses the context, so a response to any attempt confirms the round. With a new context per
-attempt, no read would finish on a network that is slower than the retry interval."""
+Each attempt of a round has a new context: a leader of etcd before 3.7 would take a late heartbeat
+response to the first attempt for a confirmation of the second, and of all reads queued before it.
+A response to any attempt confirms the round, so reads finish on a slow network, too."""
 
 from __future__ import annotations
 
@@ -23,18 +24,16 @@ Reader = Callable[[errors.RequestError | None], None]
 
 
 class ReadRound:
-    """One ReadIndex request and the readers that wait for it."""
+    """Readers that wait for the same read index, which is None until it is confirmed."""
 
-    __slots__ = ("context", "index", "readers", "requested_at", "started_at")
+    __slots__ = ("contexts", "index", "readers", "requested_at", "started_at")
 
-    def __init__(
-        self, context: bytes, readers: list[Reader], started_at: float, requested_at: float
-    ) -> None:
-        self.requested_at = requested_at
-        self.context = context
+    def __init__(self, readers: list[Reader], started_at: float, index: int | None = None) -> None:
         self.readers = readers
-        self.started_at = started_at
-        self.index: int | None = None
+        self.started_at = self.requested_at = started_at
+        self.index = index
+        self.contexts: list[bytes] = []
+        """The context of each ReadIndex request that was sent for this round."""
 
     def finish(self, error: errors.RequestError | None) -> None:
         readers, self.readers = self.readers, []
@@ -47,12 +46,10 @@ class ReadIndexQueue:
     loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode, request_ids: RequestIds) -> None:
-        self.is_immediate = False
-        """Whether linearizable reads need no ReadIndex request. Updated in each loop iteration."""
         self.waiting: list[Reader] = []
         """Callbacks of the reads for which no ReadIndex request has been sent yet."""
-        self.rounds: dict[bytes, ReadRound] = {}
-        """The ReadIndex requests in progress, by their unique context bytes."""
+        self.rounds: list[ReadRound] = []
+        """The rounds in progress. At most one of them is unconfirmed."""
         self._waiting_since = 0.0
         self._loop = runtime.loop
         self._clock = runtime.clock
@@ -68,7 +65,7 @@ class ReadIndexQueue:
     def read(self, call: Any, answer: Callable[[], bytes | None]) -> bytes | None:
         """Run a linearizable read. `answer()` computes the response. Return the response if the
         read can run at once. Otherwise return None, and send the response to `call` later."""
-        if self.is_immediate:
+        if self._node.is_read_index_applied():
             return answer()
 
         self._add(_call_reader(call, answer))
@@ -76,21 +73,18 @@ class ReadIndexQueue:
 
     async def readable(self) -> None:
         """Wait until this member may serve a linearizable read. Raises `RequestError`."""
-        if not self.is_immediate:
+        if not self._node.is_read_index_applied():
             future = self._loop.create_future()
             self._add(_future_reader(future))
             await future
 
     async def caught_up(self) -> None:
         """Wait until this member has applied every raft entry whose effects a client might have
-        seen. This holds even in a single-voter cluster, where ordinary reads don't wait. Raises
-        `RequestError`."""
+        seen, without asking a quorum. Raises `RequestError`."""
         index = self._node.observable_commit_index
         if index > self._node.applied_index:
             future = self._loop.create_future()
-            now, context = self._clock.monotonic(), self._context()
-            self.rounds[context] = ReadRound(context, [_future_reader(future)], now, now)
-            self.confirm(context, index)
+            self.rounds.append(ReadRound([_future_reader(future)], self._clock.monotonic(), index))
             await future
 
     def _add(self, reader: Reader) -> None:
@@ -103,51 +97,54 @@ class ReadIndexQueue:
 
     def start_round(self, now: float) -> None:
         """Send one ReadIndex request for all waiting reads, unless another is still unanswered."""
-        if any(found.index is None for found in self.rounds.values()):
+        if any(found.index is None for found in self.rounds):
             return
-        context = self._context()
-        self.rounds[context] = ReadRound(context, self.waiting, self._waiting_since, now)
+        found = ReadRound(self.waiting, self._waiting_since)
         self.waiting = []
-        self._node.read_index(context)
+        self.rounds.append(found)
+        self._request(found, now)
 
     def retry_rounds(self, now: float) -> None:
         """Send the ReadIndex requests again whose response is late or lost."""
-        for found in self.rounds.values():
+        for found in self.rounds:
             if found.index is None and found.requested_at < now - READ_RETRY_SECONDS:
-                found.requested_at = now
                 self._log.warn(
                     "waiting for ReadIndex response took too long, retrying",
-                    sent_request_id=int.from_bytes(found.context, "big"),
+                    sent_request_id=int.from_bytes(found.contexts[-1], "big"),
                     retry_timeout=READ_RETRY_SECONDS,
                 )
-                self._node.read_index(found.context)
+                self._request(found, now)
+
+    def _request(self, found: ReadRound, now: float) -> None:
+        context = self._request_ids.next().to_bytes(8, "big")
+        found.contexts.append(context)
+        found.requested_at = now
+        self._node.read_index(context)
 
     def confirm(self, context: bytes, index: int) -> None:
         """Record the read index that raft returned for the ReadIndex request identified by
         `context`. Duplicate and late responses are ignored."""
-        found = self.rounds.get(context)
-        if found is not None and found.index is None:
-            found.index = index
+        for found in self.rounds:
+            if found.index is None and context in found.contexts:
+                found.index = index
 
     def run(self, applied: int) -> None:
         """Run the waiting reads whose confirmed read index is at most the `applied` index."""
-        ready = [r for r in self.rounds.values() if r.index is not None and r.index <= applied]
-        for found in ready:
-            del self.rounds[found.context]
-            found.finish(None)
+        self._finish([r for r in self.rounds if r.index is not None and r.index <= applied], None)
 
-    def _context(self) -> bytes:
-        return self._request_ids.next().to_bytes(8, "big")
+    def _finish(self, rounds: list[ReadRound], error: errors.RequestError | None) -> None:
+        for found in rounds:
+            self.rounds.remove(found)
+            found.finish(error)
 
     # -- failures
 
     def fail_unconfirmed(self, error: errors.RequestError) -> None:
         """Fail the reads whose ReadIndex request the previous leader never answered (spec/kv.md
         E3)."""
-        contexts = [context for context, found in self.rounds.items() if found.index is None]
-        self._counters.read_indexes_failed += len(contexts)
-        for context in contexts:
-            self.rounds.pop(context).finish(error)
+        unconfirmed = [found for found in self.rounds if found.index is None]
+        self._counters.read_indexes_failed += len(unconfirmed)
+        self._finish(unconfirmed, error)
 
     def expire(self, now: float) -> None:
         """Fail the reads that have waited longer than the request timeout (spec/kv.md E3)."""
@@ -158,10 +155,9 @@ class ReadIndexQueue:
             ended += 1
             for reader in waiting:
                 reader(errors.Timeout())
-        contexts = [context for context, found in self.rounds.items() if found.started_at < before]
-        for context in contexts:
-            self.rounds.pop(context).finish(errors.Timeout())
-        ended += len(contexts)
+        if expired := [found for found in self.rounds if found.started_at < before]:
+            self._finish(expired, errors.Timeout())
+            ended += len(expired)
         if ended:
             self._counters.slow_read_indexes += ended
             self._log.warn(
@@ -174,9 +170,7 @@ class ReadIndexQueue:
         waiting, self.waiting = self.waiting, []
         for reader in waiting:
             reader(errors.Stopped())
-        rounds, self.rounds = self.rounds, {}
-        for found in rounds.values():
-            found.finish(errors.Stopped())
+        self._finish(self.rounds.copy(), errors.Stopped())
 
 
 def answer_late(call: Any, answer: Callable[[], bytes | None]) -> None:

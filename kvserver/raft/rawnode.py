@@ -192,24 +192,27 @@ class RawNode:
         `Ready.read_states`.
 
         `context` identifies the request and must be unique in the cluster. No result comes if a
-        message is lost or the leader changes. The caller should then retry with the same
-        `context`."""
+        message is lost or the leader changes. The caller should then retry with a new `context`
+        (spec/raft.md §7)."""
         raft = self._raft
         entry = Entry(0, 0, EntryType.NORMAL, context)
         # etcd requires the field `term` to be 0, and ignores `log_term`.
         kind = MessageType.READ_INDEX
         step(raft, Message(kind, from_=raft.id, log_term=raft.term, entries=(entry,)))
 
-    def read_index_now(self) -> int | None:
-        """Return the read index if it needs no confirmation by other members, else None.
+    def is_read_index_applied(self) -> bool:
+        """Whether `read_index` would at once return an index that is already applied.
 
-        Only a leader that is the sole voter, and has committed an entry in its term, knows it at
-        once.
-        """
+        A sole voter needs no confirmation. It must still have applied all that it has committed: a
+        learner whose promotion is among those entries may already answer clients."""
         raft = self._raft
-        if raft.role is not Role.LEADER or raft.tracker.sole_voter != raft.id:
-            return None
-        return raft.log.committed if replication.has_committed_in_term(raft) else None
+        return (
+            raft.tracker.sole_voter == raft.id
+            and raft.role is Role.LEADER
+            and raft.log.applied == raft.log.committed
+            and replication.has_committed_in_term(raft)
+            and not self.has_ready()  # the result would wait behind it
+        )
 
     def transfer_leader(self, transferee: int) -> None:
         """Transfer the leadership to a voter. Nothing happens if this member isn't the leader."""

@@ -17,6 +17,9 @@ from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
 
 REMOVED_TEXT = "cannot process message from removed member"
+AT_MOST_ONCE = (MessageType.PROPOSE, MessageType.READ_INDEX)
+"""A proposal that arrives twice is applied twice, and a ReadIndex request that arrives twice can
+cause stale reads at etcd before 3.7 (spec/raft.md §7)."""
 
 
 class Pipeline:
@@ -83,7 +86,7 @@ class Pipeline:
             "/raft",
             headers,
             body,
-            is_repeatable=message.type is not MessageType.PROPOSE,
+            is_repeatable=message.type not in AT_MOST_ONCE,
         )
         if response.status == 204:
             self._stats.sent_bytes += len(body)

@@ -53,7 +53,6 @@ def begin(setup: AuthSetup) -> Callable[[], bytes]:
         applier=None,
         proposals=None,
         is_learner=False,
-        reads=SimpleNamespace(is_immediate=True),
     )
     interceptor: Any = None
     log: Any = None

@@ -29,7 +29,7 @@ class Harness(Parts):
         """Start a round for the waiting reads and return its context."""
         self.reads.start_round(self.clock.now)
         assert self.reads.waiting == []
-        return list(self.reads.rounds)[-1]
+        return self.reads.rounds[-1].contexts[0]
 
 
 @pytest.fixture
@@ -55,10 +55,10 @@ async def test_read_arriving_during_a_read_index_round_waits_for_the_next_round(
     harness: Harness,
 ) -> None:
     harness.read()
-    context = harness.start_round()
+    harness.start_round()
     harness.read()
     harness.reads.start_round(0.0)
-    assert list(harness.reads.rounds) == [context] and harness.reads.waiting
+    assert len(harness.reads.rounds) == 1 and harness.reads.waiting
 
 
 def requests(harness: Harness) -> list[bytes]:
@@ -67,8 +67,9 @@ def requests(harness: Harness) -> list[bytes]:
     return [m.entries[0].data for m in messages if m.type is MessageType.READ_INDEX]
 
 
-async def test_read_index_round_accepts_the_first_response_after_its_request_was_resent(
-    harness: Harness,
+@pytest.mark.parametrize("first", [0, 1])
+async def test_read_index_retry_has_a_new_context_and_either_response_confirms_the_round(
+    harness: Harness, first: int
 ) -> None:
     harness.node.step(Message(MessageType.HEARTBEAT, 1, 2, harness.node.term + 1))
     read = harness.read()
@@ -77,11 +78,12 @@ async def test_read_index_round_accepts_the_first_response_after_its_request_was
     harness.reads.retry_rounds(READ_RETRY_SECONDS)
     assert requests(harness) == [], "there was time to respond"
     harness.reads.retry_rounds(READ_RETRY_SECONDS + 0.1)
-    assert requests(harness) == [context]
+    contexts = [context, *requests(harness)]
+    assert len(set(contexts)) == 2
     harness.reads.retry_rounds(READ_RETRY_SECONDS + 0.2)
     assert requests(harness) == [], "it was just repeated"
-    harness.reads.confirm(context, 5)
-    harness.reads.confirm(context, 9)  # the response to the repeated request
+    harness.reads.confirm(contexts[first], 5)
+    harness.reads.confirm(contexts[1 - first], 9)
     harness.reads.retry_rounds(99.0)
     assert requests(harness) == []
     harness.reads.run(4)
@@ -119,9 +121,3 @@ async def test_expired_read_index_round_ignores_a_late_response(harness: Harness
     harness.reads.confirm(context, 1)
     harness.reads.run(10)
     assert len(in_round) == 1
-
-
-async def test_sole_voter_serves_linearizable_reads_without_waiting(harness: Harness) -> None:
-    harness.reads.is_immediate = True
-    assert harness.reads.read(Recorder(), lambda: b"read") == b"read"
-    await harness.reads.readable()

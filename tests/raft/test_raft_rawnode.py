@@ -311,7 +311,17 @@ class TestReads:
         member = single_leader()
         member.read_index(b"r")
         assert member.ready().read_states == [ReadState(2, b"r")]
-        assert member.read_index_now() == 2
+
+    def test_sole_voter_reads_at_once_only_after_it_has_applied_its_commit_index(self) -> None:
+        member = single_leader()
+        member.applied(2)
+        assert member.is_read_index_applied()
+        member.propose([b"x"])
+        member.persisted(member.ready().number)
+        member.ready()
+        assert not member.is_read_index_applied()
+        member.applied(3)
+        assert member.is_read_index_applied()
 
     def test_sole_voter_answers_a_read_index_request_only_after_a_commit_in_its_term(self) -> None:
         """The commit index on disk may be lower than what was acknowledged."""
@@ -319,7 +329,7 @@ class TestReads:
         member.campaign()
         member.persisted(member.ready().number)
         assert member.is_leader
-        assert member.read_index_now() is None
+        assert not member.is_read_index_applied()
         member.read_index(b"r")
         empty = member.ready()
         assert empty.read_states == []
@@ -327,8 +337,8 @@ class TestReads:
         assert member.ready().read_states == [ReadState(2, b"r")]
 
     def test_leader_of_several_voters_confirms_its_leadership_before_answering_a_read(self) -> None:
-        assert leader_of_three().read_index_now() is None
-        assert node(1).read_index_now() is None
+        assert not leader_of_three().is_read_index_applied()
+        assert not node(1).is_read_index_applied()
 
     def test_read_index_message_without_a_context_is_ignored(self) -> None:
         member = leader_of_three()

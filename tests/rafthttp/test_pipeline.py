@@ -121,11 +121,12 @@ async def test_pipeline_sends_messages_in_parallel_over_a_few_shared_connections
         assert [await link.ended.get() for _ in range(16)] == [""] * 16
 
 
-@pytest.mark.parametrize("kind", [MessageType.HEARTBEAT, MessageType.PROPOSE])
-async def test_pipeline_resends_a_message_after_a_connection_loss_unless_it_is_a_proposal(
+@pytest.mark.parametrize(
+    "kind", [MessageType.HEARTBEAT, MessageType.PROPOSE, MessageType.READ_INDEX]
+)
+async def test_pipeline_resends_a_message_after_a_connection_loss_unless_it_must_arrive_once(
     tmp_path: Path, kind: MessageType
 ) -> None:
-    """A proposal that arrives twice would be applied twice."""
     async with linked(tmp_path, "http") as link:
         other = link.other
         link.pipeline.send(Message(MessageType.HEARTBEAT, to=2, from_=1, term=1))
@@ -133,7 +134,7 @@ async def test_pipeline_resends_a_message_after_a_connection_loss_unless_it_is_a
         assert await link.ended.get() == ""
         link.pipeline.send(Message(kind, to=2, from_=1))
         (await other.waiting.get()).transport.abort()
-        if kind is MessageType.PROPOSE:
+        if kind is not MessageType.HEARTBEAT:
             assert await link.ended.get() == "pipeline: the connection was closed"
             assert other.requests == 2
         else:

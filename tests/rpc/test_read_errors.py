@@ -146,8 +146,7 @@ async def test_error_in_a_multi_step_read_fails_only_its_call(
 async def test_error_in_a_deferred_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    never = property(lambda reads: False, lambda reads, value: None)
-    monkeypatch.setattr("kvserver.member.reads.ReadIndexQueue.is_immediate", never, raising=False)
+    monkeypatch.setattr("kvserver.raft.rawnode.RawNode.is_read_index_applied", lambda node: False)
     monkeypatch.setattr(Store, "get", damaged)
     with pytest.raises(grpc.RpcError) as failure:
         await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"), timeout=60)

@@ -41,7 +41,7 @@ class ClusterService:
 
     def member_list(self, call: AnyCall, body: bytes) -> bytes | None:
         request = parse(rpc_pb2.MemberListRequest, body)
-        if request.linearizable and not self._member.reads.is_immediate:
+        if request.linearizable:
             return self._member.reads.read(call, self._list)
         return self._list()
 

@@ -155,14 +155,14 @@ class KVService:
         key, is_serializable = plain_get(body)
         if (
             key
-            and (is_serializable or member.reads.is_immediate)
+            and (is_serializable or member.node.is_read_index_applied())
             and not self._auth.is_enabled
             and not self._read_ahead.is_active
         ):
             return self._get(key, body, arrived)
         request = parse(rpc_pb2.RangeRequest, body)
         check_range(request)
-        if member.reads.is_immediate or request.serializable:
+        if request.serializable or member.node.is_read_index_applied():
             return self._read_range(call, request, arrived)
         if member.is_learner:
             raise errors.NotSupportedForLearner

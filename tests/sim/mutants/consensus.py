@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.limits import READ_RETRY_SECONDS
-from kvserver.member.reads import ReadIndexQueue
+from kvserver.member.reads import ReadIndexQueue, ReadRound
 from tests.sim import schedules
 from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support import raft_mutants
 
 
-def repeats_reads_with_another_context(monkeypatch: pytest.MonkeyPatch) -> None:
+def forgets_earlier_attempts_of_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: each retry of a read invalidates the previous request, so slow responses never count."""
+    request = ReadIndexQueue._request
 
-    def retry_rounds(self: ReadIndexQueue, now: float) -> None:
-        for old in list(self.rounds.values()):
-            if old.index is None and old.requested_at < now - READ_RETRY_SECONDS:
-                del self.rounds[old.context]
-                old.context, old.requested_at = self._context(), now
-                self.rounds[old.context] = old
-                self._node.read_index(old.context)
+    def forgetful(self: ReadIndexQueue, found: ReadRound, now: float) -> None:
+        found.contexts.clear()
+        request(self, found, now)
 
-    monkeypatch.setattr(ReadIndexQueue, "retry_rounds", retry_rounds)
+    monkeypatch.setattr(ReadIndexQueue, "_request", forgetful)
 
 
 MUTANTS = by_name(
@@ -36,7 +32,7 @@ MUTANTS = by_name(
         raft_mutants.trusts_a_follower_without_a_majority,
         schedule=schedules.read_at_a_follower_of_a_replaced_leader,
     ),
-    Mutant(repeats_reads_with_another_context, schedule=schedules.read_on_a_slow_network),
+    Mutant(forgets_earlier_attempts_of_a_read, schedule=schedules.read_on_a_slow_network),
     Mutant(raft_mutants.reads_before_a_commit_of_its_term, schedule=schedules.read_at_a_new_leader),
     Mutant(
         raft_mutants.reads_without_early_commits,

@@ -16,8 +16,8 @@ import pytest
 from kvserver.app import bootstrap, services
 from kvserver.apply.applier import Applier
 from kvserver.member.loop import MemberLoop
-from kvserver.member.reads import ReadIndexQueue
 from kvserver.raft.plan import AppendEntries
+from kvserver.raft.rawnode import RawNode
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.event import Event
 from kvserver.storage.mvcc.store import Store
@@ -31,8 +31,7 @@ EVERY = 7
 
 def stale_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: linearizable reads are answered from local state, without asking the other members."""
-    always = property(lambda self: True, lambda self, value: None)
-    monkeypatch.setattr(ReadIndexQueue, "is_immediate", always, raising=False)
+    monkeypatch.setattr(RawNode, "is_read_index_applied", lambda self: True)
 
 
 def diverging_state(monkeypatch: pytest.MonkeyPatch) -> None:
