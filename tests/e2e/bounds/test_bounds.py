@@ -1,0 +1,36 @@
+"""No small input buys much memory or uninterrupted processor time, at any member or at a restart.
+
+`pytest -s` prints the measurements."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.bounds import executed
+from tests.support.cost import Case, MeasuredCluster, measured_cluster
+
+CASES = [*executed.CASES]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeasuredCluster]:
+    with measured_cluster(tmp_path_factory.mktemp("bounds")) as started:
+        yield started
+
+
+@pytest.mark.parametrize(
+    "case", CASES, ids=lambda case: f"{case.entrance.rpartition('/')[2]}: {case.name}"
+)
+def test_input_stays_within_the_bounds(cluster: MeasuredCluster, case: Case) -> None:
+    for user in case.users:
+        costs = cluster.measure(case, user)
+        print(f"\n  {user}: {costs}", end="")
+        assert all(cost.is_within_bounds for cost in costs.values()), f"as {user}: {costs}"
+
+
+def test_restart_after_all_inputs_stays_within_the_bounds(cluster: MeasuredCluster) -> None:
+    cost = cluster.measure_restart()
+    print(f"\n  {cost}", end="")
+    assert cost.is_within_bounds
