@@ -313,7 +313,7 @@ def _raft_storage(
     append entries that remove the other members."""
     found, entries = point.contents.hard_state, point.contents.entries
     applied = backend.applied_position.consistent_index
-    hard_state = HardState(found.term, found.vote, max(found.commit, applied))
+    hard_state = HardState(found.term, found.vote, max(point.commit_index, applied))
     conf_state = _conf_state(backend, point.snapshot)
     if new_cluster.is_forced:
         log.warn("forcing a new cluster of this member alone", commit_index=hard_state.commit)
@@ -351,7 +351,7 @@ def _resume_repair(
     """Prepare the start of a member that has once discarded its log. Return the members from which
     it gets the log again, unless it has it already."""
     contents = point.contents
-    if point.last_term > record.lost_term:
+    if point.committed_term > record.lost_term:
         return ()
     if new_cluster.is_forced:
         raise FatalError(

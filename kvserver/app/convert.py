@@ -145,7 +145,7 @@ def _conversion(
     point = open_starting_point(fs, layout.wal, snapshotter, synced=end, log=log)
     with closing(point.wal), replacing_database(fs, layout) as new:
         try:
-            if end and end.lost_term and point.last_term <= end.lost_term:
+            if end and end.lost_term and point.committed_term <= end.lost_term:
                 raise FatalError("the member is being repaired; start it and let it catch up first")
             yield point, new
         except (FatalError, OSError) as error:

@@ -21,7 +21,9 @@ from kvserver.membership import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
+from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import members_of
+from kvserver.rafthttp.new_term import end_term, has_quorum
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.member_record import MemberRecord, Peer, Repair, read_record, write_record
@@ -40,7 +42,6 @@ DATA_FILE = re.compile(
 )
 """The names of a member's own files. Others, such as an operator's `db.bak`, are left alone."""
 RETRY_SECONDS = 0.5
-REQUEST_SECONDS = 3.0
 ATTEMPTS_PER_MESSAGE = 60
 DISCARDING = 2**64 - 1
 """The segment number that is recorded as the WAL's end while files are set aside. No WAL reaches
@@ -75,7 +76,7 @@ class SelfRepair:
         self._refuse_other_wal_directory(record, reason)
         if end.sequence != DISCARDING:
             self._refuse_repeated_damage(record, reason)
-            members = await self._wait_for_majority(record, damage, reason)
+            members = await self._wait_for_majority(record, end.term, damage, reason)
             self.log.error("repairing this member from the others", damage=reason)
             part = "database" if isinstance(damage, DamagedDatabase) else "log"
             end = self._begin(with_members(record, members), end, part)
@@ -102,9 +103,10 @@ class SelfRepair:
     # -- the other members
 
     async def _wait_for_majority(
-        self, record: MemberRecord, damage: FatalError, reason: str
+        self, record: MemberRecord, term: int, damage: FatalError, reason: str
     ) -> tuple[Member, ...]:
-        """Return the member list as soon as a peer proves that there is a quorum."""
+        """Return the member list as soon as the others have committed an entry after `term`."""
+        identity = Identity(record.member_id, record.cluster_id)
         # The list is empty if it was lost during an earlier repair, when the database had none.
         peers = record.peers or [
             Peer(record.member_id if name == self.config.name else 0, urls, False)
@@ -115,7 +117,8 @@ class SelfRepair:
         attempts = count()
         while True:
             for url in [url for peer in others for url in peer.peer_urls]:
-                if members := await self._confirmed_members(url, record):
+                members = await self._confirmed_members(url, record)
+                if await end_term(self.client, identity, members, term):
                     return members
             if sum(not peer.is_learner for peer in others) <= voters // 2:
                 raise FatalError(
@@ -135,11 +138,7 @@ class SelfRepair:
         Raises `FatalError` if this member was removed."""
         found = None
         with suppress(PeerUnreachable):
-            # Of the peer port's requests, only this one makes a linearizable read.
-            read = await self.client.request(
-                url, "GET", "/downgrade/enabled", timeout_seconds=REQUEST_SECONDS
-            )
-            if read.status == 200:
+            if await has_quorum(self.client, url):
                 found = members_of(await self.client.request(url, "GET", "/members"))
         if found is None or found[0] != record.cluster_id:
             return ()

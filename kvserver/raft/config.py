@@ -36,7 +36,7 @@ class Config:
     """The term in which this member has discarded its log, or 0. Its own term must be higher, so
     that its forgotten vote doesn't matter. Entries that it had acknowledged may be committed, and
     only a log that ends in a later term is certain to contain them (thesis §3.6.1). So the member
-    votes only for such a log, and campaigns only with one (spec/raft.md §5.1)."""
+    votes only for such a log, and campaigns only when it has applied one (spec/raft.md §5.1)."""
 
     def __post_init__(self) -> None:
         assert self.id > 0, "a member's ID is not 0"

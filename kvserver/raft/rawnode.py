@@ -107,6 +107,11 @@ class RawNode:
         return self._raft.leader
 
     @property
+    def is_repairing(self) -> bool:
+        """See `Raft.is_repairing`."""
+        return self._raft.is_repairing
+
+    @property
     def committed(self) -> int:
         return self._raft.log.committed
 

@@ -100,15 +100,22 @@ class Raft:
 
     @property
     def is_promotable(self) -> bool:
-        """Whether this member may campaign: it is a voter, no snapshot is pending, and its log is
-        complete."""
+        """Whether this member may campaign: it is a voter, no snapshot is pending, and it isn't
+        repairing."""
         progress = self.tracker.progress.get(self.id)
         return (
             progress is not None
             and not progress.is_learner
             and self.log.pending_snapshot is None
-            and not self.may_lack_lost_entries(self.log.last_term)
+            and not self.is_repairing
         )
+
+    @property
+    def is_repairing(self) -> bool:
+        """Whether this member has discarded its log, and has applied no entry of a later term yet.
+        Until then its data and its configuration may be of any age (spec/raft.md §5.1)."""
+        log = self.log
+        return self.may_lack_lost_entries(log.term(max(log.applied, log.storage.offset)) or 0)
 
     def may_lack_lost_entries(self, last_term: int) -> bool:
         """Whether a log that ends in `last_term` may lack entries that this member acknowledged

@@ -69,10 +69,6 @@ def _respond_to_stale(raft: Raft, message: Message) -> None:
     if not (raft.config.check_quorum or raft.config.pre_vote):
         return
     if message.type in (MessageType.HEARTBEAT, MessageType.APPEND):
-        if raft.leader == NO_ID and raft.may_lack_lost_entries(message.term):
-            # This leader believes that we have the entries that we have discarded, and forgets that
-            # only in a new term. Let it campaign at once, instead of after an election timeout.
-            raft.send(Message(MessageType.TIMEOUT_NOW, to=message.from_, term=raft.term))
         # Make the stale leader step down. It ignores our vote requests while it is in its lease.
         raft.send(Message(MessageType.APPEND_RESPONSE, to=message.from_, term=raft.term))
     elif message.type is MessageType.PRE_VOTE:

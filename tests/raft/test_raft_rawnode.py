@@ -493,3 +493,21 @@ def test_term_and_index_that_would_overflow_are_ignored() -> None:
     snapshot = Snapshot(2**64 - 1, 1, ConfState((1, 2, 3)))
     member.step(Message(MessageType.SNAPSHOT, 1, 2, 1, snapshot=snapshot))
     assert (member.term, member.last_index) == (1, 1)
+
+
+def test_member_that_lost_its_log_campaigns_only_after_applying_a_later_term() -> None:
+    entries = [FIRST, Entry(2, 3, EntryType.NORMAL, b"")]
+    storage = MemoryStorage(
+        hard_state=HardState(3, 0, 1), entries=entries, conf_state=ConfState((1,))
+    )
+    member = RawNode(Config(1, random=min, lost_term=2), storage, applied=1)
+    member.campaign()
+    member.step(Message(MessageType.TIMEOUT_NOW, to=1, from_=2, term=3))
+    for _ in range(30):
+        member.tick()
+    assert member.is_repairing and member.role is Role.FOLLOWER
+    member.step(Message(MessageType.HEARTBEAT, to=1, from_=2, term=3, commit=2))
+    assert member.is_repairing
+    work(member)
+    member.campaign()
+    assert not member.is_repairing and member.role is Role.CANDIDATE

@@ -8,11 +8,11 @@ from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Message, MessageType
-from tests.support.damage import ZEROED_END
+from tests.support.damage import NOISE, ZEROED_END
 from tests.support.linearizability import check
 from tests.support.sim.calls import StreamPipe
 from tests.support.sim.damage import damage, data_files
-from tests.support.sim.machine import Process
+from tests.support.sim.machine import Machine, Process, peer_url
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.watching import WATCH
 from tests.support.sim.world import Violation
@@ -289,8 +289,8 @@ def has_received(receiver: Process, what: str = "") -> bool:
 
 
 def election_next_to_a_damaged_member(scripted: Scripted) -> bool:
-    """Check for a lost write. Only the leader and one follower have it. That follower discards its
-    damaged log, and the leader crashes. The other follower must not be elected."""
+    """Check for a lost write. Only the leader and one follower have it. That follower finds its
+    log damaged, and the leader crashes. The other follower must not be elected."""
     leader, (damaged, behind) = scripted.leader, scripted.followers
     send, machine = leader.network.send, damaged.machine
 
@@ -305,7 +305,7 @@ def election_next_to_a_damaged_member(scripted: Scripted) -> bool:
     machine.crash()
     try:
         machine.start()
-        scripted.until(lambda: machine.repairs == 1)
+        scripted.world.run_until(scripted.world.now + 10.0, lambda: machine.repairs == 1)
         leader.machine.crash()
         scripted.run(10.0)
     except Violation as violation:
@@ -313,3 +313,72 @@ def election_next_to_a_damaged_member(scripted: Scripted) -> bool:
     leader.machine.start()
     scripted.until(lambda: not machine.is_damaged)
     return scripted.ask(machine.name, READ).kvs[0].value != value
+
+
+def add_member(scripted: Scripted, name: str, *, is_learner: bool = False) -> Machine:
+    scripted.run(6.0)  # until the leader's connections count as stable
+    request = rpc.MemberAddRequest(peerURLs=[peer_url(name)], isLearner=is_learner)
+    scripted.ask(scripted.leader.name, request)
+    machine = scripted.cluster.add_machine(name)
+    machine.start()
+    scripted.until(lambda: machine.has_served)
+    return machine
+
+
+def begin_repair(scripted: Scripted, machine: Machine) -> None:
+    """Damage a member's database, and return when it has discarded its data."""
+    repairs = machine.repairs
+    (path,) = (path for path in data_files(machine.disk) if path.endswith("/db"))
+    damage(machine, path, NOISE, scripted.world.rng("damage"))
+    machine.crash()
+    machine.start()
+    scripted.until(lambda: machine.repairs > repairs)
+
+
+def repaired_founder_with_an_old_commit_index(scripted: Scripted) -> bool:
+    """Check for a second leader. A cluster has grown from one member, which is then repaired. It
+    gets the whole log, but as after a torn write only an early commit index, and restarts alone."""
+    founder = scripted.machines[0]
+    for name in ("m2", "m3"):
+        add_member(scripted, name)
+    number = scripted.leader.member_id
+    begin_repair(scripted, founder)
+    leader = scripted.leader
+    node = leader.core.member.node
+    send, last, term = leader.network.send, node.last_index, node.term
+
+    def with_early_commit(messages: Sequence[Message]) -> None:
+        send([m._replace(commit=min(m.commit, 2)) if m.to == number else m for m in messages])
+
+    leader.network.send = with_early_commit  # type: ignore[method-assign]
+    try:
+        scripted.until(lambda: node.status().progress[number].match >= last)
+        scripted.isolate(founder.name)
+        scripted.run(3.0)
+        founder.crash()
+        founder.start()
+        scripted.run(3.0)
+    except (Violation, KeyError):
+        return True
+    assert founder.process is not None
+    return founder.process.core.member.node.term > term
+
+
+def promotion_that_commits_during_a_repair(scripted: Scripted) -> bool:
+    """Check for a cluster without a leader. The promotion of a learner is accepted, and commits
+    only when the learner has found damage and could have discarded its log."""
+    leader, learner = scripted.leader, add_member(scripted, "m2", is_learner=True)
+    assert learner.process is not None
+    number = learner.process.member_id
+    proposals = leader.core.member.proposals
+    propose, held = proposals.propose_conf_change, []
+    proposals.propose_conf_change = lambda *arguments: held.append(arguments)  # type: ignore[method-assign, assignment]
+    scripted.begin(leader.name, rpc.MemberPromoteRequest(ID=number))
+    scripted.until(lambda: bool(held))
+    begin_repair(scripted, learner)
+    scripted.isolate(learner.name)
+    scripted.world.call_soon(leader.loop, propose, *held[0])
+    scripted.until(lambda: number in leader.core.member.node.conf_state.voters)
+    scripted.heal()
+    scripted.run(20.0)
+    return learner.is_damaged

@@ -15,12 +15,13 @@ from kvserver.observability.logs import NULL_LOGGER
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.member_record import read_record
-from tests.sim.schedules import READ, put
+from tests.sim import schedules
+from tests.sim.schedules import READ, add_member, begin_repair, put
 from tests.support.damage import BIT, DELETION, KINDS, NOISE, ZEROED_END
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.damage import damage, data_files
 from tests.support.sim.faults import DAMAGE_SEED_MIN, profile_of
-from tests.support.sim.machine import Machine, peer_url
+from tests.support.sim.machine import Machine
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.world import Violation
 from tests.support.sim_fs import Crash
@@ -194,15 +195,34 @@ def test_two_damaged_members_of_five_return() -> None:
             start_and_expect_data(scripted, machine)
 
 
-def test_damaged_learner_of_a_single_voter_returns() -> None:
+def test_damaged_learner_of_a_single_voter_is_promoted_only_when_it_has_returned() -> None:
     with closing(cluster_with_data(1)) as scripted:
-        scripted.ask("m1", rpc.MemberAddRequest(peerURLs=[peer_url("m2")], isLearner=True))
-        learner = scripted.cluster.add_machine("m2")
-        learner.start()
-        scripted.until(lambda: learner.has_served)
+        learner = add_member(scripted, "m2", is_learner=True)
+        promotion = rpc.MemberPromoteRequest(ID=learner.process.member_id)
         crash_and_damage(learner)
+        assert "in sync with leader" in str(scripted.ask("m1", promotion))
         start_and_expect_data(scripted, learner)
         assert learner.repairs == 1
+        assert isinstance(scripted.ask("m1", promotion), rpc.MemberPromoteResponse)
+
+
+def test_promotion_that_commits_during_a_repair_leaves_a_leader() -> None:
+    with closing(Scripted(1, has_damage=True)) as scripted:
+        assert not schedules.promotion_that_commits_during_a_repair(scripted)
+
+
+def test_repairing_founder_is_not_elected_by_the_voters_of_its_first_entries() -> None:
+    with closing(Scripted(1, has_damage=True)) as scripted:
+        assert not schedules.repaired_founder_with_an_old_commit_index(scripted)
+        founder = scripted.machines[0].process
+        assert founder and len(founder.core.member.node.conf_state.voters) == 2  # one change behind
+
+
+def test_leader_that_fails_right_after_a_discard_is_replaced(scripted: Scripted) -> None:
+    machine = scripted.followers[0].machine
+    begin_repair(scripted, machine)
+    scripted.leader.machine.crash()
+    start_and_expect_data(scripted, machine)
 
 
 def test_damaged_member_that_was_removed_stops(scripted: Scripted) -> None:

@@ -117,9 +117,18 @@ class MemberChanges:
             await self._propose(ConfChangeType.ADD_NODE, number, context)
 
     def _check_in_sync(self, number: int) -> None:
-        status = self._member.node.status()
-        leader, learner = (status.progress.get(status.id), status.progress.get(number))
-        if leader is None or learner is None or not is_in_sync(learner.match, leader.match):
+        """The leader's record of a learner's log outlives the learner, and counts old entries too.
+        So the learner must also be connected, and have an entry of the current term."""
+        node = self._member.node
+        progress = node.status().progress
+        leader, learner = progress.get(node.id), progress.get(number)
+        if (
+            leader is None
+            or learner is None
+            or not is_in_sync(learner.match, leader.match)
+            or node.term_at(learner.match) != node.term
+            or self._network.active_since(number) is None
+        ):
             raise errors.LearnerNotReady
 
     async def _ask_leader_to_promote(self, number: int) -> bool:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from kvserver.limits import WAL_SEGMENT_BYTES
 from kvserver.observability.logs import NULL_LOGGER, Logger
-from kvserver.raft.types import Snapshot
+from kvserver.raft.types import EntryType, Snapshot
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.end_file import WalEnd
@@ -23,10 +23,23 @@ class StartingPoint(NamedTuple):
     snapshot: Snapshot | None
 
     @property
-    def last_term(self) -> int:
-        """The term in which the log ends; 0 if it is empty."""
-        last = self.contents.entries[-1] if self.contents.entries else self.snapshot
-        return last.term if last else 0
+    def commit_index(self) -> int:
+        """The last index that is known to be committed.
+
+        A torn write can keep entries without the commit index that came with them, which would
+        leave the member with voters that are several changes old. But a leader appends a conf
+        change only after it has applied the previous one, so all but the last are committed.
+        The founding entries, which have term 1, come from no leader and prove nothing."""
+        commit = self.contents.hard_state.commit
+        changes = [entry for entry in self.contents.entries if entry.type != EntryType.NORMAL]
+        return max(commit, changes[-2].index) if changes[1:] and changes[-1].term > 1 else commit
+
+    @property
+    def committed_term(self) -> int:
+        """The term of the last entry that is known to be committed; 0 if there is none."""
+        commit = self.commit_index
+        terms = [entry.term for entry in self.contents.entries if entry.index <= commit]
+        return max(terms, default=self.snapshot.term if self.snapshot else 0)
 
 
 def open_starting_point(

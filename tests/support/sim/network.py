@@ -277,13 +277,13 @@ class SimNetwork:
             raise PeerRequestRejected(403, "cannot process message from removed member")
 
     def receive(self, message: Message, size_bytes: int = 0) -> None:
-        """Receive a message that arrived with a database. All others go through
-        `Fabric.send_raft`."""
-        assert message.snapshot is not None
+        """Receive a message that arrived with a database, or from a damaged member. All others go
+        through `Fabric.send_raft`."""
         process = self._process
-        name = f"snapshot {message.snapshot.index}:{message.snapshot.term}"
-        process.world.trace(process.name, f"{name} received")
-        process.invariants.database_received(process, message)
+        if message.snapshot is not None:
+            name = f"snapshot {message.snapshot.index}:{message.snapshot.term}"
+            process.world.trace(process.name, f"{name} received")
+            process.invariants.database_received(process, message)
         process.receive(message.from_, [message])
 
     # -- outgoing

@@ -1,0 +1,43 @@
+"""Makes the other members leave a raft term, for a member that is about to discard its log
+(spec/raft.md §5.1). Uses only requests that etcd's peer port has too."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from kvserver.membership import Member
+from kvserver.raft.codec import encode_message
+from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
+from kvserver.rafthttp.identity import Identity
+
+
+async def end_term(
+    client: HttpClient, identity: Identity, members: Iterable[Member], term: int
+) -> bool:
+    """Ask the leader among `members` to campaign again, unless its term is already after `term`.
+    Return whether the others have committed an entry of a later term. Can be repeated."""
+    for member in members:
+        for url in member.peer_urls if member.id != identity.member_id else ():
+            with suppress(PeerUnreachable):
+                if await _is_leader(client, url):
+                    # A leader of a later term ignores this message.
+                    kind = MessageType.TIMEOUT_NOW
+                    body = encode_message(Message(kind, member.id, identity.member_id, term + 1))
+                    headers = {"Content-Type": "application/protobuf", **identity.request_headers()}
+                    sent = await client.request(url, "POST", "/raft", headers, body)
+                    return sent.status == 204 and await has_quorum(client, url)
+    return False
+
+
+async def has_quorum(client: HttpClient, url: str) -> bool:
+    """Whether the member at `url` can make a linearizable read, which needs a committed entry of
+    its term. Raises `PeerUnreachable`."""
+    # Of the peer port's requests, only this one makes such a read.
+    return (await client.request(url, "GET", "/downgrade/enabled")).status == 200
+
+
+async def _is_leader(client: HttpClient, url: str) -> bool:
+    """Renew the lease with the ID 0. Only the leader responds that it doesn't exist."""
+    return "lease not found" in (await client.request(url, "POST", "/leases")).text
