@@ -41,11 +41,11 @@ from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.member_record import MemberRecord, Peer, read_record, write_record
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.snap.snapshotter import Snapshotter
-from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
+from kvserver.storage.snap.starting_point import StartingPoint, StoredLog, open_starting_point
 from kvserver.storage.wal.end_file import EndFile, read_end
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
 from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
-from kvserver.storage.wal.segment import has_segments
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX, has_segments
 from kvserver.storage.wal.wal import Wal
 
 
@@ -122,10 +122,7 @@ def recover(
     snapshotter = Snapshotter(fs, snap_dir, log)
     backend_path = os.path.join(snap_dir, "db")
     is_new = not has_segments(fs, wal_dir)
-    if is_new and fs.exists(backend_path):
-        # A crash between creating the backend and the log leaves an empty backend. A backend with
-        # applied entries and no log means that the WAL directory is lost.
-        log.warn("found a backend without a write-ahead log", path=backend_path)
+    refuse_unmounted(fs, directory, record, wal_dir)
     backend = open_backend(backend_path, map_bytes(quota_bytes))
     for path in backend.removed_temporaries:
         log.warn("removed a left-over file", path=path)
@@ -144,10 +141,32 @@ def recover(
         found = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
     # Only now is the WAL known to be intact, and its term to be this member's latest.
     found.wal.record_end_in(EndFile(records_fs, directory, lost_term))
-    found.record = found.record._replace(wal_dir=os.path.relpath(wal_dir, directory))
+    volumes = tuple(
+        os.path.relpath(path, directory)
+        for path in (snap_dir, wal_dir)
+        if os.path.dirname(path) != directory or fs.volume(path) != fs.volume(directory)
+    )
+    wal_path = os.path.relpath(wal_dir, directory)
+    found.record = found.record._replace(wal_dir=wal_path, volumes=volumes)
     if found.record != stored:
         write_record(records_fs, directory, found.record)
     return found
+
+
+def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_dir: str) -> None:
+    """Raise `FatalError` if a separate volume of the member in `directory` has none of its files.
+    That isn't damage: the files may be intact."""
+    for name in record.volumes:
+        path = os.path.normpath(os.path.join(directory, name))
+        if name == record.wal_dir and os.path.abspath(path) != os.path.abspath(wal_dir):
+            continue  # the log was moved, or the repair rejects the flag
+        names = fs.listdir(path) if fs.is_dir(path) else []
+        if not any(name.endswith((".wal", ".snap", "db", DAMAGED_SUFFIX)) for name in names):
+            raise FatalError(
+                f"{path!r} has none of this member's files: is its volume mounted? Nothing was "
+                f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
+                "there, and the member gets its data from the others"
+            )
 
 
 def with_members(record: MemberRecord, members: Iterable[Member]) -> MemberRecord:
@@ -234,16 +253,16 @@ def _reopen(
     backend: FileBackend,
     log: Logger,
 ) -> Recovered:
-    point = _despite_lost_snapshot_files(point)
-    record = _with_ids_of_log(record, point)
+    replace_lost_snapshot_files(point)
+    record = with_ids_of_log(record, point)
     if record.lost_term:
         known = _resume_repair(point, record, new_cluster, log)
     else:
         known = _finish_bootstrap(point, record.member_id, new_cluster)
-    snapshot_index = point.snapshot.index if point.snapshot else 0
+    snapshot_index = point.snapshot_index
     _finish_snapshot_install(fs, snapshotter, backend, snapshot_index, log)
     applied = backend.applied_position.consistent_index
-    _check_indexes(point, snapshot_index, applied)
+    check_indexes(point, applied)
     if not record.peers:
         record = with_members(record, [decode_member(row) for _, row in backend.items("members")])
     storage = _raft_storage(point, backend, record.member_id, new_cluster, log)
@@ -261,7 +280,7 @@ def _reopen(
     )
 
 
-def _with_ids_of_log(record: MemberRecord, point: StartingPoint) -> MemberRecord:
+def with_ids_of_log(record: MemberRecord, point: StoredLog) -> MemberRecord:
     """Return `record` with the WAL's member ID and cluster ID. Raises `FatalError` if the WAL
     belongs to another member."""
     metadata = decode_metadata(point.contents.metadata)
@@ -284,16 +303,16 @@ def _finish_snapshot_install(
         backend.adopt(received).run(NO_PAUSE)
 
 
-def _check_indexes(point: StartingPoint, snapshot_index: int, applied: int) -> None:
+def check_indexes(point: StoredLog, applied: int) -> None:
     """Raise `DamagedDatabase` if the backend is behind the snapshot, and `DamagedLog` if the log
     lacks an applied or committed entry."""
+    snapshot_index, last = point.snapshot_index, point.last_index
     if applied < snapshot_index:
         raise DamagedDatabase(
             f"the backend (index {applied}) does not match with snapshot (index {snapshot_index}): "
             "the backend's file was lost or replaced. Restore this member from a snapshot"
         )
-    entries, commit = point.contents.entries, point.contents.hard_state.commit
-    last = entries[-1].index if entries else snapshot_index
+    commit = point.contents.hard_state.commit
     if applied > last:
         raise DamagedLog(
             f"the backend has applied entry {applied}, but the log ends at {last}: the write-ahead "
@@ -329,7 +348,7 @@ def _raft_storage(
     )
 
 
-def _despite_lost_snapshot_files(point: StartingPoint) -> StartingPoint:
+def replace_lost_snapshot_files(point: StoredLog) -> None:
     """Start at the WAL's first committed snapshot if no snapshot file is left. The entries before
     it must not reach an empty database: after a restore, they lack the data of the backup."""
     contents = point.contents
@@ -337,12 +356,10 @@ def _despite_lost_snapshot_files(point: StartingPoint) -> StartingPoint:
         found for found in contents.snapshots if 0 < found.index <= contents.hard_state.commit
     ]
     if point.snapshot or not recorded:
-        return point
+        return
     first = recorded[0]
     del contents.entries[: first.index]
-    return point._replace(
-        snapshot=Snapshot(first.index, first.term, first.conf_state or ConfState())
-    )
+    point.snapshot = Snapshot(first.index, first.term, first.conf_state or ConfState())
 
 
 def _resume_repair(

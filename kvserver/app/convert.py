@@ -51,7 +51,7 @@ from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.spool import ImageBuilder
 from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database, write_format
-from kvserver.storage.filesystem import FileSystem, closing_handle
+from kvserver.storage.filesystem import FileSystem, closing_handle, file_bytes
 from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
 from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
 from kvserver.storage.wal.end_file import read_end
@@ -161,16 +161,14 @@ def _space_advice(fs: FileSystem, layout: DataDir, error: Exception) -> str:
     error."""
     if not isinstance(error, OSError) and "disk" not in str(error):
         return ""
-    needed = 2 * _size_bytes(fs, layout.database)
+    needed = 2 * file_bytes(fs, layout.database)
     return f" (the converted database needs up to {needed} bytes of free space)"
 
 
 def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int) -> str:
     """Return the path of the database to convert. Usually this is the member's own database. It can
     also be a database that was received from the leader but not installed yet."""
-    snapshot_index = point.snapshot.index if point.snapshot else 0
-    entries = point.contents.entries
-    last = entries[-1].index if entries else snapshot_index
+    snapshot_index, last = point.snapshot_index, point.last_index
     if applied > last:
         raise FatalError(
             f"the database has applied entry {applied}, but the log ends at {last}. "
@@ -185,11 +183,6 @@ def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int)
         f"the database (index {applied}) does not match with snapshot (index {snapshot_index}): it "
         "was lost or replaced. Restore this member from a snapshot"
     )
-
-
-def _size_bytes(fs: FileSystem, path: str) -> int:
-    with closing_handle(fs, fs.open(path)) as handle:
-        return fs.size(handle)
 
 
 # -- bbolt to LMDB
@@ -319,7 +312,7 @@ def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
 
 
 def _open_backend(fs: FileSystem, path: str) -> closing[LmdbBackend]:
-    return closing(LmdbBackend(path, map_bytes(_size_bytes(fs, path))))
+    return closing(LmdbBackend(path, map_bytes(file_bytes(fs, path))))
 
 
 def _save_snapshot(

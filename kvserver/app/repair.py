@@ -153,7 +153,7 @@ class SelfRepair:
 
     def _begin(self, record: MemberRecord, end: WalEnd, part: str) -> WalEnd:
         """Delete the files that the previous repair has kept, and record this repair durably."""
-        for path in self._data_files():
+        for path in data_files(self.fs, self.layout):
             if path.endswith(DAMAGED_SUFFIX):
                 self.fs.unlink(path)
         self._sync_directories()
@@ -167,7 +167,7 @@ class SelfRepair:
     def _replace_files(self, record: MemberRecord, marker: WalEnd) -> None:
         """Set the log and the database aside, and create an empty log. Can be repeated."""
         fs = self.fs
-        for path in self._data_files():
+        for path in data_files(self.fs, self.layout):
             if fs.exists(path + DAMAGED_SUFFIX):
                 fs.unlink(path)  # an interrupted attempt has created it
             elif not path.endswith(DAMAGED_SUFFIX):
@@ -180,20 +180,25 @@ class SelfRepair:
         write_end(fs, self.layout.member, marker._replace(sequence=0))
         self.log.warn(
             "kept the damaged member's files until the next repair",
-            paths=[f"{directory}/*{DAMAGED_SUFFIX}" for directory in self._directories()],
+            paths=[
+                f"{directory}/*{DAMAGED_SUFFIX}" for directory in _directories(self.fs, self.layout)
+            ],
         )
 
-    def _data_files(self) -> list[str]:
-        return [
-            os.path.join(directory, name)
-            for directory in self._directories()
-            for name in self.fs.listdir(directory)
-            if DATA_FILE.fullmatch(name)
-        ]
-
-    def _directories(self) -> list[str]:
-        return [path for path in (self.layout.snap, self.layout.wal) if self.fs.is_dir(path)]
-
     def _sync_directories(self) -> None:
-        for directory in self._directories():
+        for directory in _directories(self.fs, self.layout):
             self.fs.sync_dir(directory)
+
+
+def data_files(fs: FileSystem, layout: DataDir) -> list[str]:
+    """Return the paths of a member's log and database, and of those that were set aside."""
+    return [
+        os.path.join(directory, name)
+        for directory in _directories(fs, layout)
+        for name in fs.listdir(directory)
+        if DATA_FILE.fullmatch(name)
+    ]
+
+
+def _directories(fs: FileSystem, layout: DataDir) -> list[str]:
+    return [path for path in (layout.snap, layout.wal) if fs.is_dir(path)]

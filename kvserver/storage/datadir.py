@@ -45,10 +45,12 @@ from kvserver.storage.filesystem import (
     LOST_AND_FOUND,
     FileSystem,
     closing_handle,
+    read_or_empty,
     replace_file,
 )
 from kvserver.storage.member_record import RECORD_NAME, read_record
 from kvserver.storage.wal.end_file import END_NAME
+from kvserver.storage.wal.segment import has_segments, is_locked
 
 FORMAT = 3
 LOCK_NAME = "keydeck.lock"
@@ -171,8 +173,7 @@ def reject_old_database(fs: FileSystem, path: str) -> None:
 def _format_text(fs: FileSystem, layout: DataDir) -> str:
     """Return the content of the format file, or nothing if it is missing."""
     path = os.path.join(layout.member, FORMAT_NAME)
-    content = fs.read_file(path, FORMAT_FILE_BYTES_MAX) if fs.exists(path) else b""
-    return content.decode("ascii", "replace").strip()
+    return read_or_empty(fs, path, FORMAT_FILE_BYTES_MAX).decode("ascii", "replace").strip()
 
 
 @contextmanager
@@ -186,20 +187,11 @@ def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
         yield
         return
     with closing_handle(fs, fs.open(layout.database)) as handle:
-        if not fs.lock_shared(handle) or _is_log_locked(fs, layout):
+        if not fs.lock_shared(handle) or is_locked(fs, layout.wal):
             raise DataDirLocked(
                 f"the data directory {layout.root!r} is in use by another server: stop it first"
             )
         yield
-
-
-def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
-    names = fs.listdir(layout.wal) if fs.is_dir(layout.wal) else []
-    segments = [name for name in names if name.endswith(".wal")]
-    if not segments:
-        return False
-    with closing_handle(fs, fs.open(os.path.join(layout.wal, segments[-1]))) as handle:
-        return not fs.lock(handle)
 
 
 def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:
@@ -209,8 +201,10 @@ def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> N
             # An interrupted conversion may have left these, and etcd doesn't update them.
             for name in {RECORD_NAME, END_NAME} & set(fs.listdir(layout.member)):
                 fs.unlink(os.path.join(layout.member, name))
-        else:
-            _check_format(fs, layout, log)
+        elif not has_format(fs, layout):
+            if read_record(fs, layout.member):
+                log.warn("replacing a damaged file", path=os.path.join(layout.member, FORMAT_NAME))
+            write_format(fs, layout)
         _restrict_permissions(fs, layout, log)
         remove_leftovers(fs, layout, log)
     except BaseException as error:
@@ -256,17 +250,16 @@ def _check_file_names(fs: FileSystem, layout: DataDir, log: Logger) -> None:
             log.warn("found invalid file under data directory", filename=name, data_dir=layout.root)
 
 
-def _check_format(fs: FileSystem, layout: DataDir, log: Logger) -> None:
+def has_format(fs: FileSystem, layout: DataDir) -> bool:
+    """Whether the format file is intact. If not, it may be written. Raises `DataDirError` if this
+    Keydeck must not use the directory."""
     path = os.path.join(layout.member, FORMAT_NAME)
     text = _format_text(fs, layout)
     if not text.isdigit() and read_record(fs, layout.member):
-        log.warn("replacing a damaged file", path=path)
-        write_format(fs, layout)
-        return
+        return False
     if not fs.exists(path):
         _reject_foreign_data(fs, layout)
-        write_format(fs, layout)
-        return
+        return False
     if not text.isdigit():
         raise DataDirError(f"{path!r} should hold a format number, not {text!r}")
     if int(text) > FORMAT:
@@ -274,13 +267,14 @@ def _check_format(fs: FileSystem, layout: DataDir, log: Logger) -> None:
             f"the data directory {layout.root!r} has format {text}; this Keydeck knows up to "
             f"{FORMAT}. Start it with the newer Keydeck that wrote it"
         )
+    return True
 
 
 def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
     """Raise `DataDirError` if there is a database or a WAL. Called for a directory without a
     `keydeck.format` file, whose data is therefore incomplete or from another program."""
     if not fs.exists(layout.database):
-        if fs.is_dir(layout.wal) and any(n.endswith(".wal") for n in fs.listdir(layout.wal)):
+        if has_segments(fs, layout.wal):
             raise DataDirError(
                 f"the log in {layout.wal!r} belongs to no Keydeck data directory: give the "
                 "--data-dir it was used with, or an empty --wal-dir"
@@ -294,9 +288,7 @@ def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
 
 def holds_etcd_database(fs: FileSystem, layout: DataDir) -> bool:
     """Whether the data directory contains a database in etcd's bbolt format."""
-    if not fs.exists(layout.database):
-        return False
-    head = fs.read_file(layout.database, BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
+    head = read_or_empty(fs, layout.database, BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
     return head[BBOLT_MAGIC_OFFSET:] == BBOLT_MAGIC
 
 

@@ -11,6 +11,9 @@ journalling filesystem guarantees and no more:
 
 Errors are `OSError`, as the operating system gives them. Callers treat any error of a write or a
 sync as fatal and never try again: after a failed fsync the kernel may have dropped the data.
+
+A file is *damaged* if it has wrong bytes, is missing from a readable directory, or reading it fails
+with one of `BAD_SECTOR`. Any other error says nothing about the file, and must not start a repair.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import errno
 import fcntl
 import os
 import shutil
+import stat
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -28,6 +32,8 @@ from kvserver.observability.logs import NULL_LOGGER, Logger
 
 NOT_SUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM)
 """The error numbers which mean that a system call or one of its flags isn't supported."""
+BAD_SECTOR = (errno.EIO, errno.EBADMSG, errno.EUCLEAN, errno.ENODATA)
+"""The error numbers with which disks and file systems report that stored data is lost."""
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 LOST_AND_FOUND = "lost+found"
@@ -77,9 +83,17 @@ class FileSystem(Protocol):
 
     def unlink(self, path: str) -> None: ...
 
-    def exists(self, path: str) -> bool: ...
+    def exists(self, path: str) -> bool:
+        """Whether `path` exists. Raises `OSError` if that is unknown, e.g. without permission."""
 
-    def is_dir(self, path: str) -> bool: ...
+    def is_dir(self, path: str) -> bool:
+        """Whether `path` is a directory. Raises `OSError` if that is unknown."""
+
+    def volume(self, path: str) -> int:
+        """Return a number that is equal for paths on the same file system."""
+
+    def free_bytes(self, path: str) -> int:
+        """Return the space that this user may fill on the file system of `path`."""
 
     def listdir(self, path: str) -> list[str]:
         """Names in a directory, sorted."""
@@ -192,10 +206,21 @@ class RealFileSystem:
         os.unlink(path)
 
     def exists(self, path: str) -> bool:
-        return os.path.lexists(path)
+        with suppress(FileNotFoundError, NotADirectoryError):
+            os.lstat(path)
+            return True
+        return False
 
     def is_dir(self, path: str) -> bool:
-        return os.path.isdir(path)
+        with suppress(FileNotFoundError, NotADirectoryError):
+            return stat.S_ISDIR(os.stat(path).st_mode)
+        return False
+
+    def volume(self, path: str) -> int:
+        return os.stat(path).st_dev
+
+    def free_bytes(self, path: str) -> int:
+        return shutil.disk_usage(path).free
 
     def listdir(self, path: str) -> list[str]:
         return sorted(os.listdir(path))
@@ -234,6 +259,22 @@ def closing_handle(fs: FileSystem, handle: int) -> Iterator[int]:
         yield handle
     finally:
         fs.close(handle)
+
+
+def read_or_empty(fs: FileSystem, path: str, size_max: int = -1) -> bytes:
+    """Return a file's content, or nothing if the file is missing or has a bad sector."""
+    try:
+        return fs.read_file(path, size_max)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, *BAD_SECTOR):
+            raise
+        return b""
+
+
+def file_bytes(fs: FileSystem, path: str) -> int:
+    """Return the size of a file."""
+    with closing_handle(fs, fs.open(path)) as handle:
+        return fs.size(handle)
 
 
 def write_file(fs: FileSystem, path: str, content: bytes) -> None:

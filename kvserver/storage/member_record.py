@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from google_crc32c import extend as extend_crc
 
-from kvserver.storage.filesystem import FileSystem, replace_file
+from kvserver.storage.filesystem import FileSystem, read_or_empty, replace_file
 
 RECORD_NAME = "keydeck.member"
 _CRC_DIGITS = 8
@@ -39,6 +39,9 @@ class MemberRecord(NamedTuple):
     """The latest repairs, oldest first."""
     wal_dir: str = "wal"
     """The WAL's directory at the last start, relative to the directory of this file."""
+    volumes: tuple[str, ...] = ()
+    """The directories, relative like `wal_dir`, that may be on a separate volume. If one of them is
+    empty, it may only be unmounted."""
 
 
 class Peer(NamedTuple):
@@ -52,12 +55,13 @@ class Peer(NamedTuple):
 def read_record(fs: FileSystem, directory: str) -> MemberRecord | None:
     """Return the record in `directory`, or None if the file is missing or damaged."""
     path = os.path.join(directory, RECORD_NAME)
-    content = fs.read_file(path) if fs.exists(path) else b""
+    content = read_or_empty(fs, path)
     if not content[_CRC_DIGITS:] or content != _with_crc(content[_CRC_DIGITS:]):
         return None
     record = MemberRecord(**json.loads(content[_CRC_DIGITS:]))
     return record._replace(
         peers=tuple(Peer(id_, tuple(urls), is_learner) for id_, urls, is_learner in record.peers),
+        volumes=tuple(record.volumes),
         repairs=tuple(Repair(*repair) for repair in record.repairs),
     )
 

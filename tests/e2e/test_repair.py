@@ -155,6 +155,11 @@ def test_member_with_a_separate_wal_directory_is_repaired_from_etcd_3_5_over_tls
         member.put(KEY, VALUE)
         member.process.kill()
         shutil.rmtree(wal)
+        member.process.spawn()
+        assert member.process.wait_exit(SECONDS_MAX) == 1
+        assert "is its volume mounted?" in member.process.log()
+        wal.mkdir()
+        (wal / "lost.damaged").touch()
         member.process.start()
         assert member.get(KEY, serializable=True) == VALUE
         assert repairs(member) == 1

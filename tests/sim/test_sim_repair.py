@@ -17,9 +17,9 @@ from kvserver.storage.datadir import DataDir
 from kvserver.storage.member_record import read_record
 from tests.sim import schedules
 from tests.sim.schedules import READ, add_member, begin_repair, put
-from tests.support.damage import BIT, DELETION, KINDS, NOISE, ZEROED_END
+from tests.support.damage import BIT, DELETION, NOISE, ZEROED_END
 from tests.support.sim.cluster import Cluster
-from tests.support.sim.damage import damage, data_files
+from tests.support.sim.damage import SIM_KINDS, damage, data_files
 from tests.support.sim.faults import DAMAGE_SEED_MIN, profile_of
 from tests.support.sim.machine import Machine
 from tests.support.sim.scripted import Scripted
@@ -85,7 +85,7 @@ def test_random_damage_with_other_faults_violates_no_invariant() -> None:
 
 @pytest.mark.parametrize("ending", [".wal", ".snap", "/db", ".member", ".wal-end", ".format"])
 def test_member_with_any_damage_to_one_file_returns(ending: str) -> None:
-    for kind in KINDS:
+    for kind in SIM_KINDS:
         with closing(cluster_with_data(3)) as scripted:
             machine = scripted.leader.machine
             crash_and_damage(machine, ending, kind)

@@ -35,6 +35,8 @@ class Inode:
     dirty: set[int] = field(default_factory=set)
     mode: int = 0o600
     locked_by: int | None = None
+    read_errno: int = 0
+    """The error with which every read of the file fails, if any."""
 
     def touch(self, start: int, end: int) -> None:
         self.dirty.update(range(start // SECTOR, (end + SECTOR - 1) // SECTOR))
@@ -57,7 +59,9 @@ class Inode:
                 new = bytes(self.live[where])
                 content[where.start : where.start + len(new)] = new
         del content[size:]
-        return Inode(bytearray(content), bytearray(content), set(), self.mode)
+        return Inode(
+            bytearray(content), bytearray(content), set(), self.mode, None, self.read_errno
+        )
 
 
 def _resize(content: bytearray, size: int) -> None:
@@ -273,7 +277,10 @@ class SimFs:
     # -- content
 
     def read_file(self, path: str, size_max: int = -1) -> bytes:
-        content = bytes(self._inode(path).live)
+        inode = self._inode(path)
+        if inode.read_errno:
+            raise OSError(inode.read_errno, os.strerror(inode.read_errno))
+        content = bytes(inode.live)
         return content if size_max < 0 else content[:size_max]
 
     def read(self, handle: int, size: int, offset: int) -> bytes:
@@ -318,11 +325,17 @@ class SimFs:
         self._between()
 
     def _take_space(self, count: int) -> None:
-        if self.capacity is None:
-            return
-        used = sum(len(i.live) for d in self.directories.values() for i in d.live.values())
-        if used + count > self.capacity:
+        if count > self.free_bytes("/"):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def free_bytes(self, path: str) -> int:
+        if self.capacity is None:
+            return 1 << 50
+        used = sum(len(i.live) for d in self.directories.values() for i in d.live.values())
+        return self.capacity - used
+
+    def volume(self, path: str) -> int:
+        return 1
 
     def lock_shared(self, handle: int) -> bool:
         return True

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from typing import Final
 
 from kvserver.limits import WAL_SEGMENT_BYTES
 from kvserver.member.disk.storage import MemberStorage, database_sizes
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Job, Scheduler
+from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.compaction import Compactions
 
 FREE_BYTES_MIN: Final = 100 * 1024 * 1024
@@ -74,6 +74,6 @@ class AutoDefrag:
 def free_disk_bytes(directory: str) -> int:
     """Return the space that this user may fill, or 0 if it is unknown."""
     try:
-        return shutil.disk_usage(directory).free
+        return RealFileSystem().free_bytes(directory)
     except OSError:
         return 0

@@ -18,6 +18,7 @@ from kvserver.storage.backend.checksums import (
 )
 from kvserver.storage.backend.pages import TREE, Pages, Tree, newest_meta
 from kvserver.storage.backend.tables import TABLES
+from kvserver.storage.filesystem import BAD_SECTOR, RealFileSystem
 
 
 class Catalog(NamedTuple):
@@ -30,7 +31,11 @@ class Catalog(NamedTuple):
 @contextmanager
 def open_pages(path: str) -> Iterator[Pages]:
     """Open a file at its last transaction. Raises `DamagedDatabase` or `OSError`."""
-    with open(path, "rb", buffering=0) as file:
+    try:
+        file = open(path, "rb", buffering=0)  # noqa: SIM115  # errors of the caller aren't converted
+    except OSError as error:
+        raise damaged(str(error)) if error.errno in BAD_SECTOR else error from None
+    with file:
         yield Pages(file.fileno(), newest_meta(file.fileno()))
 
 
@@ -62,4 +67,4 @@ def check_file(path: str) -> Catalog:
 
 def has_content(path: str) -> bool:
     """Whether the file exists and isn't empty. LMDB creates a database in an empty file."""
-    return os.path.exists(path) and os.path.getsize(path) > 0
+    return RealFileSystem().exists(path) and os.path.getsize(path) > 0

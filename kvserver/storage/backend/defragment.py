@@ -29,6 +29,7 @@ from kvserver.storage.backend.environment import (
     rename_over,
     sync_and_close,
     temporary_path,
+    write_failure,
 )
 
 
@@ -58,10 +59,10 @@ class DefragmentJob:
         try:
             self._copy()
         except (lmdb.Error, OSError) as error:
+            self.failure = write_failure(error, self._temporary)
             discard(self._temporary)
             if isinstance(error, DAMAGE_ERRORS):
                 raise damaged(f"the defragmentation failed ({error})") from error
-            self.failure = str(error)
             return
         with lmdb_errors("the defragmentation failed"):
             # A few dozen small calls. They are slow without a pause, but the event loop must not

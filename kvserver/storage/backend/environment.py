@@ -24,10 +24,13 @@ from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend.checksums import TOTALS, damaged, decode_totals, empty_totals
 from kvserver.storage.backend.pages import META_PAGES
 from kvserver.storage.backend.tables import KEY, TABLES
+from kvserver.storage.filesystem import RealFileSystem
 
 FILE_MODE: Final = 0o600
 TEMPORARY: Final = ".tmp."
 LOCK: Final = "-lock"
+FULL_DISK_BYTES: Final = 16 << 20
+"""A file system may refuse writes while it still reports some free space."""
 LMDB_VERSION: Final = 0
 """py-lmdb also contains LMDB 1, whose pages have another layout than pages.py reads."""
 DAMAGE_ERRORS: Final = (
@@ -57,7 +60,7 @@ class Environment:
         self.is_retired = False
         """Whether this file was replaced. A replaced file is closed when no snapshot reads it."""
         is_new = not os.path.exists(path)
-        with lmdb_errors(f"cannot open the backend {path}"):
+        with lmdb_errors(f"cannot open the backend {path}", path):
             self.lmdb = lmdb.open(
                 path,
                 subdir=False,
@@ -76,7 +79,7 @@ class Environment:
             sync_directory(os.path.dirname(path))
 
     def _open_tables(self) -> None:
-        with lmdb_errors(f"cannot read the backend {self.path}"):
+        with lmdb_errors(f"cannot read the backend {self.path}", self.path):
             self._extend_file()
             with self.lmdb.begin(write=True) as txn:
                 self._main = self.lmdb.open_db(None, txn=txn)
@@ -139,8 +142,9 @@ class Environment:
 
 
 @contextmanager
-def lmdb_errors(context: str) -> Iterator[None]:
-    """Convert LMDB's errors to a `FatalError` that explains what happened and what to do."""
+def lmdb_errors(context: str, written: str = "") -> Iterator[None]:
+    """Convert LMDB's errors to a `FatalError` that explains what happened and what to do. `written`
+    is the path of the file, if the block writes to it."""
     try:
         yield
     except lmdb.MapFullError as error:
@@ -151,7 +155,18 @@ def lmdb_errors(context: str) -> Iterator[None]:
     except DAMAGE_ERRORS as error:
         raise damaged(f"{context} ({error})") from error
     except (lmdb.Error, OSError) as error:
-        raise FatalError(f"{context}: {error}. Check the disk's space and health.") from error
+        cause = write_failure(error, written) if written else error
+        raise FatalError(f"{context}: {cause}. Check the disk's space and health.") from error
+
+
+def write_failure(error: Exception, path: str) -> str:
+    """Describe a failed write of the file `path`, which must not be deleted yet. LMDB reports a
+    short write, and thus a full disk, as an I/O error."""
+    with suppress(OSError):
+        free = RealFileSystem().free_bytes(os.path.dirname(path) or ".")
+        if free < FULL_DISK_BYTES:
+            return f"no space left on the disk of {path} ({free} bytes are free; {error})"
+    return str(error)
 
 
 def remove_temporaries(path: str) -> list[str]:

@@ -44,7 +44,7 @@ class FlushJob:
         self.is_durable = False
 
     def run(self, pause: Pause) -> None:
-        with lmdb_errors("the flush of the backend failed"):
+        with lmdb_errors("the flush of the backend failed", self.environment.path):
             with self.environment.lmdb.begin(write=True) as txn:
                 self._write_records(txn, pause)
                 self._write_changes(txn, pause)

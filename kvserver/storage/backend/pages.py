@@ -10,7 +10,6 @@ Each names two B+ trees: the free list, and the main table, which holds the root
 
 from __future__ import annotations
 
-import errno
 import os
 import sys
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from typing import Final, NamedTuple
 from kvserver.errors import DamagedDatabase
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.checksums import RESTORE_HINT, damaged
+from kvserver.storage.filesystem import BAD_SECTOR
 
 MAGIC: Final = 0xBEEFC0DE
 META_PAGES: Final = 2
@@ -100,7 +100,7 @@ def _read(descriptor: int, size: int, offset: int) -> bytes:
     try:
         return os.pread(descriptor, size, offset)
     except OSError as error:
-        if error.errno != errno.EIO:
+        if error.errno not in BAD_SECTOR:
             raise
         return b""
 

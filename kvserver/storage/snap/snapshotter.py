@@ -15,7 +15,7 @@ from kvserver.platform import failpoints
 from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.codec import snapshot_message, snapshot_value
 from kvserver.raft.types import Snapshot
-from kvserver.storage.filesystem import FileSystem, write_file
+from kvserver.storage.filesystem import BAD_SECTOR, FileSystem, write_file
 
 _SNAP = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 _SNAP_DB = re.compile(r"([0-9a-f]{16})\.snap\.db")
@@ -64,6 +64,8 @@ class Snapshotter:
         self._fs = fs
         self._directory = directory
         self._log = log
+        self.damaged: dict[str, str] = {}
+        """The files that `newest_first` has skipped, as {path: reason}."""
 
     def save(self, snapshot: Snapshot) -> str:
         """Write and sync a snapshot file, and return its path. An OSError is fatal.
@@ -88,26 +90,24 @@ class Snapshotter:
         files = [SnapshotFile(int(match[1], 16), int(match[2], 16)) for match in found if match]
         return sorted(files, key=lambda file: (file.term, file.index), reverse=True)
 
-    def load(self, file: SnapshotFile) -> Snapshot | None:
-        """The snapshot in a file. If the file is damaged, it is renamed, and None is returned."""
-        path = os.path.join(self._directory, str(file))
-        try:
-            return decode_file(self._fs.read_file(path))
-        except ValueError as error:
-            self._mark_broken(path, str(error))
-            return None
-
     def newest_first(self) -> Iterator[Snapshot]:
-        """Every readable snapshot, newest first."""
+        """Every intact snapshot, newest first."""
         for file in self.files():
-            snapshot = self.load(file)
-            if snapshot is not None:
-                yield snapshot
+            path = os.path.join(self._directory, str(file))
+            try:
+                yield decode_file(self._fs.read_file(path))
+            except (ValueError, OSError) as error:
+                if isinstance(error, OSError) and error.errno not in BAD_SECTOR:
+                    raise
+                self._log.warn("failed to read a snap file", path=path, error=str(error))
+                self.damaged[path] = str(error)
 
-    def _mark_broken(self, path: str, reason: str) -> None:
-        self._log.warn("failed to read a snap file", path=path, error=reason)
-        self._fs.rename(path, path + ".broken")
-        self._log.warn("renamed a corrupted snap file", path=path, copy=path + ".broken")
+    def rename_damaged(self) -> None:
+        """Rename the `damaged` files to `*.broken`."""
+        while self.damaged:
+            path, _ = self.damaged.popitem()
+            self._fs.rename(path, path + ".broken")
+            self._log.warn("renamed a corrupted snap file", path=path, copy=path + ".broken")
 
     def purge(self, keep: int) -> list[str]:
         """Delete `.snap` and `.snap.db` files beyond the `keep` newest of each; 0 keeps all."""

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from google_crc32c import extend as extend_crc
 
 from kvserver.raft.types import HardState
-from kvserver.storage.filesystem import FileSystem, replace_file
+from kvserver.storage.filesystem import FileSystem, read_or_empty, replace_file
 
 END_NAME = "keydeck.wal-end"
 _NUMBERS = Struct("<4Q")
@@ -39,7 +39,7 @@ class WalEnd(NamedTuple):
 def read_end(fs: FileSystem, directory: str) -> WalEnd | None:
     """Return the end that is recorded in `directory`, or None if the file is missing or damaged."""
     path = os.path.join(directory, END_NAME)
-    content = fs.read_file(path) if fs.exists(path) else b""
+    content = read_or_empty(fs, path)
     if len(content) < _NUMBERS.size:
         return None
     end = WalEnd(*_NUMBERS.unpack_from(content))

@@ -38,6 +38,12 @@ class WalExists(WalError):
 class WalLocked(WalError):
     """Another process has the log open."""
 
+    def __init__(self, path: str) -> None:
+        super().__init__(
+            f"wal: {path!r} is locked by another process: stop the server that uses this data "
+            "directory first"
+        )
+
 
 class WalCorrupt(WalDamaged):
     """The log contains bytes that can't be the result of a crash (spec/storage.md §2.5)."""
@@ -57,7 +63,7 @@ class SnapshotMismatch(WalDamaged):
 
 
 class WalTorn(WalError):
-    """A crash has left an incomplete record at the end of the last segment. `Wal.read_all` repairs
+    """A crash has left an incomplete record at the end of the last segment. `Wal.resume` repairs
     it."""
 
     def __init__(self, path: str, offset: int) -> None:

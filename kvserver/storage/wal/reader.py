@@ -2,12 +2,13 @@
 
 `SegmentReader` turns one segment's bytes into records and classifies damage (spec/storage.md §2.5):
 *torn* is what a crash can leave at the end of the last segment, anything else is corruption.
-`LogReader` folds the records into entries, hard state and snapshots (spec/storage.md §2.4). Neither
-opens a file.
+`LogReader` folds the records into entries, hard state and snapshots (spec/storage.md §2.4). The
+server and all tools read a WAL with its method `read_files`, which changes and locks nothing.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from struct import Struct
@@ -18,11 +19,14 @@ from google_crc32c import extend as extend_crc
 from kvserver.limits import SECTOR_BYTES
 from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.types import Entry, HardState
+from kvserver.storage.filesystem import BAD_SECTOR, FileSystem
+from kvserver.storage.wal.end_file import WalEnd
 from kvserver.storage.wal.errors import (
     RESTORE_ADVICE,
     SnapshotMismatch,
     SnapshotNotFound,
     WalCorrupt,
+    WalDamaged,
     WalError,
     WalTorn,
 )
@@ -32,6 +36,7 @@ from kvserver.storage.wal.payload import (
     decode_snapshot_record,
     entry_value,
 )
+from kvserver.storage.wal.segment import list_segments, select_from
 from kvserver.wire.wal_frame import FRAME_LENGTH_BYTES, RecordType, intact_frame_end, split_length
 
 _LENGTH = Struct("<Q")
@@ -130,23 +135,59 @@ class WalContents:
 class LogReader:
     """Reads the segments of one WAL in order, and collects their records into `WalContents`."""
 
-    def __init__(self, at: tuple[int, int]) -> None:
+    def __init__(self, at: tuple[int, int | None]) -> None:
+        """Collect the entries after the snapshot `at` (index, term). Without a term, the index need
+        not be that of a snapshot."""
         self.contents = WalContents()
         self.crc = 0
         self.offset = 0
         self.last_index = 0
+        self.image = b""
+        """The content of the last segment that was read."""
+        self.torn: WalTorn | None = None
+        """The incomplete record at the end, left by a crash or being written by a member."""
         self._at_index, self._at_term = at
-        self._is_matched = False
+        self._is_matched = self._at_term is None
         self._has_metadata = False
 
+    def read_files(self, fs: FileSystem, directory: str, synced: WalEnd | None) -> WalContents:
+        """Read the WAL in `directory`. `synced` is a position that is known to have been durable.
+
+        Raises `WalDamaged`; `contents` then has the records before the damage. An `OSError` says
+        nothing about the WAL."""
+        segments = select_from(list_segments(fs, directory)[0], self._at_index, directory)
+        for name in segments:
+            path = os.path.join(directory, str(name))
+            try:
+                self.read(path, fs.read_file(path), is_last=name is segments[-1])
+            except OSError as error:
+                if error.errno not in BAD_SECTOR:
+                    raise
+                reason = f"wal: cannot read {path!r}: {error.strerror}"
+                raise WalDamaged(f"{reason}. {RESTORE_ADVICE}") from error
+            except WalTorn as torn:
+                if not torn.offset:
+                    raise WalCorrupt("wal: a segment has no head", path, 0) from None
+                self.torn = torn.with_traceback(None)
+        if synced and (name.sequence, self.offset) < (synced.sequence, synced.offset):
+            reason = f"wal: synced records are missing after position {self.offset} of {path!r}"
+            raise WalDamaged(f"{reason}. {RESTORE_ADVICE}")
+        contents = self.finish()
+        if synced and synced.offset and contents.hard_state.term < synced.term:
+            raise WalDamaged(f"wal: {directory!r} holds an old copy of the log. {RESTORE_ADVICE}")
+        return contents
+
     def read(self, path: str, image: bytes, *, is_last: bool) -> None:
+        self.image = image
         segment = SegmentReader(path, image, self.crc, is_last=is_last)
-        for kind, data in segment:
-            if kind == RecordType.ENTRY:
-                self._entry(data, segment)
-            else:
-                self._other(kind, data, segment)
-        self.crc, self.offset = segment.crc, segment.offset
+        try:
+            for kind, data in segment:
+                if kind == RecordType.ENTRY:
+                    self._entry(data, segment)
+                else:
+                    self._other(kind, data, segment)
+        finally:
+            self.crc, self.offset = segment.crc, segment.offset
 
     def finish(self) -> WalContents:
         if not self._is_matched:
@@ -209,7 +250,7 @@ class LogReader:
             raise WalCorrupt(reason, segment.path, segment.offset) from None
 
     def _snapshot(self, record: SnapshotRecord) -> None:
-        if record.index == self._at_index:
+        if record.index == self._at_index and self._at_term is not None:
             if record.term != self._at_term:
                 raise SnapshotMismatch(
                     f"wal: snapshot mismatch: index {record.index} has term {record.term} in the "

@@ -10,7 +10,13 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle, write_file
+from kvserver.storage.filesystem import (
+    BAD_SECTOR,
+    LOST_AND_FOUND,
+    FileSystem,
+    closing_handle,
+    write_file,
+)
 from kvserver.storage.wal.errors import WalFileNotFound, WalLocked
 
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
@@ -60,7 +66,7 @@ def create_segment(fs: FileSystem, path: str, segment_bytes: int) -> int:
     handle = fs.create(path)
     try:
         if not fs.lock(handle):
-            raise WalLocked(f"wal: {path!r} is locked by another process")
+            raise WalLocked(path)
         fs.allocate(handle, segment_bytes)
     except BaseException as error:
         fs.close(handle)
@@ -75,6 +81,20 @@ def create_segment(fs: FileSystem, path: str, segment_bytes: int) -> int:
 def has_segments(fs: FileSystem, directory: str) -> bool:
     """Whether a directory contains WAL segments."""
     return fs.is_dir(directory) and bool(list_segments(fs, directory)[0])
+
+
+def is_locked(fs: FileSystem, directory: str) -> bool:
+    """Whether a server has the WAL in `directory` open. False if its last segment is damaged."""
+    if not has_segments(fs, directory):
+        return False
+    path = os.path.join(directory, str(list_segments(fs, directory)[0][-1]))
+    try:
+        with closing_handle(fs, fs.open(path)) as handle:
+            return not fs.lock(handle)
+    except OSError as error:
+        if error.errno not in BAD_SECTOR:
+            raise
+        return False
 
 
 def select_from(segments: Sequence[SegmentName], index: int, directory: str) -> list[SegmentName]:

@@ -17,14 +17,7 @@ from kvserver.raft.types import ConfState, Entry, HardState
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.wal.encoder import AppendBatch, Position, WalEncoder, segment_head
 from kvserver.storage.wal.end_file import EndFile, WalEnd
-from kvserver.storage.wal.errors import (
-    RESTORE_ADVICE,
-    WalDamaged,
-    WalError,
-    WalExists,
-    WalLocked,
-    WalTorn,
-)
+from kvserver.storage.wal.errors import WalError, WalExists, WalLocked
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
 from kvserver.storage.wal.reader import LogReader, WalContents
 from kvserver.storage.wal.segment import (
@@ -108,7 +101,7 @@ class Wal:
         log: Logger = NULL_LOGGER,
     ) -> Wal:
         """Open and lock the segments that hold the entries after the snapshot `at` (index,
-        term). `read_all` must follow before anything is appended."""
+        term). `read_all` or `resume` must follow before anything is appended."""
         segments, foreign = list_segments(fs, directory)
         for name in foreign:
             log.warn("ignored file in WAL directory", path=os.path.join(directory, name))
@@ -118,10 +111,7 @@ class Wal:
                 handle = fs.open(os.path.join(directory, str(segment)))
                 locked.append((segment, handle))
                 if not fs.lock(handle):
-                    raise WalLocked(
-                        f"wal: {directory!r} is locked by another process: stop the server that "
-                        "uses this data directory first"
-                    )
+                    raise WalLocked(directory)
         except BaseException:
             for _, handle in locked:
                 fs.close(handle)
@@ -133,21 +123,20 @@ class Wal:
         cut off, unless it is before `synced`, a position that is known to have been durable.
 
         Raises `WalError` if the WAL is corrupt, has no record of the snapshot, or lacks entries."""
-        try:
-            reader, image = self._read()
-        except WalTorn as torn:
-            self._check_end(torn.offset, synced)
-            self._log.warn("repairing WAL", path=torn.path, position=torn.offset, error=str(torn))
-            repair_tail(self._fs, torn.path, self._segments[-1][1], torn.offset)
-            self._log.info("repaired WAL", path=torn.path, copy=torn.path + ".broken")
-            reader, image = self._read()
-        self._check_end(reader.offset, synced)
-        contents = reader.finish()
-        if synced is not None and synced.offset and contents.hard_state.term < synced.term:
-            raise WalDamaged(
-                f"wal: {self._directory!r} holds an old copy of the log. {RESTORE_ADVICE}"
-            )
+        reader = LogReader(self._at)
+        reader.read_files(self._fs, self._directory, synced)
+        self.resume(reader)
+        return reader.contents
+
+    def resume(self, reader: LogReader) -> None:
+        """Prepare to append after the records that `reader` has read from the same snapshot on."""
         name, handle = self._segments[-1]
+        contents, image, torn = reader.contents, reader.image, reader.torn
+        if torn is not None:
+            self._log.warn("repairing WAL", path=torn.path, position=torn.offset, error=str(torn))
+            repair_tail(self._fs, torn.path, handle, torn.offset)
+            self._log.info("repaired WAL", path=torn.path, copy=torn.path + ".broken")
+            image = image[: torn.offset]
         clear_tail(self._fs, handle, image, reader.offset, self._segment_bytes)
         for stale in NEXT_NAMES:
             path = os.path.join(self._directory, stale)
@@ -163,30 +152,10 @@ class Wal:
                 contents.hard_state,
             )
         )
-        return contents
-
-    def _check_end(self, offset: int, synced: WalEnd | None) -> None:
-        name, _ = self._segments[-1]
-        if synced is not None and (name.sequence, offset) < (synced.sequence, synced.offset):
-            path = os.path.join(self._directory, str(name))
-            raise WalDamaged(
-                f"wal: synced records are missing after position {offset} of {path!r}. "
-                f"{RESTORE_ADVICE}"
-            )
 
     def record_end_in(self, end_file: EndFile) -> None:
         """Keep `end_file` up to date until the WAL is closed. Call before there are threads."""
         self._writer.record_end_in(end_file, self._ready_encoder().end)
-
-    def _read(self) -> tuple[LogReader, bytes]:
-        reader = LogReader(self._at)
-        image = b""
-        last, _ = self._segments[-1]
-        for name, _ in self._segments:
-            path = os.path.join(self._directory, str(name))
-            image = self._fs.read_file(path)
-            reader.read(path, image, is_last=name is last)
-        return reader, image
 
     def _start(self, position: Position) -> None:
         self._encoder = WalEncoder(position, self._segment_bytes)

@@ -1,18 +1,25 @@
-"""`kvutl check`: verifies that a member's database, log and snapshots are consistent."""
+"""`kvutl check`: verifies that a member's database, log and snapshots are consistent.
+
+It reads them with the server's functions, so that the two reject the same directories."""
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 
 import click
 from google.protobuf.message import DecodeError
 
 from kvserver import guides
-from kvserver.errors import KeydeckError
+from kvserver.app.bootstrap import (
+    check_indexes,
+    refuse_unmounted,
+    replace_lost_snapshot_files,
+    with_ids_of_log,
+)
+from kvserver.errors import DamagedDatabase, DamagedLog
 from kvserver.proto import kv_pb2, lease_pb2
+from kvserver.storage.backend.check import has_content
 from kvserver.storage.backend.tables import (
     CONSISTENT_INDEX,
     KEY,
@@ -22,13 +29,19 @@ from kvserver.storage.backend.tables import (
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.datadir import DataDir, has_format, holds_etcd_database
+from kvserver.storage.filesystem import FileSystem, RealFileSystem
+from kvserver.storage.member_record import MemberRecord, read_record
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
-from kvserver.tools.cli.arguments import EXIT_FAILED
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.snap.starting_point import StoredLog, read_stored_log
+from kvserver.storage.wal.end_file import read_end
+from kvserver.storage.wal.payload import decode_metadata
+from kvserver.storage.wal.segment import has_segments
+from kvserver.tools.cli.arguments import EXIT_FAILED, CommandFailed
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import BboltDatabase, Database, data_directory, open_database
 from kvserver.tools.kvutl.options import one_file, utl_command
-from kvserver.tools.kvutl.read_log import LogFiles, read_log
 
 PROBLEMS_MAX = 20
 GUIDE = "recovery#a-member-doesnt-start"
@@ -66,26 +79,74 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
 def _problems(path: str, wal_dir: str) -> Iterator[str]:
     """Yield a message for each inconsistency in a member's database, log and snapshots."""
     log, fs, layout = None, RealFileSystem(), data_directory(path, wal_dir)
-    if os.path.isdir(path):
+    is_directory = fs.is_dir(path)
+    if is_directory:
         try:
-            log = read_log(fs, layout)
-        except KeydeckError as error:
-            yield f"The write-ahead log can't be read: {error}"
-        else:
-            print(f"log: {len(log.entries)} entries, up to index {log.last_index}")
-            yield from log.problems
+            log = _read_log(fs, layout)
+            print(f"log: {len(log.contents.entries)} entries, up to index {log.last_index}")
+        except DamagedLog as error:
+            yield f"The write-ahead log can't be read: {_reason(error)}"
     try:
-        with open_database(path) as database:
-            if isinstance(database, BboltDatabase):
-                database.image.check()
-            yield from check_records(database, prints_summary=True)
-            if log is not None:
-                if _number(database, META, CONSISTENT_INDEX) > log.last_index:
-                    # A running member has appended to the log since it was read.
-                    log = replace(log, last_index=read_log(fs, layout).last_index)
-                yield from check_log(database, log)
-    except (KeydeckError, ImageError) as error:
-        yield f"The database can't be read: {error}"
+        applied, members = 0, []
+        if not is_directory or has_content(layout.database):  # else the log may rebuild it
+            with open_database(path) as database:
+                if isinstance(database, BboltDatabase):
+                    database.image.check()
+                yield from check_records(database, prints_summary=True)
+                applied = _number(database, META, CONSISTENT_INDEX)
+                if log is not None:
+                    members = [key for pairs in database.items(MEMBERS) for key, _ in pairs]
+        if log is not None:
+            yield from _compare(fs, layout, log, applied, members)
+    except (DamagedDatabase, ImageError, CommandFailed) as error:
+        yield f"The database can't be read: {_reason(error)}"
+
+
+def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
+    """Read the log as `app.bootstrap.recover` does. Raises `DamagedLog`, or another error that says
+    nothing about the files."""
+    record, end = MemberRecord(0, 0), None
+    if not holds_etcd_database(fs, layout):
+        has_format(fs, layout)
+        record, end = read_record(fs, layout.member) or record, read_end(fs, layout.member)
+    refuse_unmounted(fs, layout.member, record, layout.wal)
+    if not has_segments(fs, layout.wal):
+        raise DamagedLog(f"{layout.wal} has no log: is --wal-dir right?")
+    snapshotter = Snapshotter(fs, layout.snap)
+    try:
+        log = read_stored_log(fs, layout.wal, snapshotter, end)
+    finally:
+        for path, reason in snapshotter.damaged.items():
+            print(f"! The snapshot file {path} is damaged, and isn't used: {reason}")
+    replace_lost_snapshot_files(log)
+    with_ids_of_log(record, log)
+    return log
+
+
+def _compare(
+    fs: FileSystem, layout: DataDir, log: StoredLog, applied: int, members: list[bytes]
+) -> Iterator[str]:
+    """Yield messages if the log doesn't match the database's applied index or member IDs."""
+    received = Snapshotter(fs, layout.snap).database_path(log.snapshot_index)
+    if applied < log.snapshot_index and fs.exists(received):  # the next start installs it
+        with open_database(received) as database:
+            applied, members = (
+                max(log.snapshot_index, _number(database, META, CONSISTENT_INDEX)),
+                [],
+            )
+    try:
+        # A running member may have appended to the log since it was read.
+        if not log.last_index < applied <= _read_log(fs, layout).last_index:
+            check_indexes(log, applied)
+    except (DamagedDatabase, DamagedLog) as error:
+        yield f"The database doesn't match the log: {_reason(error)}"
+    member = f"{decode_metadata(log.contents.metadata).node_id:x}"
+    if members and member.encode() not in members:
+        print(f"! The database doesn't list member {member}: it was removed, or is catching up")
+
+
+def _reason(error: Exception) -> str:
+    return str(error).split(". ")[0]  # without the advice
 
 
 def check_records(database: Database, *, prints_summary: bool = False) -> Iterator[str]:
@@ -157,20 +218,3 @@ def _number(database: Database, bucket: str, key: bytes) -> int:
     stored revision, return the main revision."""
     value = database.get(bucket, key) if bucket in database.buckets() else None
     return int.from_bytes(value[:8]) if value else 0
-
-
-def check_log(database: Database, log: LogFiles) -> Iterator[str]:
-    """Yield error messages if the Raft log doesn't match the database's applied index or
-    members."""
-    applied = _number(database, META, CONSISTENT_INDEX)
-    if applied > log.last_index:
-        yield f"The database has applied entry {applied}, but the log ends at {log.last_index}"
-    if applied < log.snapshot_index:
-        yield (
-            f"The database has applied entry {applied}, but the log begins after "
-            f"{log.snapshot_index}"
-        )
-    member_key = f"{log.node_id:x}".encode()
-    members = [key for pairs in database.items(MEMBERS) for key, _ in pairs]
-    if members and member_key not in members:
-        yield f"The log belongs to member {member_key.decode()}, which the database doesn't know"

@@ -26,8 +26,13 @@ from kvserver.storage.backend.tables import (
     STORAGE_VERSION,
     TERM,
 )
+from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import is_tombstone, main_of, sub_of
+from kvserver.storage.snap.snapshotter import Snapshotter
+from kvserver.storage.snap.starting_point import StoredLog, read_stored_log
+from kvserver.storage.wal.payload import decode_metadata
+from kvserver.storage.wal.reader import LogReader
 from kvserver.tools.cli.arguments import (
     INTEGER,
     CommandFailed,
@@ -42,7 +47,6 @@ from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import Database, data_directory, open_database
 from kvserver.tools.kvutl.message_text import message_text
 from kvserver.tools.kvutl.options import utl_command
-from kvserver.tools.kvutl.read_log import LogFiles, read_log
 from kvserver.wire.internal_request import decode_internal_request
 
 # -- dump-db
@@ -226,11 +230,11 @@ def dump_logs(
     for name in types:
         if name not in ENTRY_TYPES:
             bad_arguments(f"Invalid entry-type {name}; it must be one of: {', '.join(ENTRY_TYPES)}")
-    log = read_log(RealFileSystem(), data_directory(path, wal_dir), start_index or int(raw))
+    log = _read_log(data_directory(path, wal_dir), start_index or int(raw))
     if raw:
         write_lines(_raw_lines(log))
         return
-    entries = [entry for entry in log.entries if not end_index or entry.index < end_index]
+    entries = [entry for entry in log.contents.entries if not end_index or entry.index < end_index]
     write_lines(_head(log, entries, start_index))
     shown = [entry for entry in entries if any(_has_type(entry, name) for name in types)]
     if stream_decoder:
@@ -241,7 +245,18 @@ def dump_logs(
     print(f"\nEntry types ({entry_type}) count is : {len(shown)}")
 
 
-def _head(log: LogFiles, entries: list[Entry], start_index: int) -> Iterator[str]:
+def _read_log(layout: DataDir, start_index: int) -> StoredLog:
+    """Read the log from `start_index` on, or for 0 after the newest snapshot."""
+    fs = RealFileSystem()
+    if not fs.is_dir(layout.wal):
+        raise CommandFailed(f"open {layout.wal}: no such file or directory. Is --wal-dir right?")
+    if start_index or not fs.is_dir(layout.snap):
+        reader = LogReader((max(start_index - 1, 0), None))
+        return StoredLog(reader.read_files(fs, layout.wal, None), None)
+    return read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
+
+
+def _head(log: StoredLog, entries: list[Entry], start_index: int) -> Iterator[str]:
     if start_index:
         yield f"Start dumping log entries from index {start_index}."
     else:
@@ -249,10 +264,10 @@ def _head(log: LogFiles, entries: list[Entry], start_index: int) -> Iterator[str
         snapshot = log.snapshot
         yield f"term={snapshot.term} index={snapshot.index}" if snapshot else "empty"
         yield "Start dumping log entries from snapshot."
-    state = log.hard_state
+    state, ids = log.contents.hard_state, decode_metadata(log.contents.metadata)
     yield "WAL metadata:"
     yield (
-        f"nodeID={log.node_id:x} clusterID={log.cluster_id:x} term={state.term} "
+        f"nodeID={ids.node_id:x} clusterID={ids.cluster_id:x} term={state.term} "
         f"commitIndex={state.commit} vote={state.vote:x}"
     )
     yield f"WAL entries: {len(entries)}"
@@ -261,13 +276,14 @@ def _head(log: LogFiles, entries: list[Entry], start_index: int) -> Iterator[str
     yield f"{'term':4}\t{'index':>10}\ttype\tdata"
 
 
-def _raw_lines(log: LogFiles) -> Iterator[str]:
-    yield f"Metadata: NodeID:{log.node_id} ClusterID:{log.cluster_id} "
-    for entry in log.entries:
+def _raw_lines(log: StoredLog) -> Iterator[str]:
+    ids = decode_metadata(log.contents.metadata)
+    yield f"Metadata: NodeID:{ids.node_id} ClusterID:{ids.cluster_id} "
+    for entry in log.contents.entries:
         kind = "" if entry.type == EntryType.NORMAL else f"Type:Entry{_conf_name(entry)} "
         data = f"Data:{quoted(entry.data)} " if entry.data else ""
         yield f"Entry: Term:{entry.term} Index:{entry.index} {kind}{data}"
-    state = log.hard_state
+    state = log.contents.hard_state
     yield f"HardState: term:{state.term} vote:{state.vote} commit:{state.commit} "
     yield "EOF: All entries were processed."
 

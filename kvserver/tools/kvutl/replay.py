@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -20,7 +19,6 @@ from kvserver.limits import ELECTION_SECONDS, HEARTBEAT_SECONDS
 from kvserver.member.applying.conf_changes import change_membership
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Membership
-from kvserver.proto import raft_pb2
 from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.types import ConfChange, Entry, EntryType
 from kvserver.storage.backend.api import Backend
@@ -29,10 +27,8 @@ from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.wal.end_file import read_end
-from kvserver.storage.wal.errors import WalError, WalTorn
-from kvserver.storage.wal.payload import SnapshotRecord
-from kvserver.storage.wal.reader import LogReader, SegmentReader
-from kvserver.storage.wal.segment import list_segments, select_from
+from kvserver.storage.wal.errors import WalDamaged
+from kvserver.storage.wal.reader import LogReader
 
 LEARNERS_MAX = 1000
 
@@ -48,29 +44,16 @@ class IntactLog(NamedTuple):
     """Whether the cluster had no data before these entries."""
 
 
-class _AnyStartReader(LogReader):
-    last_term = 0
-    """The highest term of any entry or snapshot, also of those before the start."""
-
-    def _entry(self, data: bytes, segment: SegmentReader) -> None:
-        super()._entry(data, segment)
-        self.last_term = max(self.last_term, raft_pb2.Entry.FromString(data).Term)
-
-    def _snapshot(self, record: SnapshotRecord) -> None:
-        self.last_term = max(self.last_term, record.term)
-        self.contents.snapshots.append(record)
-
-
-def read_intact_log(fs: FileSystem, layout: DataDir, after: int) -> IntactLog:
-    """Read the entries after the index `after`, without changing or locking a file."""
-    reader, problem = _AnyStartReader((after, 0)), ""
+def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) -> IntactLog:
+    """Read the entries after the one with the index `after` and the given `term`, without changing
+    or locking a file. Raises `OSError` if the log may be intact, but can't be read."""
+    reader, end, problem = LogReader((after, None)), read_end(fs, layout.member), ""
     try:
-        reached, end = _read_segments(fs, layout, reader, after), read_end(fs, layout.member)
-        if end is not None and reached < (end.sequence, end.offset):
-            problem = "the log has lost its end"
-        elif end is not None and end.lost_term and reader.last_term <= end.lost_term:
-            problem = "the member hasn't finished its repair; its earlier files are *.damaged"
-    except (WalError, OSError) as error:
+        read = reader.read_files(fs, layout.wal, end)
+        last_term = max([term, *(e.term for e in read.entries), *(s.term for s in read.snapshots)])
+        if end is not None and end.lost_term and last_term <= end.lost_term:
+            problem = "the member hasn't finished its repair"
+    except (WalDamaged, FileNotFoundError) as error:
         problem = str(error).split(". ")[0]  # without the advice
     contents = reader.contents
     known = max([contents.hard_state.commit, *(record.index for record in contents.snapshots)])
@@ -81,20 +64,6 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int) -> IntactLog:
     is_restored = first is None or any(0 < s.index < first for s in contents.snapshots)
     has_all_writes = not after and not is_restored
     return IntactLog(contents.entries, contents.hard_state.commit, problem, has_all_writes)
-
-
-def _read_segments(
-    fs: FileSystem, layout: DataDir, reader: LogReader, after: int
-) -> tuple[int, int]:
-    """Return the position at which the log ends, as (segment, offset)."""
-    segments = select_from(list_segments(fs, layout.wal)[0], after, layout.wal)
-    try:
-        for segment in segments:
-            path = os.path.join(layout.wal, str(segment))
-            reader.read(path, fs.read_file(path), is_last=segment is segments[-1])
-    except WalTorn as torn:
-        return segments[-1].sequence, torn.offset
-    return segments[-1].sequence, reader.offset
 
 
 class Replay:

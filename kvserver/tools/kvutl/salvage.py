@@ -15,17 +15,20 @@ from pathlib import Path
 import click
 from google.protobuf.message import DecodeError
 
+from kvserver import guides
 from kvserver.app.bootstrap import map_bytes
+from kvserver.app.repair import data_files
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.backend.intact_rows import IntactRows, read_intact_rows
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES
+from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES, TERM
 from kvserver.storage.bbolt.importer import Bump, Importer
 from kvserver.storage.bbolt.restore import refuse_used_target, restore
 from kvserver.storage.datadir import LOCK_NAME, DataDir, holds_etcd_database
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle
 from kvserver.storage.mvcc.revision import main_of
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import data_directory
@@ -34,6 +37,7 @@ from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
 
 BUMP_REVISIONS = 1_000_000_000
+SET_ASIDE_GUIDE = "damage#get-back-the-data-that-a-repair-has-set-aside"
 
 
 @utl_command(
@@ -54,6 +58,12 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, "etcd-cluster", urls)
     _check_directories(fs, source, target)
+    kept = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
+    if kept:
+        print(
+            f"! A repair has set {len(kept)} files aside as *{DAMAGED_SUFFIX}. They aren't read, "
+            f"and may hold other data: {guides.command(SET_ASIDE_GUIDE)}"
+        )
     rows, log = _read(fs, source)
     with tempfile.TemporaryDirectory(prefix="kvutl-salvage-") as directory:
         path = os.path.join(directory, "db")
@@ -66,7 +76,7 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
         print(f"✗ {loss}")
     if losses:
         print(f"The revision was raised by {BUMP_REVISIONS}, so that clients read all keys again.")
-    else:
+    elif not kept:
         print("Nothing is lost.")
     print(f"→ Start kvserver with --data-dir {output} --name {name}")
 
@@ -87,7 +97,8 @@ def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None
 def _read(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog]:
     """Return the rows to start from, if any, and the entries to apply to them."""
     rows = read_intact_rows(source.database) if fs.exists(source.database) else None
-    position = dict(rows.items(META)).get(CONSISTENT_INDEX) if rows else None
+    meta = dict(rows.items(META)) if rows else {}
+    position = meta.get(CONSISTENT_INDEX)
     applied = int.from_bytes(position or b"")
     if rows is None or position is None or rows.incomplete_tables():
         log = read_intact_log(fs, source, 0)
@@ -101,7 +112,7 @@ def _read(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog
         )
     if position is None:
         return rows, IntactLog([], 0, "the database's position in the log is unknown", False)
-    return rows, read_intact_log(fs, source, applied)
+    return rows, read_intact_log(fs, source, applied, int.from_bytes(meta.get(TERM, b"")))
 
 
 def _copy(rows: IntactRows, backend: Backend) -> Iterator[str]:

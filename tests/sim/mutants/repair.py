@@ -12,7 +12,7 @@ from kvserver.raft.state import Raft
 from kvserver.raft.types import Message, MessageType
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.storage.snap.starting_point import StartingPoint
-from kvserver.storage.wal.wal import Wal
+from kvserver.storage.wal.reader import LogReader
 from tests.sim import schedules
 from tests.sim.mutants.mutant import Mutant, by_name
 
@@ -37,7 +37,10 @@ def votes_with_a_damaged_log(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def takes_lost_records_for_a_torn_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a WAL may end anywhere."""
-    monkeypatch.setattr(Wal, "_check_end", lambda self, offset, synced: None)
+    read = LogReader.read_files
+    monkeypatch.setattr(
+        LogReader, "read_files", lambda self, fs, path, _: read(self, fs, path, None)
+    )
 
 
 def campaigns_with_replayed_voters(monkeypatch: pytest.MonkeyPatch) -> None:

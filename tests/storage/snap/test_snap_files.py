@@ -76,6 +76,7 @@ def test_damaged_snapshot_file_is_renamed_and_an_older_snapshot_is_loaded(damage
     fs.truncate(handle, 0)
     fs.write(handle, damage, 0, sync=True)
     assert list(files.newest_first()) == [snapshot(5)]
+    files.rename_damaged()
     assert not fs.exists(path)
     assert fs.read_file(path + ".broken") == damage
 

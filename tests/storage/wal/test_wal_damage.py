@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvserver.errors import FatalError
 from kvserver.raft.types import HardState
-from kvserver.storage.wal.errors import WalCorrupt, WalError
+from kvserver.storage.wal.errors import WalCorrupt
 from kvserver.wire.wal_frame import FRAME_LENGTH_BYTES, split_length
 from tests.storage.wal.logs_for_tests import (
     DIRECTORY,
@@ -212,14 +212,6 @@ def test_corrupt_record_that_ends_in_zeros_is_not_treated_as_torn() -> None:
             break
     patch(fs, name, start + 30, b"\x77")
     with pytest.raises(WalCorrupt, match="crc mismatch"):
-        open_at(fs).read_all()
-
-
-def test_second_torn_record_after_a_repair_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
-    fs, name, found = large_log()
-    patch(fs, name, (found[-1][0] // SECTOR + 1) * SECTOR, bytes(SECTOR))
-    monkeypatch.setattr(fs, "truncate", lambda handle, size: None)
-    with pytest.raises(WalError, match="unexpected EOF"):
         open_at(fs).read_all()
 
 

@@ -6,6 +6,7 @@ the WAL if a power failure has also lost the record of its end."""
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 from typing import TYPE_CHECKING
@@ -21,6 +22,8 @@ from tests.support.sim_fs import SECTOR
 if TYPE_CHECKING:
     from tests.support.sim.cluster import Cluster
 
+READ_ERROR = "read error"
+SIM_KINDS = (*KINDS, READ_ERROR)
 PAUSE_SECONDS = 2.5
 """The mean time between two attempts."""
 
@@ -51,7 +54,7 @@ class Damage:
         machine, rng = self._choose_machine(), self._rng
         if machine is None:
             return
-        path, kind = self._choose_file(machine), rng.choice(KINDS)
+        path, kind = self._choose_file(machine), rng.choice(SIM_KINDS)
         if path is not None:
             damage(machine, path, kind, rng)
             seconds = rng.choice((0.0, 0.0, 0.05, 1.0, 3.0))
@@ -121,6 +124,9 @@ def damage(machine: Machine, path: str, kind: str, rng: random.Random) -> None:
     if kind == DELETION:
         del directory.live[name]
         directory.disk, directory.pending = dict(directory.live), []
+        return
+    if kind == READ_ERROR and not name.endswith("db"):
+        inode.read_errno = errno.EIO
         return
     offset, data = change(bytes(inode.live), kind, rng, SECTOR)
     if name.endswith("db"):

@@ -1,20 +1,29 @@
-"""`kvutl salvage` copies what is intact, lists the rest, and doesn't change its source."""
+"""`kvutl salvage` copies what is intact, lists the rest, and doesn't change its source.
+`kvutl check` accepts the same directories as the server."""
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
+import random
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from kvserver.app.bootstrap import NewCluster, recover
+from kvserver.errors import FatalError
+from kvserver.observability.logs import NULL_LOGGER
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.check import check_file
+from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.tools.kvutl.main import run as kvutl
+from tests.support.damage import KINDS, damage_file
 from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
 from tests.support.in_process import Member, running
 
@@ -158,3 +167,59 @@ async def test_unusable_source_or_output_is_refused_and_nothing_is_created(
             assert kvutl(["salvage", str(directory), f"--output={output}"]) == 1
             assert message in capsys.readouterr().err
     assert not new.exists() and not (source / "new").exists()
+
+
+def server_starts(directory: Path) -> bool:
+    fs, layout = RealFileSystem(syncs=False), DataDir.at(str(directory))
+    cluster = NewCluster("default", ("http://localhost:2380",), "")
+    with suppress(FatalError):
+        prepare(fs, layout).release()
+        found = recover(fs, layout.snap, layout.wal, cluster, 0, NULL_LOGGER, segment_bytes=1 << 18)
+        found.wal.close()
+        found.backend.close()
+        return True
+    return False
+
+
+@pytest.mark.parametrize("origin", ["whole", "restored"])
+def test_check_accepts_exactly_the_directories_on_which_the_server_starts(
+    originals: Path, tmp_path: Path, origin: str
+) -> None:
+    verdicts = set()
+    for number, path in enumerate(sorted(files(originals / origin))):
+        for kind in KINDS if path.parent.name != "authors" and "lock" not in path.name else ():
+            source = shutil.copytree(originals / origin, tmp_path / f"{number} {kind}")
+            damage_file(source / path.relative_to(originals / origin), kind, random.Random(1))
+            is_accepted = kvutl(["check", str(source)]) == 0
+            assert is_accepted == server_starts(source), (path.name, kind)
+            verdicts.add(is_accepted)
+    assert verdicts == {False, True}
+
+
+def test_check_reports_a_damaged_log_and_a_damaged_database(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    source = shutil.copytree(originals / "whole", tmp_path / "old")
+    for path in (source / DATABASE, *source.glob("member/wal/*.wal")):
+        flip_bit(path, b"value 07")
+    assert kvutl(["check", str(source)]) == 1
+    out = capsys.readouterr().out
+    assert "✗ The write-ahead log can't be read" in out and "✗ The database can't be read" in out
+
+
+@pytest.mark.parametrize("call", ["stat", "lstat", "listdir"])
+def test_directory_that_cannot_be_seen_is_not_reported_as_damaged(
+    originals: Path, tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    source, real = shutil.copytree(originals / "whole", tmp_path / "old"), getattr(os, call)
+
+    def refuse(path: str, **options: object) -> object:
+        if str(path).endswith("/snap/db" if call == "lstat" else "/member/wal"):
+            raise PermissionError(errno.EACCES, "Permission denied", path)
+        return real(path, **options)
+
+    monkeypatch.setattr(os, call, refuse)
+    assert kvutl(["check", str(source)]) == 1
+    assert kvutl(["salvage", str(source), f"--output={tmp_path / 'new'}"]) == 1
+    out, err = capsys.readouterr()
+    assert "✗" not in out and err.lower().count("permission denied") == 2
