@@ -155,9 +155,9 @@ async def test_data_directory_conversion_with_the_wrong_wal_directory_is_refused
     await create_data_dir(tmp_path)
     (tmp_path / "member/wal").rename(tmp_path / "elsewhere")
     assert kvutl(["migrate", "--to=etcd", f"--data-dir={tmp_path}"]) == 1
-    assert "--wal-dir" in capsys.readouterr().out
-    assert kvutl(["check", str(tmp_path)]) == 1
     assert "--wal-dir" in capsys.readouterr().err
+    assert kvutl(["check", str(tmp_path)]) == 1
+    assert "--wal-dir" in capsys.readouterr().out
     assert kvutl(["check", str(tmp_path), f"--wal-dir={tmp_path}/elsewhere"]) == 0
     with pytest.raises(FatalError, match="--wal-dir"):
         await create_data_dir(tmp_path)
