@@ -19,7 +19,7 @@ BIOME := $(PY) -m tests.support.biome
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run cluster test test-integration test-system check docs format lock compile bench \
-  bench-console bench-kubernetes chaos soak differential takeover sim fuzz proto image dist manifests screenshots clean
+  bench-console bench-kubernetes chaos robustness soak differential takeover sim fuzz proto image dist manifests screenshots clean
 
 help: ## List the targets; their options are described in the Makefile
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "make %-17s %s\n", $$1, $$2 }' Makefile
@@ -125,6 +125,11 @@ bench-kubernetes: $(STAMP) compile ## Compare them as the storage of kube-apiser
 chaos: $(STAMP) ## Inject faults into real processes under load
 	$(PY) -m tests.support.chaos $(if $(MINUTES),--minutes $(MINUTES)) $(if $(MEMBERS),--members $(MEMBERS)) \
 		$(if $(SEED),--seed $(SEED)) $(if $(MIXED),--mixed) $(if $(NETNS),--netns) $(ARGS)
+
+# Options: RUNS=20 (histories); RESUME=1 continues a run that was stopped. The results are in
+# build/robustness.
+robustness: $(STAMP) compile ## Let etcd's robustness suite judge clusters of three members
+	$(PY) -m tests.support.robustness $(if $(RUNS),--runs $(RUNS)) $(if $(RESUME),--resume) $(ARGS)
 
 # Options: MINUTES=60 RATE=20 (transactions a second) TMPDIR=… (for 3 GB of data);
 # ARGS="-- --election-timeout=5000" gives flags to the members. The results are in build/soak.

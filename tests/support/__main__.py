@@ -8,7 +8,13 @@ import sys
 
 from kvserver.tools.compile import can_compile
 from tests.support import tools
-from tests.support.etcd_binaries import SOURCE_TOOLS, VERSIONS, etcd_release, source_tool
+from tests.support.etcd_binaries import (
+    SOURCE_TOOLS,
+    VERSIONS,
+    etcd_release,
+    robustness_suite,
+    source_tool,
+)
 from tests.support.installation import installed_programs
 from tests.support.tiers import Tier
 
@@ -33,6 +39,7 @@ def install_programs(tier: Tier) -> None:
             etcd_release(name)
         for name in SOURCE_TOOLS:
             source_tool(name)
+        robustness_suite()
         tools.go_program()
         tools.kubernetes_programs()
         tools.coredns_programs()

@@ -34,6 +34,7 @@ PROGRAMS = {
 SOURCE_TOOLS = {"benchmark": "3.7.1", "etcd-dump-db": "3.7.1", "etcd-dump-logs": "3.6.4"}
 """Versions of the programs in etcd's `tools` directory. etcd-dump-logs 3.7 exits with an error, so
 3.6 is used."""
+ROBUSTNESS_VERSION = "3.7.1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,3 +90,10 @@ def source_tool(name: str) -> Path:
     version = SOURCE_TOOLS[name]
     programs = {name: f"go.etcd.io/etcd/v3/tools/{name}"}
     return from_go(f"{name}-{version}", [f"go.etcd.io/etcd/v3@v{version}"], programs) / name
+
+
+def robustness_suite() -> Path:
+    """Return the path of the program that runs etcd's robustness tests."""
+    module, name = "go.etcd.io/etcd/tests/v3", "robustness.test"
+    modules, programs = [f"{module}@v{ROBUSTNESS_VERSION}"], {name: f"{module}/robustness"}
+    return from_go(f"robustness-{ROBUSTNESS_VERSION}", modules, programs) / name

@@ -123,14 +123,16 @@ def from_go(
     name: str, modules: Sequence[str], programs: Mapping[str, str], tier: Tier = Tier.SYSTEM
 ) -> Path:
     """Build Go programs if necessary, and return their directory. `programs` maps names to Go
-    packages, and `modules` are given as "path@version"."""
+    packages, and `modules` are given as "path@version". A name that ends in ".test" stands for the
+    package's tests."""
 
     def build(target: Path) -> None:
         with tempfile.TemporaryDirectory() as work:
             run_go("mod", "init", "peers", directory=Path(work))
             run_go("get", *modules, directory=Path(work))
             for program, package in programs.items():
-                run_go("build", "-o", str(target / program), package, directory=Path(work))
+                command = ("test", "-c", "-vet=off") if program.endswith(".test") else ("build",)
+                run_go(*command, "-o", str(target / program), package, directory=Path(work))
 
     return _installed(name, tier, build)
 

@@ -1,0 +1,1 @@
+"""Runs the robustness suite of etcd, unchanged, against Keydeck: `make robustness`."""
