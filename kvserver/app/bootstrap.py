@@ -263,8 +263,11 @@ def _reopen(
     _finish_snapshot_install(fs, snapshotter, backend, snapshot_index, log)
     applied = backend.applied_position.consistent_index
     check_indexes(point, applied)
+    members = [decode_member(row) for _, row in backend.items("members")]
     if not record.peers:
-        record = with_members(record, [decode_member(row) for _, row in backend.items("members")])
+        record = with_members(record, members)
+    if not known and record.member_id not in [member.id for member in members]:
+        known = _recorded_members(record)  # it was stopped while it joined
     storage = _raft_storage(point, backend, record.member_id, new_cluster, log)
     log.info("the server is already initialized as member before, starting as etcd member...")
     log.info(
@@ -378,6 +381,10 @@ def _resume_repair(
         contents.hard_state = HardState(record.lost_term + 1, 0, contents.hard_state.commit)
         point.wal.save(contents.hard_state, [])
     log.warn("this member gets its data from the leader, and serves no clients until then")
+    return _recorded_members(record)
+
+
+def _recorded_members(record: MemberRecord) -> tuple[Member, ...]:
     return tuple(Member(p.id, p.peer_urls, is_learner=p.is_learner) for p in record.peers)
 
 

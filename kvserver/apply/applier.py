@@ -69,6 +69,8 @@ class Applier:
         self.is_over_quota = False
         """Whether a write was applied although the backend is full. The member then activates the
         NOSPACE alarm."""
+        self.is_quota_suspended = False
+        """Whether the backend's size says nothing about the cluster's data (`QuotaAlarm`)."""
         self._backend = store.backend
         self.is_near_quota = True
         self._on_compaction = on_compaction
@@ -98,12 +100,12 @@ class Applier:
         index: int = 0,
     ) -> Result:
         """Apply the command in the raft entry at `index`, on behalf of the user `identity`. The
-        monotonic time `now` is used for lease deadlines only."""
+        monotonic time `now` is used only for the deadlines of leases and tokens."""
         if self.alarms.has_corrupt or self._auth_store.is_enabled:
             self._check_allowed(kind, request, identity)
         handler = self._handlers.get(kind)
         if handler is None:
-            return self.store.revision, self.auth.apply(kind, request, index)
+            return self.store.revision, self.auth.apply(kind, request, index, now)
         return handler(request, now)
 
     def _check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
@@ -129,7 +131,7 @@ class Applier:
 
     def has_room_for(self, cost: int) -> bool:
         """Whether `cost` more bytes fit the backend quota; 0 bytes always do (spec/kv.md L4)."""
-        if cost == 0 or self.quota_bytes < 0:
+        if cost == 0 or self.quota_bytes < 0 or self.is_quota_suspended:
             return True
         return self._backend.size_bytes + self._backend.pending_bytes + cost < self.quota_bytes
 

@@ -19,7 +19,7 @@ from kvserver.auth.checker import Checker
 from kvserver.auth.identity import Identity
 from kvserver.auth.passwords import PasswordTooLong
 from kvserver.auth.store import AuthStore
-from kvserver.proto import internal_pb2, rpc_pb2
+from kvserver.proto import rpc_pb2
 from kvserver.wire.responses import names_response
 
 ADMIN_KINDS: Final = frozenset(
@@ -80,11 +80,12 @@ class AuthApplier:
         elif kind is Kind.AUTH_ROLE_GET:
             self.checker.permit_role_get(identity, request.role)
 
-    def apply(self, kind: Kind, request: Any, index: int) -> bytes:
+    def apply(self, kind: Kind, request: Any, index: int, now: float) -> bytes:
         """Apply an auth operation and return the response body. `index` is the raft entry's index,
-        which is used to build simple auth tokens."""
+        which is used to build simple auth tokens. Their TTL counts from `now`."""
         if kind is Kind.AUTHENTICATE:
-            return self._authenticate(request, index)
+            token = self.store.authenticate(request.name, request.simple_token, index, now)
+            return rpc_pb2.AuthenticateResponse(token=token).SerializeToString()
         return self._handlers[kind](request)
 
     def answer(self, kind: Kind, request: Any, identity: Identity) -> bytes:
@@ -93,7 +94,7 @@ class AuthApplier:
             self.authorize(kind, request, identity)
         return self._handlers[kind](request)
 
-    # -- on and off, logging in
+    # -- on and off
 
     def _enable(self, request: rpc_pb2.AuthEnableRequest) -> bytes:
         self.store.enable()
@@ -107,10 +108,6 @@ class AuthApplier:
         return rpc_pb2.AuthStatusResponse(
             enabled=self.store.is_enabled, authRevision=self.store.revision
         ).SerializeToString()
-
-    def _authenticate(self, request: internal_pb2.InternalAuthenticateRequest, index: int) -> bytes:
-        token = self.store.authenticate(request.name, request.simple_token, index)
-        return rpc_pb2.AuthenticateResponse(token=token).SerializeToString()
 
     # -- users
 

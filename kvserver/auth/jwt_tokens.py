@@ -55,7 +55,7 @@ class JwtTokens:
         self._jwt = jwt.PyJWT(options=_SIGNATURE_ONLY)
         self._checked: dict[str, tuple[Identity, float]] = {}
 
-    def assign(self, username: str, prefix: str, index: int) -> str:
+    def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
         return ""
 
     def sign(self, username: str, revision: int) -> str | None:

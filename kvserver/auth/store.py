@@ -157,16 +157,16 @@ class AuthStore:
         self._tables.put(FLAGS, ENABLED, b"\x00")
         self._increment_revision()
 
-    def authenticate(self, name: str, prefix: str, index: int) -> str:
+    def authenticate(self, name: str, prefix: str, index: int, at: float | None = None) -> str:
         """Issue an auth token for a user whose password is already verified. A "simple" token
         consists of the random `prefix` and the raft index `index - 1`, or `index` in etcd 3.4
-        (spec/auth.md §7.1)."""
+        (spec/auth.md §7.1). For `at`, see `Tokens.assign`."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)
         if user is None or user.options.no_password:
             raise errors.AuthFailed
-        return self.tokens.assign(name, prefix, index - (self.rules_version() >= (3, 5)))
+        return self.tokens.assign(name, prefix, index - (self.rules_version() >= (3, 5)), at)
 
     # -- users
 

@@ -27,9 +27,10 @@ class RevisionAhead(TokenAhead):
 
 
 class Tokens(Protocol):
-    def assign(self, username: str, prefix: str, index: int) -> str:
-        """Create and store an auth token while an Authenticate entry is applied. A provider of
-        signed tokens (JWT) stores nothing and returns ""."""
+    def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
+        """Create and store an auth token while an Authenticate entry is applied. Its TTL counts
+        from the monotonic time `at`, or from now. A provider of signed tokens (JWT) stores nothing
+        and returns ""."""
 
     def sign(self, username: str, revision: int) -> str | None:
         """Return a signed auth token, or None if this provider doesn't sign. Called on the member
@@ -48,7 +49,7 @@ class NoTokens:
     """The provider for an empty `--auth-token`. Logins fail, and only certificates identify
     users."""
 
-    def assign(self, username: str, prefix: str, index: int) -> str:
+    def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
         raise errors.AuthFailed
 
     def sign(self, username: str, revision: int) -> str | None:
@@ -77,11 +78,13 @@ class SimpleTokens:
     def __len__(self) -> int:
         return len(self._tokens)
 
-    def assign(self, username: str, prefix: str, index: int) -> str:
+    def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
         now = self._monotonic()
         self._sweep(now)
         token = f"{prefix}.{index}"
-        self._tokens[token] = Identity(username, 0), now + self._ttl_seconds
+        deadline = (now if at is None else at) + self._ttl_seconds
+        if deadline > now:
+            self._tokens[token] = Identity(username, 0), deadline
         return token
 
     def sign(self, username: str, revision: int) -> str | None:

@@ -80,7 +80,7 @@ class PeerApp:
     async def _members(self, request: HttpRequest) -> HttpResponse:
         if request.method not in ("GET", "HEAD"):
             return text_response(405, "Method Not Allowed", Allow="GET")
-        return self._member_list(self._member.membership.known_members(self._member.member_id))
+        return self._member_list(self._member.membership.known_members())
 
     def _member_list(self, members: list[Member]) -> HttpResponse:
         headers = {**JSON_HEADERS, "X-Etcd-Cluster-ID": format_id(self._identity.cluster_id)}

@@ -154,7 +154,9 @@ class MemberLoop:
         self.proposals = ProposalQueue(
             runtime, node, self.request_ids, EntryForms(state.membership)
         )
-        self.quota = QuotaAlarm(node.id, self.applier, self.proposals, runtime.log)
+        self.quota = QuotaAlarm(
+            node.id, self.applier, self.proposals, storage, self.compactions, runtime.log
+        )
 
     def _init_applying(
         self, runtime: Runtime, node: RawNode, state: StateMachines, storage: MemberStorage
@@ -252,6 +254,8 @@ class MemberLoop:
         if not step.must_sync:
             self._unsynced_hard_state = step.hard_state
             return
+        if step.entries and self.apply_loop.applied_index >= self.node.history_index:
+            self.apply_loop.current_at = self.proposals.now
         hard_state = step.hard_state or self._unsynced_hard_state
         self._unsynced_hard_state = None
         self._storage.append(hard_state, step.entries, partial(self._appended, step.number))
@@ -343,6 +347,8 @@ class MemberLoop:
     def _follow_membership(self) -> None:
         """Update this member's components after the cluster's membership has changed."""
         self.is_learner = self.member_id in self.node.conf_state.learners
+        if self.membership.get(self.member_id) and not self.node.is_repairing:
+            self.membership.joined_members = ()
         self._network.reconcile()
         self._on_membership()
         if self.membership.is_removed(self.member_id):
@@ -381,6 +387,8 @@ class MemberLoop:
 
         A rejected conf change is an empty entry too, so this can be called again in the same term.
         Restarting the deadlines then would extend leases that are being revoked."""
+        if self.membership.joined_members:
+            self._follow_membership()  # a repair ends with such an entry
         term = self.apply_loop.applied_term
         if self.is_leader and self._started_term < term == self.node.term:
             self._started_term = term

@@ -42,9 +42,9 @@ class Membership:
     def __init__(
         self, tables: Tables, learners_max: int = 1, joined_members: Iterable[Member] = ()
     ) -> None:
-        """`joined_members` lists the existing cluster that this member is joining. The list is used
-        until this member has received the cluster's raft log."""
-        self._joined_members = tuple(joined_members)
+        self.joined_members = tuple(joined_members)
+        """The list that the cluster gave to this member when it joined or began a repair. It is
+        cleared when the member has applied as much."""
         self._tables = tables
         self._learners_max = learners_max
         self._members: dict[int, Member] = {}
@@ -73,14 +73,10 @@ class Membership:
         """All members in ascending id order."""
         return [self._members[member_id] for member_id in sorted(self._members)]
 
-    def known_members(self, local_id: int) -> list[Member]:
-        """Return the cluster's members. While this member (`local_id`) is still joining, include
-        the members that the existing cluster reported to it."""
-        members = self.members()
-        if local_id in self._members or local_id in self._removed:
-            return members
-        known = {member.id: member for member in (*self._joined_members, *members)}
-        return [known[member_id] for member_id in sorted(known)]
+    def known_members(self) -> list[Member]:
+        """Return the members to connect to. The list that a new or repairing member replays has old
+        addresses and lacks later members, so `joined_members` replaces it."""
+        return sorted(self.joined_members, key=lambda member: member.id) or self.members()
 
     def get(self, member_id: int) -> Member | None:
         return self._members.get(member_id)

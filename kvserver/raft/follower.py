@@ -46,6 +46,8 @@ def handle_append(raft: Raft, message: Message) -> None:
     elif log.storage.term(message.index) == message.log_term:
         last_new = log.merge(message.index, entries)
         committed = log.committed
+        if entries and message.index < message.commit <= NUMBER_MAX:
+            log.history_index = max(log.history_index, message.commit)
         if message.commit > committed:
             log.commit_to(min(message.commit, last_new))
         if message.context == EARLY_COMMIT:

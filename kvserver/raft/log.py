@@ -43,6 +43,7 @@ class RaftLog:
         "applied",
         "applying",
         "committed",
+        "history_index",
         "is_snapshot_persisting",
         "last_index",
         "pending_snapshot",
@@ -57,6 +58,9 @@ class RaftLog:
         last = storage.last_index
         self.last_index = last
         """A copy of `storage.last_index`, which is read very often."""
+        self.history_index = last
+        """The last entry that was in the log at the start, or was committed before it reached this
+        member. The entries up to here may be of any age. It can be after `last_index`."""
         self.persisted = last
         self.persisting = last
         self.applied = self.applying = max(applied, storage.offset)
@@ -158,6 +162,7 @@ class RaftLog:
         self.storage.truncate_from(index)
         kept = index - 1
         self.last_index = kept
+        self.history_index = min(self.history_index, kept)
         self.persisted = min(self.persisted, kept)
         self.persisting = min(self.persisting, kept)
         for write in self.pending_writes:

@@ -112,6 +112,11 @@ class RawNode:
         return self._raft.is_repairing
 
     @property
+    def history_index(self) -> int:
+        """See `RaftLog.history_index`."""
+        return self._raft.log.history_index
+
+    @property
     def committed(self) -> int:
         return self._raft.log.committed
 

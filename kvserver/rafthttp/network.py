@@ -93,7 +93,7 @@ class PeerNetwork:
     def reconcile(self) -> None:
         """Connect to all current members of the cluster, and disconnect from all others."""
         local_id = self.identity.member_id
-        members = {m.id: m for m in self._membership.known_members(local_id) if m.id != local_id}
+        members = {m.id: m for m in self._membership.known_members() if m.id != local_id}
         for peer_id in [peer_id for peer_id in self._peers if peer_id not in members]:
             self._peers.pop(peer_id).stop()
         if self._is_stopped:

@@ -88,6 +88,23 @@ def test_damaged_member_repairs_itself(tmp_path: Path, peers: str) -> None:
         cluster.lead(member)
 
 
+def test_repair_from_a_log_above_the_quota_leaves_room_for_writes(tmp_path: Path) -> None:
+    quota = 4 << 20
+    flags = (f"--quota-backend-bytes={quota}",)
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 3, flags=flags) as cluster:
+        member = cluster[0]
+        member.put(KEY, VALUE)
+        for _ in range(40):
+            revision = cluster[1].put(b"large", bytes(300_000))
+            compaction = rpc.CompactionRequest(revision=revision, physical=True)
+            cluster[1].kv.Compact(compaction, timeout=SECONDS_MAX)
+        stop_and_damage(member, "bit of a value")
+        member.process.start()
+        wait_until(lambda: member.status().dbSize < quota, SECONDS_MAX, "the file fits the quota")
+        cluster.wait_equal(member.put(b"large", bytes(300_000)))
+        assert repairs(member) == 1 and not member.status().errors
+
+
 def test_repair_leaves_the_operators_files_alone(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         member = cluster[0]

@@ -382,3 +382,19 @@ def promotion_that_commits_during_a_repair(scripted: Scripted) -> bool:
     scripted.heal()
     scripted.run(20.0)
     return learner.is_damaged
+
+
+def repair_from_a_log_above_the_quota(scripted: Scripted) -> bool:
+    """Check for a false NOSPACE alarm. The cluster has written and compacted more than its quota.
+    Then a member is repaired from the log."""
+    leader, machine = scripted.leader, scripted.followers[0].machine
+    for _ in range(30):
+        revision = scripted.ask(leader.name, put(bytes(5000))).header.revision
+        scripted.ask(leader.name, rpc.CompactionRequest(revision=revision, physical=True))
+    begin_repair(scripted, machine)
+    try:
+        scripted.until(lambda: not machine.is_damaged)
+        scripted.run(2.0)
+    except Violation:
+        return True
+    return isinstance(scripted.ask(machine.name, put(b"")), Exception)

@@ -66,6 +66,31 @@ def test_token_issued_before_a_password_change_is_invalid_on_a_lagging_member(
         assert message_of(scripted.ask(name, PUT)) == errors.InvalidAuthToken.message
 
 
+@pytest.mark.parametrize("absence", ["restart", "partition"])
+def test_expired_token_stays_invalid_on_a_member_that_applies_its_entry_late(
+    scripted: Scripted, absence: str
+) -> None:
+    leader, late = scripted.leader.name, scripted.followers[0].machine
+    scripted.isolate(late.name)
+    if absence == "restart":
+        late.crash()
+    login = rpc.AuthenticateRequest(name="alice", password="old")
+    scripted.client.token = scripted.ask(leader, login).token
+    for machine in scripted.machines:
+        if machine.process:
+            machine.process.core.state.auth.tokens._ttl_seconds = 3
+    scripted.run(4.0)
+    scripted.heal()
+    scripted.cluster.restart(late)
+    applied = scripted.leader.core.member.applied_index
+    scripted.until(
+        lambda: late.process.is_serving and late.process.core.member.applied_index >= applied
+    )
+    assert message_of(scripted.ask(late.name, PUT)) == errors.InvalidAuthToken.message
+    scripted.client.token = scripted.ask(leader, login).token
+    assert message_of(scripted.ask(late.name, PUT)) == "ok"
+
+
 def test_linearizable_read_at_a_lagging_member_is_denied_after_a_permission_is_revoked(
     scripted: Scripted,
 ) -> None:

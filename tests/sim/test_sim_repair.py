@@ -218,6 +218,30 @@ def test_repairing_founder_is_not_elected_by_the_voters_of_its_first_entries() -
         assert founder and len(founder.core.member.node.conf_state.voters) == 2  # one change behind
 
 
+def test_repair_from_a_log_above_the_quota_raises_no_alarm() -> None:
+    with closing(Scripted(3, has_damage=True, quota_bytes=100_000)) as scripted:
+        assert not schedules.repair_from_a_log_above_the_quota(scripted)
+
+
+def test_repairing_member_keeps_the_current_addresses_while_it_replays_old_ones() -> None:
+    with closing(Scripted(1, has_damage=True)) as scripted:
+        founder = scripted.machines[0]
+        for name in ("m2", "m3"):
+            add_member(scripted, name)
+        begin_repair(scripted, founder)
+        scripted.until(lambda: founder.is_up)
+        member, sizes = founder.process.core.member, set()
+        reconcile = founder.process.network.reconcile
+
+        def watched() -> None:
+            reconcile()
+            sizes.add(len(member.membership.known_members()))
+
+        founder.process.network.reconcile = watched
+        scripted.until(lambda: not founder.is_damaged)
+        assert sizes == {3} and not member.membership.joined_members
+
+
 def test_leader_that_fails_right_after_a_discard_is_replaced(scripted: Scripted) -> None:
     machine = scripted.followers[0].machine
     begin_repair(scripted, machine)

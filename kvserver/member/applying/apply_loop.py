@@ -2,10 +2,15 @@
 
 An entry is applied, answered and sent to watchers before the next one. After a short time slice,
 the event loop runs other work. A deletion of very many keys (a "long deletion") leaves most of its
-work for later (storage/mvcc/long_delete.py)."""
+work for later (storage/mvcc/long_delete.py).
+
+An entry up to `RawNode.history_index` is history: a member that restarts, joins, repairs itself or
+was cut off applies it long after the others. It changes the replicated state like any entry, but it
+raises no alarm, and a token in it gets no new TTL."""
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto
@@ -72,6 +77,8 @@ class ApplyLoop:
         self.applied_index = storage.applied_index
         self.applied_term = 0
         self.delay = FailpointDelay(BEFORE_NORMAL, runtime)
+        self.current_at = -math.inf
+        """When this member last logged an entry without being behind. No later entry is older."""
         self._node = node
         self._applier = applier
         self._store = applier.store
@@ -110,6 +117,9 @@ class ApplyLoop:
         now = times.begin()
         end = self._scheduler.slice_end(now)
         is_armed = failpoints.is_armed(BEFORE_NORMAL)
+        history_index = self._node.history_index
+        if self.applied_index < history_index:
+            self._quota.suspend()
         while queue and boundary is None and times.clock_read_at <= end:
             if is_armed and self._is_delayed(queue[0], may_wait=may_wait):
                 break
@@ -130,6 +140,8 @@ class ApplyLoop:
         self._storage.note_applied(self.applied_index, self.applied_term)
         applier = self._applier
         applier.refresh_quota()
+        if applier.is_quota_suspended and self.applied_index >= history_index:
+            self._quota.resume()
         if applier.is_over_quota:
             applier.is_over_quota = False
             self._quota.activate()
@@ -181,6 +193,8 @@ class ApplyLoop:
         else:
             kind, request, identity = decode_command(data, index)
             waiter = None
+            if kind is Kind.AUTHENTICATE and index <= self._node.history_index:
+                now = self.current_at
         is_short = kind is Kind.PUT or isinstance(request, PlainTxn)
         times = self._times
         if times.batch and not (is_short and kind is times.batch_kind):

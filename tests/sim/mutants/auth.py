@@ -62,9 +62,9 @@ def keeps_only_one_token_per_user(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a login invalidates the user's previous token."""
     assign = SimpleTokens.assign
 
-    def assign_only(self: SimpleTokens, username: str, prefix: str, index: int) -> str:
+    def assign_only(self: SimpleTokens, username: str, prefix: str, index: int, at: float) -> str:
         self.drop_user(username)
-        return assign(self, username, prefix, index)
+        return assign(self, username, prefix, index, at)
 
     monkeypatch.setattr(SimpleTokens, "assign", assign_only)
 

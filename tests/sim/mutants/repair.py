@@ -6,6 +6,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.app import repair
+from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 from kvserver.membership.quorum_checks import is_in_sync
 from kvserver.raft import election, step
 from kvserver.raft.state import Raft
@@ -65,7 +66,18 @@ def discards_in_the_leaders_term(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemberChanges, "_check_in_sync", check_in_sync)
 
 
+def applies_the_quota_to_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bug: a member that replays old entries raises NOSPACE for them."""
+    monkeypatch.setattr(QuotaAlarm, "suspend", lambda self: None)
+
+
 MUTANTS = by_name(
+    Mutant(
+        applies_the_quota_to_history,
+        schedule=schedules.repair_from_a_log_above_the_quota,
+        cluster_size=3,
+        settings={"has_damage": True, "quota_bytes": 100_000},
+    ),
     Mutant(
         campaigns_with_replayed_voters,
         schedule=schedules.repaired_founder_with_an_old_commit_index,

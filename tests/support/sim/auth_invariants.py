@@ -74,12 +74,13 @@ class AuthInvariants:
         tokens.drop_user, tokens.resolve = watched_drop, watched_resolve
 
     def _must_know_token(self, process: Process, token: str, applied_index: int) -> bool:
-        """Whether this process must know the token: it has applied the acknowledged log-in, and
-        nothing has invalidated the token."""
+        """Whether this process must know the token: it has applied the acknowledged log-in, not as
+        history, and nothing has invalidated the token."""
         if token not in self.tokens:
             return False
         user, sent_at = self.tokens[token]
-        if not process.applied_from <= int(token.rpartition(".")[2]) < applied_index:
+        first = max(process.applied_from, process.core.member.node.history_index + 1)
+        if not first <= int(token.rpartition(".")[2]) < applied_index:
             return False
         return not any(name == user and at >= sent_at for (name, _), at in self._dropped.items())
 

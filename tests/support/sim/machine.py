@@ -362,7 +362,7 @@ class Process:
             other = self.fabric.processes[name]
             if (name, self.name) in self.fabric.cut:
                 continue
-            members = other.core.state.membership.known_members(other.member_id)
+            members = other.core.state.membership.known_members()
             for member in members:
                 if self.machine.url in member.peer_urls:
                     return JoinedCluster(member.id, other.core.recovered.cluster_id, tuple(members))

@@ -251,9 +251,7 @@ class SimNetwork:
 
     def reconcile(self) -> None:
         own_id = self.identity.member_id
-        wanted = {
-            m.id: m.peer_urls for m in self._membership.known_members(own_id) if m.id != own_id
-        }
+        wanted = {m.id: m.peer_urls for m in self._membership.known_members() if m.id != own_id}
         for number in [number for number in self._peers if number not in wanted]:
             del self._peers[number]
         for number, urls in wanted.items():
