@@ -1,8 +1,9 @@
 """The temporary files for a database received from the leader (spec/peer.md §4.2).
 
 One holds the bbolt image as it arrives, the other the LMDB backend built from it. After a crash,
-the next start removes them by their prefix `tmp` (storage/datadir.py). Everything except
-`SpooledImage()` runs in the thread of `SnapshotReceiver`."""
+the next start removes them by their prefix `tmp` (storage/datadir.py). The image shrinks while the
+backend grows, so both together need about the space of one. Everything except `SpooledImage()` and
+its `read` runs in the thread of `SnapshotReceiver`, while the transfer waits."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from collections.abc import Callable
 
 from kvserver.storage.backend.api import FileBackend
 from kvserver.storage.backend.environment import LOCK
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import FileSystem, require_space
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 
 TEMPORARY_PREFIX = "tmp-received-"
@@ -26,12 +27,29 @@ class SpooledImage:
         """Create the file. `number` makes its name unique in this process."""
         self.size_bytes = 0
         self._fs = fs
+        self._directory = directory
+        self._read: list[tuple[int, int]] = []
         self._path = os.path.join(directory, f"{TEMPORARY_PREFIX}image-{number}")
         self.handle = fs.create(self._path)
 
     def write(self, data: bytes) -> None:
+        require_space(self._fs, self._directory, len(data))
         self._fs.write(self.handle, data, self.size_bytes, sync=False)
         self.size_bytes += len(data)
+
+    def read(self, handle: int, size: int, offset: int) -> bytes:
+        """Read like `os.pread`, and remember the range for `make_room`."""
+        data = self._fs.read(handle, size, offset)
+        start = self._read.pop()[0] if self._read and self._read[-1][1] == offset else offset
+        self._read.append((start, offset + len(data)))
+        return data
+
+    def make_room(self, size_bytes: int) -> None:
+        """Free the space of all bytes that were read. Raise ENOSPC unless `size_bytes` then fit."""
+        for start, end in self._read:
+            self._fs.deallocate(self.handle, start, end - start)
+        self._read.clear()
+        require_space(self._fs, self._directory, size_bytes)
 
     def remove(self) -> None:
         self._fs.close(self.handle)

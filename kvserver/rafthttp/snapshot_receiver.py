@@ -18,6 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
+from kvserver.errors import FatalError, KeydeckError
 from kvserver.limits import SNAPSHOT_READ_BYTES
 from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.ids import format_id
@@ -30,7 +31,7 @@ from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
 from kvserver.rafthttp.transfer import TimeoutReader, TransferLimits, read_envelope, submit_cleanup
-from kvserver.storage.backend.api import FileBackend, Job
+from kvserver.storage.backend.api import FileBackend, Job, Pause
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Importer
@@ -41,6 +42,8 @@ from kvserver.transport import HttpRequest, HttpResponse
 
 T = TypeVar("T")
 INDEX_KEPT_SECONDS = 120.0
+RETRY_SECONDS = 3.0
+"""The delay of the response if the database can't be stored. etcd sends the next one at once."""
 LEAVES_PER_SLICE = 16
 """Leaf pages of a received database that are copied before yielding to the event loop (< 1 ms)."""
 
@@ -49,6 +52,20 @@ class Flusher(Protocol):
     """The interface of the flush thread."""
 
     def submit(self, job: Job, done: Callable[[Job], None]) -> None: ...
+
+
+class _Attempt:
+    """Runs a flush of the received database. Its failure ends the transfer, not the member."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self.error: FatalError | None = None
+
+    def run(self, pause: Pause) -> None:
+        try:
+            self._job.run(pause)
+        except FatalError as error:
+            self.error = error
 
 
 class SnapshotReceiver:
@@ -109,6 +126,16 @@ class SnapshotReceiver:
             async with self._lock:
                 await self._store(body, first, message.from_, snapshot)
             is_received = True
+        except (OSError, FatalError) as error:
+            self._log.error(
+                "cannot store the leader's database; the leader will send it again",
+                error=str(error),
+                advice="If the disk is full, enlarge it, or move files named *.damaged elsewhere",
+            )
+            async for _ in body:  # the sender may read the response only afterwards
+                pass
+            await asyncio.sleep(RETRY_SECONDS)
+            raise KeydeckError(str(error)) from None
         finally:
             stats.end(is_received, self._loop.time() - started)
         network.check_sender(message.from_)  # the sender may have been removed meanwhile
@@ -146,11 +173,11 @@ class SnapshotReceiver:
     # -- into a backend file
 
     async def _convert(self, file: SpooledImage, snapshot: Snapshot) -> None:
-        image = Image(file.handle, file.size_bytes, self._fs.read)
+        image = Image(file.handle, file.size_bytes, file.read)
         received = ReceivedBackend(self._fs, self._directory, snapshot.index, self._open_backend)
         try:
             backend = await self._in_thread(received.open, self._map_bytes(image.size_bytes))
-            builder = await self._fill(backend, image, snapshot)
+            builder = await self._fill(backend, file, image, snapshot)
             await self._in_thread(received.rename)
         except BaseException:
             submit_cleanup(self._thread, received.discard)
@@ -162,7 +189,9 @@ class SnapshotReceiver:
     def _in_thread(self, work: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
         return self._loop.run_in_executor(self._thread, work, *arguments)
 
-    async def _fill(self, backend: FileBackend, image: Image, snapshot: Snapshot) -> IndexBuilder:
+    async def _fill(
+        self, backend: FileBackend, file: SpooledImage, image: Image, snapshot: Snapshot
+    ) -> IndexBuilder:
         importer, builder = Importer(backend), IndexBuilder()
         members = decode_legacy_image(snapshot.data)
         for table, slices in image.tables():
@@ -172,31 +201,30 @@ class SnapshotReceiver:
             for number, pairs in enumerate(importer.record_slices(slices)):
                 builder.add(pairs)
                 if importer.is_flush_due:
-                    await self._flush(backend)
+                    await self._flush(backend, file)
                 elif number % LEAVES_PER_SLICE == 0:
                     await self._queue.next_turn()
         store_legacy_membership(backend, members)  # up to 3.5, the image's table may be outdated
         conf_state = encode_conf_state(snapshot.conf_state)
         backend.set_applied_position(snapshot.index, snapshot.term, conf_state)
-        await self._flush(backend)
+        await self._flush(backend, file)
         return builder
 
-    async def _flush(self, backend: FileBackend) -> None:
+    async def _flush(self, backend: FileBackend, file: SpooledImage) -> None:
+        await self._in_thread(file.make_room, backend.pending_bytes)
         job = backend.begin_flush()
         if job is None:
             return
         ended: asyncio.Future[None] = self._loop.create_future()
-
-        def done(job: Job) -> None:
-            backend.finish_flush(job)
-            if not ended.done():
-                ended.set_result(None)
-
+        attempt = _Attempt(job)
         began = self._loop.time()
-        self._flusher.submit(job, done)
+        self._flusher.submit(attempt, lambda _: ended.set_result(None))
         try:
             await asyncio.shield(ended)
             self.flush_seconds.observe(self._loop.time() - began)
         except asyncio.CancelledError:
-            await ended  # don't close the file while the flush thread uses it
+            await asyncio.shield(ended)  # don't close the file while the flush thread uses it
             raise
+        if attempt.error is not None:
+            raise attempt.error
+        backend.finish_flush(job)

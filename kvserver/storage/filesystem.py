@@ -18,6 +18,7 @@ with one of `BAD_SECTOR`. Any other error says nothing about the file, and must 
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import os
@@ -28,16 +29,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Protocol
 
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.observability.logs import NULL_LOGGER, Logger
 
 NOT_SUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM)
 """The error numbers which mean that a system call or one of its flags isn't supported."""
 BAD_SECTOR = (errno.EIO, errno.EBADMSG, errno.EUCLEAN, errno.ENODATA)
 """The error numbers with which disks and file systems report that stored data is lost."""
+PUNCH_HOLE = 0x03
+"""FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE."""
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 LOST_AND_FOUND = "lost+found"
 """The directory that a new volume may contain. It is ignored in checks for an empty directory."""
+_LIBC = ctypes.CDLL(None)
 
 
 class FileSystem(Protocol):
@@ -71,6 +76,10 @@ class FileSystem(Protocol):
 
     def allocate(self, handle: int, size: int) -> None:
         """Reserve zero-filled space up to `size`; never shrinks the file."""
+
+    def deallocate(self, handle: int, offset: int, size: int) -> bool:
+        """Free the space of bytes that are no longer needed. Return False if the file system
+        can't."""
 
     def lock(self, handle: int) -> bool:
         """Lock the file exclusively, without waiting. Return False if the file is already
@@ -182,6 +191,10 @@ class RealFileSystem:
                 raise
             os.ftruncate(handle, size)  # musl does not write the zeroes itself, as glibc does.
 
+    def deallocate(self, handle: int, offset: int, size: int) -> bool:
+        span = ctypes.c_int64(offset), ctypes.c_int64(size)
+        return not _LIBC.fallocate(handle, PUNCH_HOLE, *span)
+
     def lock(self, handle: int) -> bool:
         # Use open file description locks, as etcd does. They exclude etcd, and also a second handle
         # in this process.
@@ -269,6 +282,15 @@ def read_or_empty(fs: FileSystem, path: str, size_max: int = -1) -> bytes:
         if error.errno not in (errno.ENOENT, errno.ENOTDIR, *BAD_SECTOR):
             raise
         return b""
+
+
+def require_space(fs: FileSystem, directory: str, size_bytes: int) -> None:
+    """Raise ENOSPC unless `size_bytes` fit into `directory` and leave a reserve, so that a copy of
+    the database never takes the space that the member's own writes need."""
+    needed, free = size_bytes + SNAPSHOT_DISK_RESERVE_BYTES, fs.free_bytes(directory)
+    if free < needed:
+        reason = f"too little space left in {directory}: {free} bytes are free, {needed} are needed"
+        raise OSError(errno.ENOSPC, reason)
 
 
 def file_bytes(fs: FileSystem, path: str) -> int:

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvserver.errors import FatalError
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
 from tests.sim.schedules import has_received, send_database
@@ -171,3 +173,35 @@ def test_simulations_include_successful_and_failed_database_transfers() -> None:
 
 def test_many_simulation_seeds_inject_database_transfer_faults() -> None:
     assert 5 <= sum(DATABASE in profile_of(seed).faults for seed in range(1, 25)) <= 20
+
+
+def test_leader_without_room_for_a_temporary_file_sends_the_database(scripted: Scripted) -> None:
+    scripted.leader.machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
+    process = lag(scripted)
+    wait_until_caught_up(scripted, process.name)
+    assert has_logged(scripted, scripted.leader.name, "without a temporary file")
+    scripted.cluster.invariants.check_hash(process)
+
+
+@pytest.mark.parametrize("step", ["image", "flush"])
+def test_receiver_without_room_keeps_running_and_both_sides_log_the_cause(
+    scripted: Scripted, step: str
+) -> None:
+    def fail_flush() -> None:
+        if scripted.world.running is process.loop and "tmp-received" in str(fs.listdir(snap)):
+            raise FatalError("too little space")
+
+    process = lag(scripted)
+    fs, snap = process.machine.disk.fs, f"{process.machine.disk.root}/data/member/snap"
+    if step == "image":
+        fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
+    else:
+        failpoints.arm_call("beforeCommit", fail_flush)
+    scripted.run(20.0)
+    assert has_logged(scripted, process.name, "too little space")
+    assert has_logged(scripted, scripted.leader.name, "too little space")
+    assert sum("sending a database snapshot" in line for line in scripted.world.lines or ()) <= 5
+    fs.capacity = None
+    failpoints.disarm_all()
+    wait_until_caught_up(scripted, process.name)
+    assert process.machine.process is process

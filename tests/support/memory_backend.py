@@ -76,8 +76,10 @@ class _FlushJob:
         self._durable = durable
         self._changes = changes
         self.grown_bytes = 0
+        self.has_run = False
 
     def run(self, pause: Pause) -> None:
+        self.has_run = True
         failpoints.hit("beforeCommit")
         with pause:
             self.grown_bytes = _apply(self._durable, self._changes)

@@ -324,6 +324,12 @@ class SimFs:
             _resize(inode.live, size)
         self._between()
 
+    def deallocate(self, handle: int, offset: int, size: int) -> bool:
+        """Zero the bytes, so that a later read is noticed. They still count as used."""
+        live = self._handles[handle].live
+        live[offset : offset + size] = bytes(len(live[offset : offset + size]))
+        return True
+
     def _take_space(self, count: int) -> None:
         if count > self.free_bytes("/"):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

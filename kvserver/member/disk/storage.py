@@ -331,6 +331,11 @@ class MemberStorage:
         snapshot = Snapshot(self.applied_index, term, self._node.conf_state, image)
         return snapshot, self.backend.open_snapshot()
 
+    @property
+    def database_bytes(self) -> int:
+        """The size of the database without its free pages, including unflushed changes."""
+        return self.backend.size_in_use_bytes + self.backend.pending_bytes
+
     def hold_log(self) -> None:
         """Postpone raft log compaction while a snapshot is sent to a member, unless the log grows
         too large (spec/peer.md §4.2)."""

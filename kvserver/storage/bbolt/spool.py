@@ -11,15 +11,14 @@ the GIL (member/disk/flush_thread.py describes the problem).
 
 from __future__ import annotations
 
-import errno
 import os
 import tempfile
 from collections.abc import Iterator
 from typing import Protocol
 
-from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.storage.bbolt.tables import View, bucket_slices, storage_version
 from kvserver.storage.bbolt.writer import ImageWriter
+from kvserver.storage.filesystem import RealFileSystem, require_space
 
 TEMPORARY_PREFIX = "tmp-snapshot-"
 """The name prefix of a backup's temporary file, if the file system can't create unnamed files.
@@ -37,9 +36,10 @@ class ClosableView(View, Protocol):
 
 class ImageBuilder:
     """Builds a bbolt database from a view of the backend, in steps on the event loop. The last step
-    closes the view."""
+    closes the view, unless `keeps_view` is set."""
 
-    def __init__(self, view: ClosableView) -> None:
+    def __init__(self, view: ClosableView, *, keeps_view: bool = False) -> None:
+        self._keeps_view = keeps_view
         self.version = storage_version(view)
         self.metas = b""
         """The two meta pages at the start of the bbolt file. They are set once the database is
@@ -63,7 +63,8 @@ class ImageBuilder:
         """Build the next pages, in under a millisecond. Return whether the database is complete."""
         for _ in self._steps:
             return False
-        self.close()
+        if not self._keeps_view:
+            self.close()
         return True
 
     @property
@@ -87,7 +88,10 @@ class ImageBuilder:
 class SpoolFile:
     """The temporary file from which a snapshot is streamed. Only one thread may use it."""
 
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, expected_bytes: int = 0) -> None:
+        """Raises OSError, also if there is no room for `expected_bytes`."""
+        require_space(RealFileSystem(), directory, expected_bytes)
+        self._directory = directory
         self._file = tempfile.TemporaryFile(  # noqa: SIM115  # closed by `close`
             prefix=TEMPORARY_PREFIX, dir=directory, buffering=0
         )
@@ -95,12 +99,8 @@ class SpoolFile:
         self._read_bytes = 0
 
     def write(self, pages: bytes) -> None:
-        """Append to the file. Raises OSError if the disk is nearly full, so that a backup never
-        takes the space that the WAL needs."""
-        descriptor = self._file.fileno()
-        free = os.fstatvfs(descriptor)
-        if free.f_bavail * free.f_frsize < len(pages) + SNAPSHOT_DISK_RESERVE_BYTES:
-            raise OSError(errno.ENOSPC, "too little space left on the data directory's disk")
+        """Append to the file. Raises OSError if the disk is nearly full."""
+        require_space(RealFileSystem(), self._directory, len(pages))
         self._write_at(pages, self._written_bytes)
         self._written_bytes += len(pages)
 

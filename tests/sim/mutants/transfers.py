@@ -40,7 +40,7 @@ def reports_a_snapshot_before_its_file_name_is_on_disk(monkeypatch: pytest.Monke
 
 
 def reports_a_snapshot_before_its_last_flush(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def begin_only(self: SnapshotReceiver, backend: FileBackend) -> None:
+    async def begin_only(self: SnapshotReceiver, backend: FileBackend, file: Any) -> None:
         """Start the flush without waiting for it."""
 
     monkeypatch.setattr(SnapshotReceiver, "_flush", begin_only)
@@ -105,7 +105,9 @@ def waits_forever_for_a_sender_without_power(monkeypatch: pytest.MonkeyPatch) ->
 def closes_a_file_that_the_flush_thread_uses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: the receiver cleans up after a dead sender while a flush is still running."""
 
-    async def flush_and_close_early(self: SnapshotReceiver, backend: FileBackend) -> None:
+    async def flush_and_close_early(
+        self: SnapshotReceiver, backend: FileBackend, file: Any
+    ) -> None:
         job = backend.begin_flush()
         assert job is not None
         ended: asyncio.Future[None] = self._loop.create_future()

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvserver import limits
+from kvserver.storage import filesystem
 from kvserver.storage.backend.api import NO_PAUSE, Pair
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import LEASE
@@ -19,7 +20,6 @@ from kvserver.storage.backend.write_buffer import (
     bounded_slices,
     row_slices,
 )
-from kvserver.storage.bbolt import spool
 from kvserver.storage.bbolt.spool import STEP_RECORDS, ImageBuilder, SpoolFile
 from kvserver.storage.bbolt.tables import BUCKETS
 from tests.storage.bbolt.images import contents, revision
@@ -214,7 +214,7 @@ def test_temporary_snapshot_file_has_no_name_and_leaves_free_disk_space_for_the_
     names = os.listdir(tmp_path)
     assert all(name.startswith("tmp") for name in names)  # removed at the next start
     assert file.read(5) + file.read(100_000) == b"metas" + bytes(8187) + b"pages"
-    monkeypatch.setattr(spool, "SNAPSHOT_DISK_RESERVE_BYTES", 1 << 62)
+    monkeypatch.setattr(filesystem, "SNAPSHOT_DISK_RESERVE_BYTES", 1 << 62)
     with pytest.raises(OSError, match="too little space"):
         file.write(b"more")
     file.close()

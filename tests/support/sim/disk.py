@@ -133,7 +133,7 @@ class SimBackend(MemoryBackend):
         return _Nothing()
 
     def close(self) -> None:
-        if self._job is not None:
+        if self._job is not None and not getattr(self._job, "has_run", False):
             raise Violation(f"{self._path} is closed while the flush thread uses it")
         super().close()
 

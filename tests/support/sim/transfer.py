@@ -28,6 +28,7 @@ from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.storage.bbolt.spool import TEMPORARY_PREFIX
+from kvserver.storage.filesystem import require_space
 from kvserver.transport import Server
 from kvserver.transport.acceptor import Acceptor
 from kvserver.transport.limits import TransportLimits
@@ -70,7 +71,8 @@ class Transfers:
             process.log,  # type: ignore[arg-type]
             process.machine.settings.transfer_limits,
             self._reading,
-            lambda directory: SimSpool(fs, directory, process),  # type: ignore[arg-type,return-value]
+            lambda directory, size: SimSpool(fs, directory, size, process),  # type: ignore[arg-type,return-value]
+            fs,
         )
 
     def receive_databases(self, core: Core) -> None:
@@ -172,7 +174,8 @@ class SimSpool:
     """Replaces `SpoolFile`, an unnamed file that disappears in a crash. This one has a name, as on
     file systems without unnamed files, so the next start must remove it."""
 
-    def __init__(self, fs: SimFs, directory: str, process: Process) -> None:
+    def __init__(self, fs: SimFs, directory: str, size_bytes: int, process: Process) -> None:
+        require_space(fs, directory, size_bytes)
         process.spools += 1
         self._fs = fs
         self._path = f"{directory}/{TEMPORARY_PREFIX}{process.spools}"
