@@ -175,12 +175,9 @@ IMAGE_PAGE_RUN_BYTES_MAX: Final = 1024**3
 limit bounds the memory that a damaged file can use."""
 
 # Requests (wire/decoding.py)
-TXN_DEPTH_MAX: Final = 200
-"""Maximum nesting depth of a client's transaction, whatever `--max-txn-ops` is. Raft entries
-proposed by other members aren't limited."""
-UNUSUAL_REQUEST_FIELDS_MAX: Final = 65_536
-"""The maximum number of protobuf fields in a request that is too deeply nested or too malformed for
-the fast parser. Such a request is parsed slowly, in Python."""
+TXN_DEPTH_MAX: Final = 30
+"""Maximum nesting depth of a client's transaction, whatever `--max-txn-ops` is. At deeper levels,
+the protobuf library doesn't drop unknown fields. Entries of etcd members aren't limited."""
 
 # Auth
 AUTH_NAME_BYTES_MAX: Final = 32_768

@@ -1,12 +1,12 @@
-"""Decodes protobuf messages as etcd does (spec/raft-wire.md §3.1).
+"""Decodes clients' requests and raft entries (spec/raft-wire.md §3.1).
 
-Python's protobuf parser and those of old and new etcd releases accept different inputs. A client's
-request must be valid for all of them, and its unknown fields are dropped. A raft entry need only be
-valid for one. `_merge` parses the rare inputs that Python's protobuf can't."""
+The protobuf library and the parsers of old and new etcd releases accept different inputs. A request
+is parsed only by the library, and its unknown fields are dropped, so every member can parse the
+entry made from it. An entry that an etcd member has proposed must be applied even if the library
+rejects it; `_merge` parses those, about twenty times as slowly."""
 
 from __future__ import annotations
 
-import re
 from functools import cache
 from typing import Any, Final, TypeVar
 
@@ -14,56 +14,49 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
-from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
+from kvserver.limits import TXN_DEPTH_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.wire.fields import BYTES, GROUP, GROUP_END, VARINT, WIDTHS
-from kvserver.wire.varint import INVALID_DATA, length_delimited, read_checked_varint, varint
+from kvserver.wire.varint import INVALID_DATA, read_checked_varint, varint
 
 M = TypeVar("M", bound=Message)
 
-FIELD_NUMBER_MAX: Final = 2**29 - 1
-GROUP_DEPTH_MAX: Final = 10_000
-
-_OVERFLOW: Final = re.compile(rb"[\x80-\xff]{9}[\x02-\xff]")
-"""Matches bytes that may be a varint of more than 64 bits, which only etcd 3.7 rejects."""
-_SHORT_BYTES: Final = 256
-"""Requests up to this size are always searched for varints of more than 64 bits."""
-
-_PARSED_LEVELS: Final = 100
-_DISCARDED_LEVELS: Final = 62
-"""The deepest message nesting that the protobuf library handles. `DiscardUnknownFields` silently
-skips deeper levels."""
+_PARSED_TXN_LEVELS: Final = 50
+"""The deepest nesting of transactions that the protobuf library parses."""
 _SUCCESS_TAG: Final = b"\x12"
 _NESTED_TXN_TAG: Final = b"\x22"
 
 
 def decode_request(kind: type[M], body: bytes) -> M:
-    """Decode a client's request and drop its unknown fields. Raises `DecodeError` if etcd 3.7
-    rejects it, and `RequestError` if it exceeds Keydeck's limits."""
-    try:
-        request = kind.FromString(body)
-        if kind is rpc_pb2.TxnRequest:
-            _require_shallow(body)
-    except DecodeError:
-        pass
+    """Decode a client's request and drop its unknown fields. Raises `DecodeError`, and `TooManyOps`
+    for a transaction with more than `TXN_DEPTH_MAX` levels."""
+    request: M
+    # A2 begins the tag of a nested transaction if it is padded to more than one byte.
+    if kind is rpc_pb2.TxnRequest and (
+        body.count(_NESTED_TXN_TAG) + body.count(b"\xa2") >= TXN_DEPTH_MAX
+    ):
+        request = _decode_shallow_txn(body)
     else:
-        request.DiscardUnknownFields()
-        is_canonical = len(body) > _SHORT_BYTES and request.SerializeToString() == body
-        if is_canonical or not _OVERFLOW.search(body):
-            return request
-    request = kind()
-    _merge(request, body, is_request=True)
+        request = kind.FromString(body)
+    request.DiscardUnknownFields()
     return request
 
 
-def _require_shallow(txn: bytes) -> None:
-    """Raise `DecodeError` if a transaction is nested too deeply for `DiscardUnknownFields`. To find
-    out, wrap it in so many levels that it would then exceed the parser's higher depth limit."""
-    if txn.count(_NESTED_TXN_TAG) + txn.count(b"\xa2") < _DISCARDED_LEVELS // 2 - 1:
-        return  # A2 begins the same tag in more than one byte
-    for _ in range((_PARSED_LEVELS - _DISCARDED_LEVELS) // 2):
-        txn = length_delimited(_SUCCESS_TAG, length_delimited(_NESTED_TXN_TAG, txn))
-    rpc_pb2.TxnRequest.FromString(txn)
+def _decode_shallow_txn(body: bytes) -> Any:
+    """Decode a transaction that may be nested too deeply. It is wrapped in so many levels that the
+    library's own depth limit rejects it then."""
+    added_levels, prefix = _PARSED_TXN_LEVELS - TXN_DEPTH_MAX, b""
+    for tag in (_NESTED_TXN_TAG, _SUCCESS_TAG) * added_levels:
+        prefix = tag + varint(len(prefix) + len(body)) + prefix
+    try:
+        txn = rpc_pb2.TxnRequest.FromString(prefix + body)
+    except DecodeError as error:
+        if "MaxDepth" in str(error):
+            raise errors.TooManyOps from None
+        raise
+    for _ in range(added_levels):
+        txn = txn.success[0].request_txn
+    return txn
 
 
 def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
@@ -77,42 +70,41 @@ def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
         return kind.FromString(data), {}
     except DecodeError:
         message = kind()
-        return message, _merge(message, data, is_request=False)
+        return message, _merge(message, data)
 
 
-def _merge(message: Any, data: bytes, *, is_request: bool) -> dict[str, str]:
+def _merge(message: Any, data: bytes) -> dict[str, str]:
     """Parse the protobuf bytes `data` into `message` in pure Python, skipping unknown fields.
     Return the string fields that aren't valid UTF-8."""
     invalid_strings: dict[str, str] = {}
     parents: list[tuple[Any, int]] = []
-    groups: list[int] = []
-    position, end, count = 0, len(data), 0
+    fields = _fields_by_tag(message.DESCRIPTOR)
+    position, end, groups = 0, len(data), 0
     while position < end or parents or groups:
         if position == end and not groups:
             message, end = parents.pop()
+            fields = _fields_by_tag(message.DESCRIPTOR)
             continue
-        tag, start = read_checked_varint(data, position, end, is_request)
-        number, wire_type = tag >> 3, tag & 7
+        tag, start = read_checked_varint(data, position, end, False)
+        wire_type = tag & 7
         if wire_type == VARINT:
-            value, position = read_checked_varint(data, start, end, is_request)
+            value, position = read_checked_varint(data, start, end, False)
         elif wire_type == BYTES:
-            value, start = read_checked_varint(data, start, end, is_request)
+            value, start = read_checked_varint(data, start, end, False)
             position = start + value
         elif wire_type in WIDTHS:
             position = start + WIDTHS[wire_type]
         elif wire_type == GROUP:
-            groups.append(number)
+            groups += 1
             position = start
-        elif wire_type == GROUP_END and groups and (groups.pop() == number or not is_request):
+        elif wire_type == GROUP_END and groups:
+            groups -= 1
             position = start
         else:
             raise DecodeError(INVALID_DATA)
         if position > end:
             raise DecodeError(INVALID_DATA)
-        if is_request:
-            count += 1
-            _check_limits(number, len(parents), len(groups), count)
-        field = None if groups else _fields_by_tag(message.DESCRIPTOR).get(tag)
+        field = None if groups else fields.get(tag)
         if field is None:
             continue
         if wire_type == VARINT:
@@ -122,25 +114,17 @@ def _merge(message: Any, data: bytes, *, is_request: bool) -> dict[str, str]:
             message = getattr(message, field.name)
             message = message.add() if field.is_repeated else message
             message.SetInParent()
+            fields = _fields_by_tag(message.DESCRIPTOR)
             position, end = start, position
         else:
             content = data[start:position]
-            if field.type == FieldDescriptor.TYPE_STRING and not is_request:
+            if field.type == FieldDescriptor.TYPE_STRING:
                 valid = content.decode("utf-8", "replace").encode()
                 if valid != content:
                     invalid_strings[field.full_name] = content.decode("utf-8", "surrogateescape")
                     content = valid
             message.MergeFromString(varint(tag) + varint(len(content)) + content)
     return invalid_strings
-
-
-def _check_limits(field_number: int, messages: int, groups: int, count: int) -> None:
-    if not 0 < field_number <= FIELD_NUMBER_MAX or groups > GROUP_DEPTH_MAX:
-        raise DecodeError(INVALID_DATA)
-    if messages > 2 * TXN_DEPTH_MAX:  # a transaction and an operation for each level
-        raise errors.TooManyOps
-    if count > UNUSUAL_REQUEST_FIELDS_MAX:
-        raise errors.RequestTooLarge
 
 
 @cache

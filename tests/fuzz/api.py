@@ -56,7 +56,7 @@ def request(choose: Choices, kind: Descriptor, known: Known, *, is_valid: bool =
     if kind is rpc.TxnRequest.DESCRIPTOR and choose.one_in(4):
         if choose.one_in(2):
             body = field(2, field(2, field(1, b"a") + field(2, choose.blob())))
-        for _ in range(choose.one_of((1, 47, 48, 49, 50, 60, 120))):  # around protobuf's limit
+        for _ in range(choose.one_of((1, 28, 29, 30, 50, 120))):  # around the depth limits
             body = field(2, field(4, body))
     return body
 

@@ -13,34 +13,37 @@ from kvserver.apply.quota import txn_cost
 from kvserver.apply.redacted import redacted
 from kvserver.auth.identity import Identity
 from kvserver.auth.required_permissions import WRITE, required_permissions
-from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
+from kvserver.limits import TXN_DEPTH_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.tools.kvutl.message_text import message_text
-from kvserver.wire.decoding import _merge, decode_request, decode_trusted
+from kvserver.wire.decoding import decode_request, decode_trusted
 from kvserver.wire.internal_request import RequestHeaderEncoder
 from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
 
 PUT = b"\x0a\x01k\x12\x01v"
 HEADER = RequestHeaderEncoder().encode(2**60)
 ONLY_BEFORE_3_7 = [
-    b"\x78" + OVERFLOWING,
     b"\x7b\x74",  # the end of another group
     b"\x7b\x00\x00\x7c",  # field 0
     b"\xf8\x80\x80\x80\x80\x01\x01",  # a field number of 33 bits
     groups(10_002),
 ]
 """Unknown fields that etcd 3.4 to 3.6 copy from a request into the log."""
-EVERY_RELEASE = [
-    b"\x78\x01",
+ONLY_ETCD = [
     b"\xf8\x80\x80\x80\x80\x00\x01",  # a padded tag
     b"\x7a\x81\x80\x80\x80\x80\x00x",  # a padded length
+    groups(5000),
+]
+"""Unknown fields that every etcd release accepts, and the protobuf library rejects."""
+ACCEPTED = [
+    b"\x78\x01",
+    b"\x78" + OVERFLOWING,
     b"\x79" + bytes(8) + b"\x7d" + bytes(4),
     groups(100),
-    groups(5000),
 ]
 
 
-@pytest.mark.parametrize("unknown", EVERY_RELEASE, ids=len)
+@pytest.mark.parametrize("unknown", ACCEPTED, ids=len)
 def test_unknown_fields_of_a_request_are_not_written_to_the_raft_log(unknown: bytes) -> None:
     request = decode_request(rpc_pb2.PutRequest, unknown + PUT)
     assert encode_command(Kind.PUT, request, HEADER) == delimited(Kind.PUT, PUT) + HEADER
@@ -48,7 +51,7 @@ def test_unknown_fields_of_a_request_are_not_written_to_the_raft_log(unknown: by
 
 @pytest.mark.parametrize("tag", [b"\x22", b"\xa2\x00"])
 def test_unknown_fields_are_removed_from_nested_messages_at_every_depth(tag: bytes) -> None:
-    for depth in range(1, 131):
+    for depth in range(1, TXN_DEPTH_MAX + 1):
         txn = delimited(2, delimited(2, PUT + b"\x78\x01"))
         for _ in range(depth - 1):
             txn = delimited(2, tag + delimited(4, txn)[1:])
@@ -57,9 +60,9 @@ def test_unknown_fields_are_removed_from_nested_messages_at_every_depth(tag: byt
 
 @pytest.mark.parametrize("padding", [b"", delimited(2, b"v" * 1000)], ids=len)
 @pytest.mark.parametrize(
-    "field", [*ONLY_BEFORE_3_7, b"\x18" + OVERFLOWING, b"\x7b", b"\x7c", b"\x7a\x05x"], ids=len
+    "field", [*ONLY_BEFORE_3_7, *ONLY_ETCD, b"\x7b", b"\x7c", b"\x7a\x05x"], ids=len
 )
-def test_request_that_etcd_cannot_parse_is_rejected(field: bytes, padding: bytes) -> None:
+def test_request_that_the_library_cannot_parse_is_rejected(field: bytes, padding: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_request(rpc_pb2.PutRequest, PUT + padding + field)
 
@@ -74,12 +77,22 @@ def test_request_with_invalid_utf8_is_rejected() -> None:
         decode_request(rpc_pb2.AuthRoleAddRequest, delimited(1, b"\xff"))
 
 
-def test_nesting_depth_and_field_count_of_a_request_are_limited() -> None:
-    decode_request(rpc_pb2.TxnRequest, nested_put(TXN_DEPTH_MAX))
+@pytest.mark.parametrize("depth", [TXN_DEPTH_MAX + 1, 50, 51, 3000])
+def test_deeply_nested_txn_request_is_rejected(depth: int) -> None:
     with pytest.raises(errors.TooManyOps):
-        decode_request(rpc_pb2.TxnRequest, nested_put(TXN_DEPTH_MAX + 1))
-    with pytest.raises(errors.RequestTooLarge):
-        decode_request(rpc_pb2.PutRequest, b"\x78\x01" * UNUSUAL_REQUEST_FIELDS_MAX + groups(200))
+        decode_request(rpc_pb2.TxnRequest, nested_put(depth))
+
+
+def test_txn_whose_values_look_like_nested_txns_is_decoded_unchanged() -> None:
+    body = nested_put(TXN_DEPTH_MAX, value=b'"' * 1000)
+    assert decode_request(rpc_pb2.TxnRequest, body).SerializeToString() == body
+    with pytest.raises(DecodeError):
+        decode_request(rpc_pb2.TxnRequest, body[:-1])
+
+
+def test_varint_of_more_than_64_bits_is_proposed_without_the_excess() -> None:
+    request = decode_request(rpc_pb2.PutRequest, PUT + b"\x18\x81" + OVERFLOWING[1:])
+    assert request.SerializeToString() == PUT + b"\x18\x01"
 
 
 @given(st.data())
@@ -98,38 +111,11 @@ def test_python_decoder_agrees_with_protobuf(data: st.DataObject) -> None:
     body = message(4)
     expected = rpc_pb2.TxnRequest.FromString(body)
     expected.DiscardUnknownFields()
-    assert decode_request(rpc_pb2.TxnRequest, body + groups(101)) == expected
-
-
-PUT_FIELDS = [
-    PUT,
-    delimited(2, b"v" * 300),
-    delimited(2, OVERFLOWING),
-    b"\x18\x05",  # the lease
-    b"\x18" + b"\xff" * 9 + b"\x01",
-    b"\x18" + OVERFLOWING,
-    b"\x78\x01",
-    b"\x78" + OVERFLOWING,
-    b"\x7b\x74",
-]
-
-
-@given(st.lists(st.sampled_from(PUT_FIELDS), max_size=4).map(b"".join))
-def test_request_that_skips_the_python_decoder_would_get_the_same_result_from_it(
-    body: bytes,
-) -> None:
-    expected = rpc_pb2.PutRequest()
-    try:
-        _merge(expected, body, is_request=True)
-    except DecodeError:
-        with pytest.raises(DecodeError):
-            decode_request(rpc_pb2.PutRequest, body)
-    else:
-        assert decode_request(rpc_pb2.PutRequest, body) == expected
+    assert decode_trusted(rpc_pb2.TxnRequest, body + groups(101))[0] == expected
 
 
 @pytest.mark.parametrize("header", [HEADER, RequestHeaderEncoder().encode(2**60, "u", 2)])
-@pytest.mark.parametrize("unknown", [*EVERY_RELEASE, *ONLY_BEFORE_3_7], ids=len)
+@pytest.mark.parametrize("unknown", [*ACCEPTED, *ONLY_ETCD, *ONLY_BEFORE_3_7], ids=len)
 def test_entry_with_unknown_fields_is_decoded(unknown: bytes, header: bytes) -> None:
     kind, request, _ = decode_command(delimited(Kind.PUT, PUT + unknown) + header, 1)
     assert (kind, request.key, request.value) == (Kind.PUT, b"k", b"v")

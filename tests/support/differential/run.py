@@ -103,8 +103,9 @@ class Run:
             member = keydeck
         outcome = self.send(member, name, body, user, token)
         if outcome.startswith(UNPARSABLE) and member is self.etcd and self.version >= (3, 7):
-            outcome = self.send(keydeck, name, body, "root")
-            assert outcome.startswith(UNPARSABLE), "Keydeck parses what etcd can't parse"
+            self.send(
+                keydeck, name, body, "root"
+            )  # if it accepts it, etcd must be able to apply it
 
     def _is_full(self, grant: Any) -> bool:
         """Whether the role must get no more permissions, because etcd 3.4.23 sorts the permissions
