@@ -14,6 +14,13 @@ REQUEST_BYTES_MAX: Final = 1_572_864
 GRPC_OVERHEAD_BYTES: Final = 524_288
 """Added to `--max-request-bytes` to get the size limit of a received gRPC message."""
 TXN_OPS_MAX: Final = 128
+HELD_REQUESTS_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The memory for unanswered requests on the client port, where it is also at most an eighth of the
+member's memory. On the peer port, it limits requests and also responses."""
+HELD_RESPONSES_BYTES_MAX: Final = 1024 * 1024 * 1024
+"""The memory for unread responses on the client port; also at most a quarter of the member's."""
+HELD_METRICS_BYTES_MAX: Final = 32 * 1024 * 1024
+"""The memory for requests on the metrics port, and also for responses."""
 SHUTDOWN_GRACE_SECONDS_MIN: Final = 0.1
 """Minimum time that open requests get to finish when a member stops."""
 REQUEST_TIMEOUT_BASE_SECONDS: Final = 5.0
@@ -80,8 +87,6 @@ MISSED_TICKS_MAX: Final = 3
 lease (spec/lease.md K7)."""
 
 # Auth (spec/auth.md)
-HASHES_PENDING_MAX: Final = 256
-"""Maximum number of passwords waiting for bcrypt. Further logins fail with a retryable error."""
 HASH_THREADS: Final = 2
 JWT_CHECKED_MAX: Final = 4096
 """Maximum number of JWTs whose valid signature is cached. A full cache is cleared."""

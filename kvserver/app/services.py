@@ -27,11 +27,21 @@ from kvserver.http.monitoring_app import MonitoringApp
 from kvserver.http.peer_app import PeerApp
 from kvserver.http.pprof import ROOT as PPROF_ROOT
 from kvserver.http.pprof import Pprof
-from kvserver.limits import GRPC_OVERHEAD_BYTES
+from kvserver.limits import (
+    GRPC_OVERHEAD_BYTES,
+    HELD_METRICS_BYTES_MAX,
+    HELD_REQUESTS_BYTES_MAX,
+    HELD_RESPONSES_BYTES_MAX,
+)
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.platform.process_limits import available_cores, connections_max, raise_limit
+from kvserver.platform.process_limits import (
+    available_cores,
+    available_memory_bytes,
+    connections_max,
+    raise_limit,
+)
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rpc.access import Access
@@ -146,7 +156,10 @@ class Services:
             log.info("pprof is enabled", path=PPROF_ROOT)
         app = MonitoringApp(member, log, pprof)
         shares = self._shares = connections_max(raise_limit())
+        memory_bytes = available_memory_bytes()
         limits = TransportLimits(
+            all_requests_bytes_max=min(HELD_REQUESTS_BYTES_MAX, memory_bytes // 8),
+            all_responses_bytes_max=min(HELD_RESPONSES_BYTES_MAX, memory_bytes // 4),
             connections_max=shares.clients,
             concurrent_streams_max=min(config.max_concurrent_streams, 2**31 - 1),
             ping_interval_seconds_min=config.grpc_keepalive_min_time,
@@ -156,13 +169,25 @@ class Services:
         )
         self._tracing = Tracing(config, log) if config.enable_distributed_tracing else None
         methods = list(self._methods(interceptor, access))
-        self.clients = self._client_transport(methods, access, app, limits)
+        self.clients = self._client_transport(
+            methods,
+            access,
+            app,
+            replace(
+                limits, http_body_bytes_max=4 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES)
+            ),
+        )
         raft = RaftHttp(network, self._snapshot_receiver, clock)
         peers = PeerApp(member, network.identity, self._changes, self._leases, raft, app)
         self.peers = Transport(
             (),
             peers,
-            replace(limits, connections_max=shares.peers),
+            replace(
+                limits,
+                connections_max=shares.peers,
+                all_requests_bytes_max=HELD_REQUESTS_BYTES_MAX,
+                all_responses_bytes_max=HELD_REQUESTS_BYTES_MAX,
+            ),
             self._transport_log,
             wants_body_stream=wants_body_stream,
             kind="peer",
@@ -172,7 +197,12 @@ class Services:
         self.monitoring = Transport(
             (),
             app.serve_metrics_port,
-            replace(limits, connections_max=shares.metrics),
+            replace(
+                limits,
+                connections_max=shares.metrics,
+                all_requests_bytes_max=HELD_METRICS_BYTES_MAX,
+                all_responses_bytes_max=HELD_METRICS_BYTES_MAX,
+            ),
             self._transport_log,
             turns=Turns(deps.scheduler),
         )
@@ -216,9 +246,11 @@ class Services:
         if config.log_level == "debug":
             recent = self._traffic.recent_slow_calls
             report_all_calls(methods, call_reporter(config, self._clock, self._log, recent))
-        queue = self._member.scheduler.requests
+        queue = self._member.scheduler.gateway
         gateway = (
-            Gateway(methods, queue, self._transport_log) if config.enable_grpc_gateway else None
+            Gateway(methods, access, queue, self._transport_log)
+            if config.enable_grpc_gateway
+            else None
         )
         client_app = ClientApp(
             HttpAccessControl(access, config.cors, config.host_whitelist), gateway, app

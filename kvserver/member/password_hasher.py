@@ -1,17 +1,19 @@
 """Password hashing in threads: bcrypt releases the GIL, so it doesn't delay the event loop.
 
-The queue is bounded; beyond that a login fails with an error that allows a retry (spec/auth.md §1).
-Used only on the event loop."""
+Logins wait for a thread in turns: first among client addresses, then among the connections of an
+address. So a client with many logins delays the others by only one each. Only the memory limit of
+the connections bounds their number (spec/auth.md §1). Used only on the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from contextlib import asynccontextmanager
+from typing import Any, TypeVar
 
-from kvserver import errors
-from kvserver.limits import HASH_THREADS, HASHES_PENDING_MAX
+from kvserver.limits import HASH_THREADS
 
 T = TypeVar("T")
 
@@ -22,17 +24,57 @@ class PasswordHasher:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._executor = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
-        self._pending = 0
 
     async def run(self, work: Callable[..., T], *arguments: object) -> T:
         """Run `work(*arguments)` in a thread and return its result."""
-        if self._pending >= HASHES_PENDING_MAX:
-            raise errors.RequestTooManyRequests
-        self._pending += 1
-        try:
-            return await self._loop.run_in_executor(self._executor, work, *arguments)
-        finally:
-            self._pending -= 1
+        return await self._loop.run_in_executor(self._executor, work, *arguments)
 
     def stop(self) -> None:
         self._executor.shutdown(wait=False, cancel_futures=True)
+
+
+class LoginQueue:
+    """Lets as many logins check their passwords at once as there are threads."""
+
+    def __init__(self) -> None:
+        self._free = HASH_THREADS
+        self._waiting: OrderedDict[str, Any] = OrderedDict()
+        """The futures of waiting logins, as keys, by host and then by connection."""
+
+    @asynccontextmanager
+    async def turn(self, host: str, connection: int) -> AsyncIterator[None]:
+        """Wait for the turn of `connection`, which is any number that identifies it."""
+        turn = asyncio.get_running_loop().create_future()
+        connections = self._waiting.setdefault(host, OrderedDict())
+        connections.setdefault(connection, OrderedDict())[turn] = None
+        self._grant()
+        try:
+            await turn
+            yield
+        finally:
+            if turn.done() and not turn.cancelled():
+                self._free += 1
+                self._grant()
+            else:
+                self._remove(host, connection, turn)
+
+    def _grant(self) -> None:
+        while self._free and self._waiting:
+            host, connections = next(iter(self._waiting.items()))
+            connection, turns = next(iter(connections.items()))
+            turn = next(iter(turns))
+            self._waiting.move_to_end(host)
+            connections.move_to_end(connection)
+            self._remove(host, connection, turn)
+            if not turn.cancelled():
+                self._free -= 1
+                turn.set_result(None)
+
+    def _remove(self, host: str, connection: int, turn: asyncio.Future[None]) -> None:
+        connections = self._waiting.get(host, {})
+        turns = connections.get(connection, {})
+        turns.pop(turn, None)
+        if not turns:
+            connections.pop(connection, None)
+        if not connections:
+            self._waiting.pop(host, None)

@@ -56,7 +56,9 @@ MODULES = {
         long_delete range_cursor range_query range_slices revision store txn validation
     """,
     "storage/wal": "encoder payload wal writer",
-    "transport": "context control_frame_limiter handler_turns limits outbox traffic turns",
+    "transport": """
+        context control_frame_limiter handler_turns limits memory_limit outbox traffic turns
+    """,
     "transport/grpc": "deadlines framing method",
     "transport/http1": "paced_input",
     "transport/http2": """

@@ -18,6 +18,7 @@ RESERVED = 150
 CGROUPS = "/sys/fs/cgroup"
 CPU_LIMITS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
 """The cgroup files (v2 and v1) that hold a container's CPU quota and its period."""
+MEMORY_LIMITS = ("memory.max", "memory/memory.limit_in_bytes")
 
 
 def raise_limit() -> int:
@@ -64,3 +65,12 @@ def available_cores() -> int:
         if quota > 0:
             cores = min(cores, max(1, quota // period))
     return cores
+
+
+def available_memory_bytes() -> int:
+    """The memory that this process may use, with regard to the limit of its container."""
+    size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    for name in MEMORY_LIMITS:
+        with contextlib.suppress(OSError, ValueError):  # another version of cgroups, or "max"
+            size = min(size, int(Path(CGROUPS, name).read_text()))
+    return size

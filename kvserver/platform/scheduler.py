@@ -55,6 +55,8 @@ class Scheduler:
         sending past events to watchers."""
         self.requests = WorkQueue(self, SLICE_SECONDS_MAX)
         """The work queue for long-running client requests."""
+        self.gateway = WorkQueue(self, SLICE_SECONDS_MAX)
+        """The work queue for converting JSON, which anonymous clients can fill."""
 
     def slice_end(self, now: float) -> float:
         """Return the time at which work that starts at `now` must yield to the event loop."""

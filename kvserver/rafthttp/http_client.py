@@ -102,20 +102,21 @@ class HttpConnection(asyncio.Protocol):
         # Garbage collections are rare, so a reference cycle would keep the TLS buffers for hours.
         self._parser = httptools.HttpResponseParser(None)
         self.resume_writing()
-        if not self.response.done():
-            reason = str(error) if error else "the connection was closed"
-            self.response.set_exception(PeerUnreachable(reason))
+        self._set_error(PeerUnreachable(str(error) if error else "the connection was closed"))
 
-    def fail(self, error: BaseException) -> None:
+    def _set_error(self, error: BaseException) -> None:
         if not self.response.done():
             self.response.set_exception(error)
+            self.response.exception()  # no task awaits it after a failed dial; asyncio would log it
+
+    def fail(self, error: BaseException) -> None:
+        self._set_error(error)
         if self.transport is not None:
             self.transport.abort()
 
     def close(self) -> None:
         """Close the connection; its response is no longer needed."""
         if not self.response.cancel() and not self.response.cancelled():
-            self.response.exception()  # keeps asyncio from logging it
             self.response = cancelled_future(self._loop)
         if self.transport is not None:
             self.transport.abort()

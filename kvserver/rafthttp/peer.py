@@ -22,8 +22,9 @@ from kvserver.rafthttp.stream_writer import PeerStreamWriter
 
 MESSAGE, APPENDS = "message", "msgapp"
 KINDS = (MESSAGE, APPENDS)
-WARNING_SECONDS = 1.0
-REPEATED_WARNING_SECONDS = 30.0
+REPEATED_WARNING_SECONDS = 60.0
+WARNINGS_MAX = 8
+"""How many different reasons are logged for one peer in `REPEATED_WARNING_SECONDS`."""
 """Minimum interval between two warnings that a peer is unreachable for the same reason."""
 
 
@@ -71,8 +72,9 @@ class Peer:
         self._context = context
         self._log = context.log
         self._is_stopped = False
-        self._last_warning = ("", 0.0)
-        """The reason and the time of the last logged warning that this peer is unreachable."""
+        self._warned: set[str] = set()
+        """The reasons why this peer is unreachable that aren't logged before `_warned_until`."""
+        self._warned_until = 0.0
         self._streams: dict[str, PeerStreamWriter] = {}
         self._pipeline = Pipeline(
             loop=context.loop,
@@ -166,11 +168,11 @@ class Peer:
             self.stats.disconnects += 1
             self._log.warn("peer became inactive", peer_id=format_id(self.id), error=reason)
             return
-        last_reason, warned_at = self._last_warning
         now = self._context.clock.monotonic()
-        interval = REPEATED_WARNING_SECONDS if reason == last_reason else WARNING_SECONDS
-        if now - warned_at >= interval:
-            self._last_warning = reason, now
+        if now >= self._warned_until:
+            self._warned, self._warned_until = set(), now + REPEATED_WARNING_SECONDS
+        if reason not in self._warned and len(self._warned) < WARNINGS_MAX:
+            self._warned.add(reason)
             self._log.warn("failed to reach a peer", peer_id=format_id(self.id), error=reason)
 
     def _lose_messages(self, reason: str) -> None:

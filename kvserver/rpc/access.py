@@ -175,6 +175,13 @@ class Access:
         except errors.InvalidAuthToken:
             return
 
+    async def admit_size(self, call: AnyCall | AnyStream, size: int) -> None:
+        """Reject a large message of an anonymous caller. Call this before the message is parsed."""
+        if size > UNKNOWN_CALLER_BYTES_MAX and self.store.is_enabled:
+            await self.wait_for_token(call)
+            if self.store.is_enabled and self.identity(call) is NOBODY:
+                raise errors.UserEmpty
+
     # -- checks for handlers
 
     def permit(self, call: AnyCall | AnyStream, request: Any) -> None:

@@ -98,6 +98,12 @@ class Interceptor:
         if self._access is not None and self._access.store.is_enabled:
             self._access.admit(stream)
 
+    async def parse_message(self, stream: AnyStream, message: type[M], body: bytes) -> M:
+        """Decode a stream's message as `parse` does, if its caller may send so many bytes."""
+        if self._access is not None:
+            await self._access.admit_size(stream, len(body))
+        return parse(message, body)
+
     def _parse_metadata(self, kind: str, metadata: Mapping[str, str | bytes]) -> RequestMetadata:
         """Parse a call's metadata. Raises `InvalidClientAPIVersion`."""
         version = str(metadata.get("client-api-version", UNKNOWN))

@@ -23,12 +23,14 @@ from kvserver.transport.http1.connection import Http1Connection
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.connection import Http2Connection
 from kvserver.transport.http2.request_head import HeadFactory
-from kvserver.transport.remote import address_of, host_of, remote_of
+from kvserver.transport.remote import Remote, address_of, host_of, remote_of
 from kvserver.transport.tls import TlsRefused, TlsSource, server_name_of, start_tls
 from kvserver.transport.turns import Turns
 
 _TLS_HANDSHAKE = 0x16
 _ENDED = "EOF"
+REJECTION_LOG_SECONDS = 60.0
+REJECTIONS_KEPT_MAX = 1000
 
 
 class Acceptor:
@@ -54,6 +56,17 @@ class Acceptor:
         """The queue of connections that wait to begin their TLS handshake."""
         self.steps = Turns(context.turns.scheduler)
         """The queue of received data that TLS handshakes in progress still have to process."""
+        self._logged: set[tuple[str, str]] = set()
+        self._logged_until = 0.0
+
+    def should_log(self, host: str, reason: str) -> bool:
+        """Whether a rejection hasn't been logged recently. A member redials many times a second."""
+        now = self.context.loop.time()
+        if now >= self._logged_until or len(self._logged) >= REJECTIONS_KEPT_MAX:
+            self._logged, self._logged_until = set(), now + REJECTION_LOG_SECONDS
+        is_new = (host, reason) not in self._logged
+        self._logged.add((host, reason))
+        return is_new
 
     def __call__(self) -> ProtocolDetector:
         return ProtocolDetector(self)
@@ -73,6 +86,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._address = ""
         self._host = ""
         self._tls: ssl.SSLObject | None = None
+        self._encrypted: asyncio.Transport | None = None
         self._server_name = ""
         self._expects_http = acceptor.tls is None
         """Whether the next input is HTTP, not a TLS handshake."""
@@ -147,7 +161,7 @@ class ProtocolDetector(asyncio.Protocol):
             if tls_transport is None or tls_transport.is_closing() or self._rejected:
                 self._no_longer_pending()
                 return
-            self._transport = tls_transport
+            self._transport, self._encrypted = tls_transport, transport
             self._tls = tls_transport.get_extra_info("ssl_object")
             await self._check(tls, tls_transport)
         except TlsRefused as refusal:
@@ -202,7 +216,8 @@ class ProtocolDetector(asyncio.Protocol):
         fields["error"] = reason
         # A client that only checks whether the port is open causes no warning.
         level = "debug" if reason == _ENDED else "warn"
-        context.log(level, f"rejected connection on {context.kind} endpoint", fields)
+        if context.kind != "peer" or self._acceptor.should_log(self._host, reason):
+            context.log(level, f"rejected connection on {context.kind} endpoint", fields)
         if self._transport is not None:
             self._transport.abort()
 
@@ -215,7 +230,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._become_http1()
 
     def _become_http2(self) -> None:
-        acceptor, remote = self._acceptor, remote_of(self._address, self._tls)
+        acceptor, remote = self._acceptor, self._remote()
         # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
         serve_http = acceptor.serve_http and remote.is_tls
         transport = self._hand_over()
@@ -232,8 +247,13 @@ class ProtocolDetector(asyncio.Protocol):
         if self._data[:1] == bytes((_TLS_HANDSHAKE,)) or not self._acceptor.serve_http:
             transport.abort()
             return
-        connection = Http1Connection(self._context, transport, remote_of(self._address, self._tls))
+        connection = Http1Connection(self._context, transport, self._remote())
         self._start(transport, connection, self._data)
+
+    def _remote(self) -> Remote:
+        remote = remote_of(self._address, self._tls)
+        remote.encrypted, remote.grew = self._encrypted, self._context.memory.grew
+        return remote
 
     def _hand_over(self) -> asyncio.Transport:
         assert self._transport is not None

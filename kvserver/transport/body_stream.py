@@ -6,6 +6,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+PIECE_BYTES = 48
+"""The memory that a short byte string in a queue takes in addition to its content."""
+
 
 class BodyStream:
     """An async iterator over the chunks of an HTTP request body. It calls `on_read` with the number
@@ -18,6 +21,10 @@ class BodyStream:
         self._closed = False
         self._changed = asyncio.Event()
         self.held_bytes = 0
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.held_bytes + len(self._pieces) * PIECE_BYTES
 
     def feed(self, data: bytes) -> None:
         if data and not self._ended:

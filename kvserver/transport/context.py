@@ -13,6 +13,7 @@ from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse, text_response
 from kvserver.transport.limits import TransportLimits
+from kvserver.transport.memory_limit import Holder, MemoryLimit
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.turns import Turns
@@ -29,13 +30,12 @@ WebSocketRefusal = Callable[[HttpRequest], HttpResponse | None]
 """A function that returns an error response for a WebSocket handshake, or None to accept it."""
 
 
-class Connection(Protocol):
+class Connection(Holder, Protocol):
     """The interface that the server uses for connections of any protocol."""
 
     @property
     def open_streams(self) -> int: ...
     def begin_drain(self) -> None: ...
-    def abort(self) -> None: ...
 
 
 @dataclass
@@ -57,6 +57,7 @@ class ServerContext:
     outbox: Outbox
     sending_threads: SendingThreads | None
     connections: set[Connection]
+    memory: MemoryLimit
     unused: Evictable = field(default_factory=Evictable)
     """The connections that have sent no request yet."""
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)

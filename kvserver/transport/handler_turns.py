@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from typing import Final
 
 from kvserver.transport.turns import TASK_SECONDS, Turns
+
+SECONDS_PER_BODY_BYTE: Final = 1e-6
+"""The longest time that it takes to parse a byte of JSON."""
 
 
 class HandlerTurns:
@@ -17,22 +21,24 @@ class HandlerTurns:
     def __init__(self, loop: asyncio.AbstractEventLoop, turns: Turns) -> None:
         self._loop = loop
         self._turns = turns
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waiting: deque[tuple[asyncio.Future[None], float]] = deque()
 
-    async def begin(self) -> None:
-        """Pause the calling RPC handler if request processing has used up its time budget for this
-        event loop iteration."""
+    async def begin(self, body: bytes) -> None:
+        """Pause before an HTTP request with this body is handled, if request processing has used up
+        its time budget for this event loop iteration."""
         if self._turns.check_clock():
-            await self.next_turn()
+            await self.next_turn(TASK_SECONDS + len(body) * SECONDS_PER_BODY_BYTE)
 
-    async def next_turn(self) -> None:
+    async def next_turn(self, seconds: float = TASK_SECONDS) -> None:
+        """Wait until there is time for work that takes about `seconds`."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._waiting.append(future)
+        self._waiting.append((future, seconds))
         if len(self._waiting) == 1:
             self._turns.add(self._release)
         await future
 
     def _release(self) -> None:
-        self._turns.resume(self._waiting.popleft(), TASK_SECONDS)
+        future, seconds = self._waiting.popleft()
+        self._turns.resume(future, seconds)
         if self._waiting:
             self._turns.add(self._release)

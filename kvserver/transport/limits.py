@@ -25,8 +25,6 @@ class TransportLimits:
     """Maximum number of headers per request, so that checking them doesn't block the loop."""
     target_bytes_max: int = 32 * 1024
     """Maximum length of a request's path and query string."""
-    uncounted_head_bytes: int = 16 * 1024
-    """How many header bytes per request don't count against the connection's memory limit."""
 
     # Sending
     stream_high_water_bytes: int = 256 * 1024
@@ -45,6 +43,11 @@ class TransportLimits:
     thread_bytes_max: int = 2 * 1024 * 1024
     """The maximum number of bytes that a background thread writes to a socket in one job."""
 
+    # All connections together (memory_limit.py)
+    all_requests_bytes_max: int = 256 * 1024 * 1024
+    all_responses_bytes_max: int = 1024 * 1024 * 1024
+    uncounted_bytes: int = 64 * 1024
+    """Each connection may hold this much of requests, and of responses, whatever the others do."""
     connections_max: int = 2**31 - 1
     """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
     that hasn't sent a request yet, if there is one."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,6 +24,22 @@ class Remote:
     author: Any = field(default=None, compare=False, repr=False)
     """A cached description of this client, which is recorded as the author of the revisions that it
     writes (author_log.py)."""
+    encrypted: asyncio.Transport | None = field(default=None, compare=False, repr=False)
+    """The transport below TLS, which has its own output buffer."""
+    request_bytes: int = 0
+    response_bytes: int = 0
+    """Memory in which HTTP handlers keep parts of this connection's requests and responses."""
+    grew: Callable[[int], None] = field(default=lambda size: None, compare=False, repr=False)
+    """`MemoryLimit.grew` of the connection's server."""
+
+    @property
+    def host(self) -> str:
+        return self.address.rpartition(":")[0]
+
+    def unsent_bytes(self, transport: asyncio.Transport) -> int:
+        """Return the size of the output in `transport`, below it, and in HTTP handlers."""
+        below = 0 if self.encrypted is None else self.encrypted.get_write_buffer_size()
+        return transport.get_write_buffer_size() + below + self.response_bytes
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:

@@ -21,6 +21,7 @@ from kvserver.transport.context import (
 from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.limits import TransportLimits
+from kvserver.transport.memory_limit import MemoryLimit
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.sockets import bound_socket
 from kvserver.transport.tls import TlsSource
@@ -70,6 +71,7 @@ class Server:
             outbox=traffic.outbox,
             sending_threads=threads,
             connections=traffic.connections,
+            memory=MemoryLimit(loop, limits, traffic.connections, log),
         )
         self._listeners: list[asyncio.Server] = []
         self._socket_files: list[str] = []

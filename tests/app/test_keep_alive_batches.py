@@ -26,7 +26,7 @@ async def test_batched_keep_alives_are_answered_in_order_up_to_an_invalid_reques
             client.request("/etcdserverpb.Lease/LeaseKeepAlive", sent)
         )
         await client.close()
-    received = MessageReader(b"identity", 100).feed(data)
+    received = MessageReader(100).feed(data)
     replies = map(rpc_pb2.LeaseKeepAliveResponse.FromString, received)
     assert [(r.ID, r.TTL) for r in replies] == [(lease, TTLS.get(lease, 0)) for lease in leases]
     assert "error unmarshalling request" in fields["grpc-message"]

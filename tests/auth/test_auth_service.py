@@ -14,8 +14,9 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import Identity
 from kvserver.auth.passwords import hash_password, password_matches
+from kvserver.limits import HASH_THREADS
 from kvserver.member.entry_forms import EntryForms
-from kvserver.member.password_hasher import PasswordHasher
+from kvserver.member.password_hasher import LoginQueue, PasswordHasher
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
@@ -222,17 +223,28 @@ async def test_cancelled_login_is_not_proposed(served: Served, is_hashing: bool)
     assert kinds == [Kind.AUTHENTICATE] and not served.store.has_user("new")
 
 
-async def test_number_of_concurrent_logins_is_limited(
-    served: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.member.password_hasher.HASHES_PENDING_MAX", 3)
-    calls = [served.begin("Authenticate", login("u")) for _ in range(10)]
-    async with asyncio.timeout(60):
-        while not all(call.answers for call in calls):  # noqa: ASYNC110
+async def test_many_logins_at_once_all_succeed(served: Served) -> None:
+    tokens = await asyncio.gather(*(served.token("u") for _ in range(300)))
+    assert len(set(tokens)) == 300
+
+
+async def test_logins_take_turns_by_address_and_then_by_connection() -> None:
+    queue, order = LoginQueue(), []
+
+    async def log_in(host: str, connection: int) -> None:
+        async with queue.turn(host, connection):
+            order.append((host, connection))
             await asyncio.sleep(0)
-    answers = [call.answers[0] for call in calls]
-    assert answers.count(errors.RequestTooManyRequests.message) == 7
-    assert sum(isinstance(answer, bytes) for answer in answers) == 3
+
+    callers = [*[("a", 1)] * 50, ("a", 2), *(("b", number) for number in range(50)), ("c", 1)]
+    tasks = [asyncio.create_task(log_in(*caller)) for caller in callers]
+    await asyncio.sleep(0)
+    for task in tasks[:20]:  # the first ones hold a thread, the others wait
+        task.cancel()
+    await asyncio.wait(tasks)
+    assert order.index(("c", 1)) < 6 and order.index(("a", 2)) < 8
+    assert len(order) == len(callers) - 20 + HASH_THREADS
+    assert (queue._free, queue._waiting) == (HASH_THREADS, {})
 
 
 async def test_request_without_permission_is_not_proposed(served: Served) -> None:

@@ -15,11 +15,15 @@ from hypothesis import strategies as st
 
 from kvserver.errors import Code
 from kvserver.http.gateway.json_decoder import VALUES_MAX, BadJson, JsonSplitter, decode
-from kvserver.http.gateway.json_encoder import MESSAGES_PER_PAUSE, encode, encode_in_slices
+from kvserver.http.gateway.json_encoder import MESSAGES_PER_PAUSE, _pieces, encode_in_slices
 from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import auth_pb2, rpc_pb2
 
 KEY = b"\xfb\xff\x00k"
+
+
+def encode(message: Message) -> bytes:
+    return "".join(_pieces(message)).encode()
 
 
 def put(**fields: object) -> rpc_pb2.PutRequest:

@@ -110,7 +110,9 @@ class Waiting:
 
 async def test_server_does_not_poll_streams_whose_flow_control_window_is_closed() -> None:
     loop = asyncio.get_running_loop()
-    output = FrameWriter(asyncio.Transport(), lambda: None, TransportLimits(), Outbox(loop))
+    output = FrameWriter(
+        asyncio.Transport(), lambda: None, TransportLimits(), Outbox(loop), lambda size: None
+    )
     Waiting.window_reads = 0
     for number in range(1000):
         output.enqueue(Waiting(number), [bytes(10)])  # type: ignore[arg-type]

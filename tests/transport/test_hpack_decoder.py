@@ -44,7 +44,7 @@ def raw(fields: list[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
 
 def test_header_block_that_does_not_change_the_hpack_table_is_decoded_once_and_cached() -> None:
     factory = CountingFactory()
-    decoder = HeaderDecoder(factory)
+    decoder = HeaderDecoder(factory, lambda size: None)
     encoder = hpack.Encoder()
     first = encoder.encode(BASE)
     head, timeout = decoder.decode(first)
@@ -59,7 +59,7 @@ def test_header_block_that_does_not_change_the_hpack_table_is_decoded_once_and_c
 def test_headers_that_differ_only_in_timeout_share_one_cached_parse_result() -> None:
     """Hundreds of inserted timeouts repeatedly evict the whole dynamic table."""
     factory = CountingFactory()
-    decoder = HeaderDecoder(factory)
+    decoder = HeaderDecoder(factory, lambda size: None)
     encoder = hpack.Encoder()
     for number in range(1000):
         text = f"{4_000_000 + number}u"
@@ -71,7 +71,7 @@ def test_headers_that_differ_only_in_timeout_share_one_cached_parse_result() -> 
 
 
 def test_grpc_timeout_from_the_dynamic_table_is_decoded() -> None:
-    decoder = HeaderDecoder(CountingFactory())
+    decoder = HeaderDecoder(CountingFactory(), lambda size: None)
     encoder = hpack.Encoder()
     for _ in range(4):
         head, timeout = decoder.decode(encoder.encode([*BASE, ("grpc-timeout", "5S")]))
@@ -97,7 +97,7 @@ STEPS = st.lists(
 def test_headers_are_decoded_as_by_the_hpack_library(
     steps: list[tuple[list[tuple[str, str, bool]], bool, int | None]],
 ) -> None:
-    decoder = HeaderDecoder(CountingFactory())
+    decoder = HeaderDecoder(CountingFactory(), lambda size: None)
     encoder = hpack.Encoder()
     library = hpack.Decoder(max_header_list_size=1 << 20)
     for fields, use_huffman, table_size in steps:
@@ -116,7 +116,7 @@ def test_headers_are_decoded_as_by_the_hpack_library(
 @given(st.lists(st.binary(max_size=40), max_size=20))
 @settings(deadline=None)
 def test_random_header_blocks_are_decoded_or_rejected(blocks: list[bytes]) -> None:
-    decoder = HeaderDecoder(CountingFactory())
+    decoder = HeaderDecoder(CountingFactory(), lambda size: None)
     library = hpack.Decoder(max_header_list_size=1 << 30)
     for block in blocks:
         try:
@@ -129,7 +129,7 @@ def test_random_header_blocks_are_decoded_or_rejected(blocks: list[bytes]) -> No
 
 
 def test_header_decoder_caches_are_bounded() -> None:
-    decoder = HeaderDecoder(CountingFactory())
+    decoder = HeaderDecoder(CountingFactory(), lambda size: None)
     for number in range(3000):
         encoder = hpack.Encoder()
         decoder.decode(encoder.encode([("token", str(number), True)]))
@@ -139,7 +139,7 @@ def test_header_decoder_caches_are_bounded() -> None:
 
 @pytest.mark.parametrize(("length", "kept_max"), [(10, 200), (100, 100), (1000, 6)])
 def test_evicted_hpack_entries_are_freed(length: int, kept_max: int) -> None:
-    decoder = HeaderDecoder(CountingFactory())
+    decoder = HeaderDecoder(CountingFactory(), lambda size: None)
     encoder = hpack.Encoder()
     for number in range(1000):
         decoder.decode(encoder.encode([("token", f"{number:0{length}}")]))

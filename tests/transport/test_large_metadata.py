@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.transport.errors import REFUSED_STREAM, ConnectionFault
+from kvserver.transport.errors import ConnectionFault
 from kvserver.transport.http2 import frames, hpack_encoder, huffman
 from kvserver.transport.http2.continued_block import ContinuedBlock
 from kvserver.transport.limits import TransportLimits
@@ -69,24 +69,6 @@ async def test_oversized_metadata_fails_only_its_own_stream(
         assert (answer[":status"], answer["grpc-status"]) == ("431", "8")
         client.call(3, b"x")
         assert (await client.answered(3))["grpc-status"] == "0"
-        await client.close()
-
-
-async def test_total_metadata_size_of_all_open_streams_is_limited() -> None:
-    size = 250_000
-    limits = TransportLimits(
-        stream_window_bytes=size, connection_window_bytes=size, received_bytes_max=size
-    )
-    fields = [*replaced(path="/pkg.Svc/Never"), ("token", "t" * 100_000)]
-    async with running(limits) as run:
-        client = await RawClient.connect(run.port)
-        for stream_id in (1, 3, 5):
-            call(client, stream_id, fields)
-        assert (await client.first(frames.RST_STREAM, 5)).error_code == REFUSED_STREAM
-        assert len(run.service.calls) == 2
-        client.send(frames.rst_stream(1, 8))
-        call(client, 7, fields)
-        await run.until(lambda: len(run.service.calls) == 3)
         await client.close()
 
 

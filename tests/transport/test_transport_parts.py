@@ -257,6 +257,12 @@ def test_grpc_timeout_is_parsed_to_seconds(text: bytes, seconds: float) -> None:
     assert framing.parse_timeout(text) == pytest.approx(seconds)
 
 
+def decompressed(message: bytes | framing.Compressed, encoding: bytes, size_max: int) -> bytes:
+    if isinstance(message, bytes):
+        return message
+    return framing.decompress(message.data, encoding, size_max)
+
+
 @given(
     st.lists(st.tuples(st.binary(max_size=300), st.booleans()), max_size=6),
     st.lists(st.integers(1, 50), max_size=100),
@@ -269,14 +275,14 @@ def test_messages_split_at_any_position_are_reassembled(
     for body, compressed in bodies:
         sent = zlib.compress(body) if compressed else body
         data += bytes((compressed,)) + len(sent).to_bytes(4, "big") + sent
-    reader = framing.MessageReader(b"deflate", 1000)
-    seen: list[bytes] = []
+    reader = framing.MessageReader(1000)
+    seen: list[bytes | framing.Compressed] = []
     for size in cuts:
         seen += reader.feed(data[:size])
         data = data[size:]
         assert reader.held_bytes <= 1005
     seen += reader.feed(data)
-    assert seen == [body for body, _ in bodies]
+    assert [decompressed(one, b"deflate", 1000) for one in seen] == [body for body, _ in bodies]
     assert reader.held_bytes == 0
 
 
@@ -285,9 +291,9 @@ def test_messages_split_at_any_position_are_reassembled(
 def test_parsing_random_bytes_yields_grpc_messages_or_an_error(
     data: bytes, encoding: bytes
 ) -> None:
-    reader = framing.MessageReader(encoding, 100)
+    reader = framing.MessageReader(100)
     try:
-        messages = reader.feed(data)
+        messages = [decompressed(message, encoding, 100) for message in reader.feed(data)]
     except RpcError as error:
         assert error.code in (8, 13)
     else:
@@ -295,9 +301,9 @@ def test_parsing_random_bytes_yields_grpc_messages_or_an_error(
 
 
 def test_message_of_exactly_the_maximum_size_is_accepted() -> None:
-    assert framing.MessageReader(b"gzip", 5).feed(framing.message(b"12345")) == [b"12345"]
+    assert framing.MessageReader(5).feed(framing.message(b"12345")) == [b"12345"]
     with pytest.raises(RpcError, match=r"larger than max \(6 vs\. 5\)"):
-        framing.MessageReader(b"gzip", 5).feed(framing.message(b"123456"))
+        framing.MessageReader(5).feed(framing.message(b"123456"))
 
 
 # Header blocks and frames

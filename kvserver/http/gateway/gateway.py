@@ -19,6 +19,7 @@ from kvserver.http.gateway.json_encoder import encode_in_slices
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
 from kvserver.http.gateway.responses import JsonLines
 from kvserver.platform.scheduler import WorkQueue
+from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError
 from kvserver.transport.grpc.deadlines import TIMER_SECONDS
@@ -28,14 +29,21 @@ from kvserver.wire.decoding import decode_trusted
 JSON_BYTES_PER_BYTE = 2
 """Ratio of a message's JSON size to its binary size, due to base64 and field names."""
 
-REQUESTS_PER_TURN = 16
-"""How many requests of one stream are processed before other work on the event loop may run."""
+BYTES_PER_TURN = 1024
+"""How much of a stream's body is processed before other work on the event loop may run."""
+REQUEST_COST_BYTES = 64
+"""Each request of a stream counts towards `BYTES_PER_TURN` with this many additional bytes."""
+MEMORY_PER_REPLY_BYTE = 4
+"""A reply is held encoded, parsed and as JSON text while it is converted."""
 
 
 class Gateway:
     """The JSON gateway: translates HTTP requests for paths below /v3/ to gRPC handler calls."""
 
-    def __init__(self, methods: Iterable[Method], queue: WorkQueue, log: Log) -> None:
+    def __init__(
+        self, methods: Iterable[Method], access: Access, queue: WorkQueue, log: Log
+    ) -> None:
+        self._access = access
         self._queue = queue
         self._bindings = bindings(methods)
         self._log = log
@@ -62,19 +70,25 @@ class Gateway:
 
     async def _unary(self, binding: Binding, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
-        body = _request(binding, request.body)
         call = LocalCall(metadata_of(request), request.remote, binding.method)
+        body = await self._request(binding, call, request.body)
         if seconds is not None:
             call.deadline = asyncio.get_running_loop().time() + seconds
         reply = await call.run(body)
-        json = await encode_in_slices(decode_trusted(binding.response, reply)[0], self._queue)
+        remote, held_bytes = request.remote, len(reply) * MEMORY_PER_REPLY_BYTE
+        remote.response_bytes += held_bytes
+        remote.grew(held_bytes)
+        try:
+            json = await encode_in_slices(decode_trusted(binding.response, reply)[0], self._queue)
+        finally:
+            remote.response_bytes -= held_bytes
         return HttpResponse(200, responses.OK_HEADERS, json)
 
     # -- streams
 
     async def _stream(self, binding: Binding, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
-        requests = _requests(binding, request, self._queue)
+        requests = self._requests(binding, request)
         first = await anext(requests, None)
         if first is None and not binding.is_client_streaming:
             first = b""
@@ -82,13 +96,57 @@ class Gateway:
         stream = LocalStream(
             metadata_of(request), request.remote, _chain(first, rest), binding.method
         )
-        lines = JsonLines(stream, binding.response, self._log)
+        lines = JsonLines(stream, binding.response, self._queue, self._log)
         stream.start(binding.method.handler(stream), seconds)
         try:
             return await lines.response()
         except BaseException:
             stream.close()
             raise
+
+    async def _requests(self, binding: Binding, request: HttpRequest) -> AsyncIterator[bytes]:
+        """Yield each JSON request in a streamed HTTP body, converted to protobuf bytes. If the
+        first request is invalid, raise an error. If a later request is invalid, just stop, because
+        the HTTP response has already begun."""
+        remote = request.remote
+        caller = LocalCall(metadata_of(request), remote)
+        splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
+        is_first, cost, held_bytes = True, 0, 0
+        try:
+            async for part in _parts(request):
+                cost += len(part)
+                for json in splitter.feed(part):
+                    yield await self._request(binding, caller, json)
+                    is_first = False
+                    cost += REQUEST_COST_BYTES
+                    if cost >= BYTES_PER_TURN:
+                        cost = 0
+                        await self._queue.next_turn()
+                remote.request_bytes += splitter.held_bytes - held_bytes
+                held_bytes = splitter.held_bytes
+                if cost >= BYTES_PER_TURN:
+                    cost = 0
+                    await self._queue.next_turn()
+            splitter.end()
+        except ConnectionResetError:
+            return
+        except (RequestError, RpcError):
+            if is_first:
+                raise
+        finally:
+            remote.request_bytes -= held_bytes
+
+    async def _request(self, binding: Binding, caller: LocalCall, json: bytes) -> bytes:
+        """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError`."""
+        size_max = binding.method.request_bytes_max
+        if len(json) > size_max * JSON_BYTES_PER_BYTE:
+            raise too_large(len(json), size_max * JSON_BYTES_PER_BYTE)
+        await self._access.admit_size(caller, len(json) // JSON_BYTES_PER_BYTE)
+        message: Message = decode(binding.request, json)
+        body = message.SerializeToString()
+        if len(body) > size_max:
+            raise too_large(len(body), size_max)
+        return body
 
 
 def _timer_seconds(request: HttpRequest) -> float | None:
@@ -97,47 +155,11 @@ def _timer_seconds(request: HttpRequest) -> float | None:
     return None if seconds is None else seconds + 2 * TIMER_SECONDS
 
 
-def _request(binding: Binding, json: bytes) -> bytes:
-    """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError`."""
-    size_max = binding.method.request_bytes_max
-    if len(json) > size_max * JSON_BYTES_PER_BYTE:
-        raise too_large(len(json), size_max * JSON_BYTES_PER_BYTE)
-    message: Message = decode(binding.request, json)
-    body = message.SerializeToString()
-    if len(body) > size_max:
-        raise too_large(len(body), size_max)
-    return body
-
-
-async def _requests(
-    binding: Binding, request: HttpRequest, queue: WorkQueue
-) -> AsyncIterator[bytes]:
-    """Yield each JSON request in a streamed HTTP body, converted to protobuf bytes. If the first
-    request is invalid, raise an error. If a later request is invalid, just stop, because the HTTP
-    response has already begun."""
-    splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
-    is_first = True
-    try:
-        async for piece in _pieces(request):
-            for number, json in enumerate(splitter.feed(piece), 1):
-                yield _request(binding, json)
-                is_first = False
-                if number % REQUESTS_PER_TURN == 0:
-                    await queue.next_turn()  # a piece may hold thousands
-        splitter.end()
-    except ConnectionResetError:
-        return
-    except (RequestError, RpcError):
-        if is_first:
-            raise
-
-
-async def _pieces(request: HttpRequest) -> AsyncIterator[bytes]:
-    if request.chunks is None:
-        yield request.body
-        return
-    async for piece in request.chunks:
-        yield piece
+async def _parts(request: HttpRequest) -> AsyncIterator[bytes]:
+    """Yield the body in parts of at most `BYTES_PER_TURN`."""
+    async for piece in _chain(request.body, request.chunks):
+        for start in range(0, len(piece), BYTES_PER_TURN):
+            yield piece[start : start + BYTES_PER_TURN]
 
 
 async def _chain(first: bytes | None, rest: AsyncIterator[bytes] | None) -> AsyncIterator[bytes]:

@@ -189,6 +189,10 @@ class JsonSplitter:
         self._in_string = False
         self._scanned = 0
 
+    @property
+    def held_bytes(self) -> int:
+        return len(self._buffer)
+
     def feed(self, data: bytes) -> list[bytes]:
         """Add `data` to the buffer and return the JSON objects now complete. Raises `BadJson`."""
         self._buffer += data

@@ -20,25 +20,23 @@ from kvserver.platform.scheduler import WorkQueue
 
 MESSAGES_PER_PAUSE = 500
 """How many list items, such as keys, are encoded before other work on the event loop may run."""
+BYTES_PER_PAUSE = 512 * 1024
 
 _LONG = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
 _SHORT = frozenset({FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UINT32})
 Writer = Callable[[Any], str]
 
 
-def encode(message: Message) -> bytes:
-    """Encode a message as one JSON object without a newline."""
-    return "".join(_pieces(message)).encode()
-
-
 async def encode_in_slices(message: Message, queue: WorkQueue) -> bytes:
-    """Encode a message as JSON, with pauses for the event loop."""
-    pieces = []
+    """Encode a message as one JSON object without a newline, with pauses for the event loop."""
+    pieces, size = [], 0
     for piece in _pieces(message):
-        pieces.append(piece)
-        if not len(pieces) % MESSAGES_PER_PAUSE:
+        pieces.append(piece.encode())
+        size += len(piece)
+        if not len(pieces) % MESSAGES_PER_PAUSE or size > BYTES_PER_PAUSE:
+            size = 0
             await queue.next_turn()
-    return "".join(pieces).encode()
+    return b"".join(pieces)
 
 
 def _pieces(message: Message) -> Iterator[str]:

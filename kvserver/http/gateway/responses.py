@@ -9,7 +9,8 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvserver.errors import Code
-from kvserver.http.gateway.json_encoder import encode
+from kvserver.http.gateway.json_encoder import encode_in_slices
+from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.local_call import LocalStream, Log, status_of
 from kvserver.transport import HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS
@@ -63,7 +64,10 @@ class JsonLines:
     """A streamed response body with one JSON object per line. Closing it, or a client disconnect,
     cancels the call."""
 
-    def __init__(self, stream: LocalStream, response: type[Message], log: Log) -> None:
+    def __init__(
+        self, stream: LocalStream, response: type[Message], queue: WorkQueue, log: Log
+    ) -> None:
+        self._queue = queue
         self._stream = stream
         self._response = response
         self._log = log
@@ -78,7 +82,7 @@ class JsonLines:
             return refused_stream(*self._status(error))
         if body is None:
             return HttpResponse(200, JSON_HEADERS, b"")
-        self._first = self._line(body)
+        self._first = await self._line(body)
         return HttpResponse(200, OK_HEADERS, self)
 
     def __aiter__(self) -> JsonLines:
@@ -97,13 +101,15 @@ class JsonLines:
             return stream_error(*self._status(error))
         if body is None:
             raise StopAsyncIteration
-        return self._line(body)
+        return await self._line(body)
 
     async def aclose(self) -> None:
         self._stream.close()
 
-    def _line(self, body: bytes) -> bytes:
-        return b'{"result":%b}\n' % encode(self._response.FromString(body))
+    async def _line(self, body: bytes) -> bytes:
+        return b'{"result":%b}\n' % await encode_in_slices(
+            self._response.FromString(body), self._queue
+        )
 
     def _status(self, error: Exception) -> tuple[int, str]:
         assert self._stream.method is not None

@@ -24,7 +24,7 @@ from kvserver.rpc.concurrency.lock_queue import (
     read,
     task_method,
 )
-from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method
@@ -145,7 +145,9 @@ class ElectionService:
             del task  # its traceback will refer to this frame
         try:
             async for body in stream:
-                request = parse(election_pb2.LeaderRequest, body)
+                request = await self._interceptor.parse_message(
+                    stream, election_pb2.LeaderRequest, body
+                )
                 await self._observe(stream, queue_prefix(request.name))
         except errors.RequestError as error:
             raise as_unknown(error) from None

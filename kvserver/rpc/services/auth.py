@@ -21,13 +21,14 @@ from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.passwords import hash_password, password_matches
 from kvserver.auth.store import NoPasswordUser, check_name, checked_permission
 from kvserver.member.loop import MemberLoop
-from kvserver.member.password_hasher import PasswordHasher
+from kvserver.member.password_hasher import LoginQueue, PasswordHasher
 from kvserver.proto import auth_pb2, internal_pb2, rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall, FutureWaiter
 from kvserver.transport import Method
+from kvserver.transport.remote import Remote
 
 PREFIX = "/etcdserverpb.Auth/"
 TOKEN_LETTERS = 16
@@ -76,6 +77,7 @@ class AuthService:
         self._access = access
         self._interceptor = interceptor
         self._hasher = hasher
+        self._logins = LoginQueue()
         self._bcrypt_cost = bcrypt_cost
         self._choose = choose
         self._tasks = CallTasks()
@@ -166,15 +168,16 @@ class AuthService:
         request = parse(rpc_pb2.AuthenticateRequest, body)
         if not self._store.is_enabled:
             raise errors.AuthNotEnabled
-        self._tasks.start(call, self._authenticate, request)
+        self._tasks.start(call, self._authenticate, request, call.remote)
 
-    async def _authenticate(self, request: rpc_pb2.AuthenticateRequest) -> bytes:
+    async def _authenticate(self, request: rpc_pb2.AuthenticateRequest, remote: Remote) -> bytes:
         """Check a password and issue an auth token. Retry if users or roles change meanwhile."""
         store = self._store
         while True:
             await self._member.reads.readable()
-            revision = store.revision
-            await self._check_password(store.user(request.name), request.password)
+            async with self._logins.turn(remote.host, id(remote)):
+                revision = store.revision
+                await self._check_password(store.user(request.name), request.password)
             entry = internal_pb2.InternalAuthenticateRequest(
                 name=request.name, simple_token=self._letters()
             )

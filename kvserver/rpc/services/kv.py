@@ -240,7 +240,7 @@ class KVService:
     async def range_stream(self, stream: AnyStream) -> None:
         self._interceptor.open_stream(stream)
         async for body in stream:
-            request = parse(rpc_pb2.RangeRequest, body)
+            request = await self._interceptor.parse_message(stream, rpc_pb2.RangeRequest, body)
             check_range_stream(request)
             if not request.serializable:
                 await self._member.reads.readable()

@@ -168,7 +168,10 @@ class LeaseService:
                 ):
                     bodies += stream.take_received(RENEWALS_PER_BATCH_MAX - 1)
                 for body in self._renew_at_once(stream, bodies):
-                    lease_id = parse(rpc_pb2.LeaseKeepAliveRequest, body).ID
+                    request = await interceptor.parse_message(
+                        stream, rpc_pb2.LeaseKeepAliveRequest, body
+                    )
+                    lease_id = request.ID
                     header = member.header(member.store.revision)  # before the renewal (K5)
                     ttl = await self._renew(stream, lease_id)
                     response = rpc_pb2.LeaseKeepAliveResponse(ID=lease_id, TTL=ttl)

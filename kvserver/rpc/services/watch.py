@@ -16,7 +16,7 @@ from kvserver.limits import WATCH_PROGRESS_INTERVAL_SECONDS, WATCH_PROGRESS_INTE
 from kvserver.observability.logs import Logger
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.local_call import AnyStream
 from kvserver.transport import Method
@@ -99,7 +99,7 @@ class WatchService:
 
         async for body in stream:
             await self._interceptor.wait_for_token(stream)
-            request = parse(rpc_pb2.WatchRequest, body)
+            request = await self._interceptor.parse_message(stream, rpc_pb2.WatchRequest, body)
             began = timer.now()
             watches.request(request)
             timer.answered(began)

@@ -71,6 +71,19 @@ def decompress(data: bytes, encoding: bytes, size_max: int) -> bytes:
     return body
 
 
+class Compressed:
+    """A received message that is kept compressed until it is handled."""
+
+    __slots__ = ("data",)
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+def held_size(message: bytes | Compressed) -> int:
+    return len(message.data if isinstance(message, Compressed) else message)
+
+
 class MessageReader:
     """Splits the DATA of one stream into messages.
 
@@ -78,11 +91,10 @@ class MessageReader:
     `size_max` plus one frame.
     """
 
-    __slots__ = ("_buffer", "_bytes_needed", "_encoding", "_size_max")
+    __slots__ = ("_buffer", "_bytes_needed", "_size_max")
 
-    def __init__(self, encoding: bytes, size_max: int) -> None:
+    def __init__(self, size_max: int) -> None:
         self._buffer = bytearray()
-        self._encoding = encoding
         self._size_max = size_max
         self._bytes_needed = PREFIX_BYTES
 
@@ -90,7 +102,7 @@ class MessageReader:
     def held_bytes(self) -> int:
         return len(self._buffer)
 
-    def feed(self, data: bytes) -> list[bytes]:
+    def feed(self, data: bytes) -> list[bytes | Compressed]:
         """Add received bytes, and return the gRPC messages that are now complete. Must not be
         called again after it has raised RpcError."""
         buffer = self._buffer
@@ -100,7 +112,7 @@ class MessageReader:
                 return []
             data = bytes(buffer)
             buffer.clear()
-        messages = []
+        messages: list[bytes | Compressed] = []
         position = 0
         self._bytes_needed = PREFIX_BYTES
         while position + PREFIX_BYTES <= len(data):
@@ -114,9 +126,7 @@ class MessageReader:
                 self._bytes_needed += size
                 break
             body = data[position + PREFIX_BYTES : end]
-            if data[position]:
-                body = decompress(body, self._encoding, self._size_max)
-            messages.append(body)
+            messages.append(Compressed(body) if data[position] else body)
             position = end
         buffer += data[position:]
         return messages

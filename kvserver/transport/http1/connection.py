@@ -28,10 +28,13 @@ from kvserver.transport.http_message import (
     response_headers,
     text_response,
 )
+from kvserver.transport.memory_limit import Usage
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES
 
 WEBSOCKET = "kvserver.transport.http1.websocket"
+FIELD_BYTES = 256
+"""The memory of a parsed header, without its text."""
 OPTIONS_MAX = 32
 """Maximum number of options that are read from a `Connection` header."""
 Queued = tuple[HttpRequest | HttpResponse, bool]
@@ -49,6 +52,8 @@ class Http1Connection(asyncio.Protocol):
         self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
         self._turns = HandlerTurns(context.loop, context.turns)
         self._queue: deque[Queued] = deque()
+        self._unanswered: deque[int] = deque()
+        """The memory, in bytes, of the request that is being answered and of the queued ones."""
         self._task: asyncio.Task[None] | None = None
         self._refused = False
         self._draining = False
@@ -79,6 +84,17 @@ class Http1Connection(asyncio.Protocol):
         if not self.open_streams:
             self.transport.close()
 
+    def measure(self) -> Usage:
+        requests = self._input.held_bytes + self._head_bytes + self._request_bytes()
+        requests += sum(self._unanswered) + self.remote.request_bytes
+        requests += 0 if self._stream is None else self._stream.memory_bytes
+        unsent = self.remote.unsent_bytes(self.transport)
+        return Usage(requests, unsent, unsent)
+
+    def _request_bytes(self) -> int:
+        """Estimate the memory of the request that was parsed last."""
+        return 2 * self._fields_bytes + self._field_count * FIELD_BYTES + len(self._body)
+
     def abort(self) -> None:
         self.transport.abort()
 
@@ -86,6 +102,7 @@ class Http1Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._refused:
+            self.context.memory.grew(len(data))
             self._input.feed(data)
 
     def _parse_bytes_max(self) -> int:
@@ -162,6 +179,7 @@ class Http1Connection(asyncio.Protocol):
                 timer.cancel()
         if self._task is not None:
             self._task.cancel()
+        self._reset_message()
         self.context.lost(self)
 
     # httptools callbacks
@@ -170,8 +188,7 @@ class Http1Connection(asyncio.Protocol):
         self._url = b""
         self._fields: dict[str, list[str]] = {}
         self._headers: dict[str, str] = {}
-        self._body: list[bytes] = []
-        self._body_bytes = 0
+        self._body = bytearray()
         self._body_left = 0
         self._fields_bytes = 0
         self._field_count = 0
@@ -185,6 +202,7 @@ class Http1Connection(asyncio.Protocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self._field_count += 1
+        self.context.memory.grew(FIELD_BYTES)
         self._count_field(len(name) + len(value) + 4)
         self._fields.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
 
@@ -223,11 +241,10 @@ class Http1Connection(asyncio.Protocol):
         if self._stream is not None:
             self._stream.feed(body)
             return
-        self._body_bytes += len(body)
-        if self._body_bytes > self.context.limits.http_body_bytes_max:
+        if len(self._body) + len(body) > self.context.limits.http_body_bytes_max:
             self._refuse(413, "Request Entity Too Large")
         if not self._refused:
-            self._body.append(body)
+            self._body += body
 
     def on_message_complete(self) -> None:
         self._head_bytes = 0
@@ -235,10 +252,12 @@ class Http1Connection(asyncio.Protocol):
             return
         if self._stream is not None:
             self._stream.end()
+            if self._unanswered:
+                self._unanswered[-1] += self._stream.memory_bytes
             self._stream = None
         elif not self._refused:
-            self._enqueue(self._request(b"".join(self._body), None))
-        self._body = []
+            self._enqueue(self._request(bytes(self._body), None))
+        self._body = bytearray()
 
     def _count_field(self, size: int) -> None:
         self._fields_bytes += size
@@ -318,6 +337,7 @@ class Http1Connection(asyncio.Protocol):
             self._idle_timer.cancel()
             self._idle_timer = None
         self._queue.append((item, keep_alive))
+        self._unanswered.append(self._request_bytes())
         if self._task is None:
             self._task = self.context.loop.create_task(self._work())
 
@@ -331,11 +351,12 @@ class Http1Connection(asyncio.Protocol):
                 item, keep_alive = self._queue.popleft()
                 if not self._queue:
                     self._input.resume()
-                await self._turns.begin()
+                await self._turns.begin(item.body if isinstance(item, HttpRequest) else b"")
                 if not await self._answer(item, keep_alive):
                     self._queue.clear()
                     self.transport.close()
                     return
+                self._unanswered.popleft()
         finally:
             self._task = None
         self._arm_idle()
@@ -349,9 +370,7 @@ class Http1Connection(asyncio.Protocol):
             response, head_only = item, False
         keep_alive = keep_alive and not self._draining and not self.context.is_draining
         if isinstance(response.body, bytes):
-            self.transport.write(
-                self._head(response, head_only, keep_alive) + _body_of(response, head_only)
-            )
+            self._write(self._head(response, head_only, keep_alive) + _body_of(response, head_only))
         else:
             keep_alive = await self._stream_body(response, head_only, keep_alive)
         await self._writable.wait()
@@ -369,7 +388,7 @@ class Http1Connection(asyncio.Protocol):
                     response.on_streaming(self._write_piece)
                 async for piece in response.body:
                     if piece:
-                        self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
+                        self._write(b"%x\r\n%b\r\n" % (len(piece), piece))
                     await self._writable.wait()
                 self.transport.write(b"0\r\n\r\n")
         except Exception as error:
@@ -389,6 +408,10 @@ class Http1Connection(asyncio.Protocol):
         if not keep_alive:
             lines.append("Connection: close")
         return "\r\n".join([*lines, "", ""]).encode("latin-1", "replace")
+
+    def _write(self, data: bytes) -> None:
+        self.transport.write(data)
+        self.context.memory.grew(len(data))
 
     def _write_piece(self, piece: bytes) -> bool:
         """Write a chunk of a streamed response now. Return False if the socket is not ready."""

@@ -41,6 +41,10 @@ class PacedInput:
         self._awaits_turn = False
         self._is_reading = True
 
+    @property
+    def held_bytes(self) -> int:
+        return len(self._held)
+
     def feed(self, data: bytes) -> None:
         self._held = self.take_rest() + data
         self.resume()

@@ -23,8 +23,10 @@ from websockets.typing import Subprotocol
 from kvserver.transport.body_stream import BodyStream
 from kvserver.transport.context import ServerContext
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
+from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.http1.paced_input import PacedInput
 from kvserver.transport.http_message import HttpRequest, HttpResponse, close_body
+from kvserver.transport.memory_limit import Usage
 
 PARSED_BYTES = 128
 """How many bytes of WebSocket input are parsed in one step."""
@@ -89,10 +91,12 @@ class WebSocketConnection(asyncio.Protocol):
     ) -> None:
         self._context = context
         self._transport = transport
-        self._request = request
+        self.remote = request.remote
+        self._request = as_post(request)
+        self._request_bytes = len(request.query) + sum(map(len, self._request.headers.values()))
         self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
         self._body = BodyStream(self._on_body_read)
-        self._fragments: list[bytes] = []
+        self._fragments = bytearray()
         self._writable = asyncio.Event()
         self._writable.set()
         self._closing: asyncio.TimerHandle | None = None
@@ -120,12 +124,19 @@ class WebSocketConnection(asyncio.Protocol):
     def begin_drain(self) -> None:
         self._close(GOING_AWAY, "the server stops")
 
+    def measure(self) -> Usage:
+        requests = self._input.held_bytes + len(self._protocol.reader.buffer) + len(self._fragments)
+        requests += self._body.memory_bytes + self._request_bytes + self.remote.request_bytes
+        unsent = self.remote.unsent_bytes(self._transport)
+        return Usage(requests, unsent, unsent)
+
     def abort(self) -> None:
         self._transport.abort()
 
     # asyncio.Protocol
 
     def data_received(self, data: bytes) -> None:
+        self._context.memory.grew(len(data))
         self._input.feed(data)
 
     def _parse_bytes_max(self) -> int:
@@ -178,11 +189,11 @@ class WebSocketConnection(asyncio.Protocol):
             return
         if is_control:
             return  # pings are answered by the protocol
-        self._fragments.append(bytes(frame.data))
+        self._fragments += frame.data
         if not frame.fin:
             return
-        message, self._fragments = b"".join(self._fragments), []
-        self._body.feed(message)
+        self._body.feed(bytes(self._fragments))
+        self._fragments = bytearray()
 
     def _is_flooded(self) -> bool:
         """Count a WebSocket frame without content, such as a ping. Return whether the client has
@@ -201,8 +212,9 @@ class WebSocketConnection(asyncio.Protocol):
         assert handler is not None
         code, reason = NORMAL, ""
         try:
-            response = await handler(await self._whole_request())
-            await self._send(response)
+            request = await self._whole_request()
+            await HandlerTurns(self._context.loop, self._context.turns).begin(request.body)
+            await self._send(await handler(request))
         except (ConnectionResetError, WebSocketException):
             return
         except Exception as error:
@@ -214,10 +226,12 @@ class WebSocketConnection(asyncio.Protocol):
     async def _whole_request(self) -> HttpRequest:
         """Build the POST request that represents this WebSocket. For a streaming RPC, the body
         consists of all received messages; for a unary RPC, of the first message only."""
-        post = as_post(self._request)
+        post = self._request
         if self._context.wants_body_stream("POST", post.path):
             return post._replace(chunks=self._body)
-        return post._replace(body=await anext(self._body, b""))
+        body = await anext(self._body, b"")
+        self._request_bytes += len(body)
+        return post._replace(body=body)
 
     async def _send(self, response: HttpResponse) -> None:
         if isinstance(response.body, bytes):
@@ -245,6 +259,7 @@ class WebSocketConnection(asyncio.Protocol):
         for data in self._protocol.data_to_send():
             if data:
                 self._transport.write(data)
+                self._context.memory.grew(len(data))
             else:
                 self._transport.close()  # after sending the buffered output
         if self._protocol.close_expected() and self._closing is None:

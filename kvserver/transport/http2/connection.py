@@ -28,12 +28,15 @@ from kvserver.transport.http2.keepalive import DRAIN_PAYLOAD, PING_PAYLOAD, Keep
 from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.http2.request_reader import RequestReader
 from kvserver.transport.http2.stream_table import StreamTable
+from kvserver.transport.memory_limit import Usage
 from kvserver.transport.remote import Remote
-from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES
+from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
 
 LINGER_SECONDS: Final = 5.0
 """How long a closed connection may take to send its last output."""
-STREAMS_CANCELLED_PER_TURN: Final = 16
+STREAMS_CANCELLED_PER_TURN: Final = 128
+STREAM_BYTES: Final = 4096
+"""The typical memory of an open call with its handler, without headers and messages."""
 
 
 class Http2Connection(asyncio.Protocol):
@@ -50,7 +53,12 @@ class Http2Connection(asyncio.Protocol):
         self.opened_at = context.loop.time()
         self.bytes_received = 0
         self.writer = FrameWriter(
-            transport, self._resume_input, limits, context.outbox, context.sending_threads
+            transport,
+            self._resume_input,
+            limits,
+            context.outbox,
+            remote.grew,
+            context.sending_threads,
         )
         self.table = StreamTable(context, remote, self.writer, self._on_drained)
         self.requests = RequestReader(self.table, heads, lambda: context.unused.discard(self))
@@ -64,6 +72,7 @@ class Http2Connection(asyncio.Protocol):
         )
         self._context = context
         self._turns = context.turns
+        self._memory = context.memory
         self._held = b""
         self._handled = 0
         """The offset up to which the buffered input (`_held`) has been processed."""
@@ -93,6 +102,7 @@ class Http2Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.bytes_received += len(data)
+        self._memory.grew(len(data))
         self._keepalive.on_read()
         if self._held:
             data = self._held[self._handled :] + data
@@ -157,6 +167,7 @@ class Http2Connection(asyncio.Protocol):
         writer = self.writer
         flush_was_due, writer.is_flush_due = writer.is_flush_due, True
         self._is_parsing = True
+        open_before = len(self.table.streams)
         try:
             position = self._handle_frames(data, position)
         except ConnectionFault as fault:
@@ -166,6 +177,9 @@ class Http2Connection(asyncio.Protocol):
             self._context.log("error", "connection failed", fields)
             self.fault(INTERNAL_ERROR, "internal error")
         self._is_parsing = False
+        opened = len(self.table.streams) - open_before
+        if opened > 0:
+            self._memory.grew(opened * STREAM_BYTES)
         if writer.closing:
             self._held, self._handled = b"", 0
         elif self._awaits_turn or writer.write_paused:
@@ -213,6 +227,22 @@ class Http2Connection(asyncio.Protocol):
             else:
                 self._control_frames.on_frame(kind, flags, stream_id, payload)
         return position
+
+    def measure(self) -> Usage:
+        """Return the memory that the connection holds, after emptying its caches."""
+        self.requests.decoder.trim()
+        writer, block = self.writer, self.requests.continued_block
+        if writer.transport is None:
+            return Usage(0, 0, 0)  # its calls are being cancelled
+        heads = {stream.head for stream in self.table.streams.values()}
+        requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
+        requests += len(self._held) + (0 if block is None else block.held_bytes)
+        largest = 0
+        for stream in self.table.streams.values():
+            requests += STREAM_BYTES + stream.request_bytes()
+            largest = max(largest, stream.queued_bytes)
+        unsent = self.remote.unsent_bytes(writer.transport)
+        return Usage(requests, writer.unsent_bytes + writer.pending_bytes + unsent, largest)
 
     # Shutdown
 
@@ -268,11 +298,12 @@ class Http2Connection(asyncio.Protocol):
     def _cancel_streams(self) -> None:
         """Cancel all open streams, a few at a time, so that the event loop isn't blocked."""
         streams = self.table.streams
-        for _ in range(min(len(streams), STREAMS_CANCELLED_PER_TURN)):
+        count = min(len(streams), STREAMS_CANCELLED_PER_TURN)
+        for _ in range(count):
             _, stream = streams.popitem()
             self.writer.discard_queue(stream)
             stream.closed()
-        self._turns.charge_task()
+        self._turns.charge(TASK_SECONDS * (1 + count // 16))
         if streams:
             self._turns.add(self._cancel_streams)
         elif self.writer.transport is None:

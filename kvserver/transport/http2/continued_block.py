@@ -28,6 +28,10 @@ class ContinuedBlock:
         self._is_huffman = False
         self._huffman_state = 0
 
+    @property
+    def held_bytes(self) -> int:
+        return len(self._plain) + len(self._string)
+
     def feed(self, fragment: bytes) -> None:
         """Decode the header block's fragment from the next frame. Raises ConnectionFault."""
         data, position = self._rest + fragment, 0

@@ -44,10 +44,12 @@ class FrameWriter:
         on_writable: Callable[[], None],
         limits: TransportLimits,
         outbox: Outbox,
+        grew: Callable[[int], None],
         threads: SendingThreads | None = None,
     ) -> None:
         self.on_writable = on_writable
         self._outbox = outbox
+        self._grew = grew
         self.limits = limits
         self.transport: asyncio.Transport | None = transport
         """The socket's transport; None once the connection is lost."""
@@ -166,6 +168,7 @@ class FrameWriter:
         self.bytes_sent += len(data)
         if self.transport is not None and not self.closing:
             self.transport.write(data)
+            self._grew(len(data))
 
     def _send_in_thread(self) -> bool:
         """Hand the pending output to a thread that writes it to the socket. Return False if that
@@ -222,6 +225,7 @@ class FrameWriter:
         size = sum(map(len, parts))
         stream.queued_bytes += size
         self.unsent_bytes += size
+        self._grew(size)
         self.window_opened(stream)
 
     def discard_queue(self, stream: Http2Stream) -> None:

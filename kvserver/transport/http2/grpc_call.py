@@ -8,6 +8,7 @@ from typing import Any
 
 from kvserver.transport.errors import CANCELLED, UNAVAILABLE
 from kvserver.transport.grpc.deadlines import Expiring, expiry_seconds, expiry_status
+from kvserver.transport.grpc.framing import decompress
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http2 import hpack_encoder
 from kvserver.transport.http2.request_head import MetadataValue, RequestHead
@@ -42,6 +43,12 @@ class GrpcCall(Http2Stream):
     @property
     def remote(self) -> Remote:
         return self.table.remote
+
+    def _decompress(self, data: bytes) -> bytes:
+        """Raises `RpcError`."""
+        body = decompress(data, self.head.encoding, self.method.request_bytes_max)
+        self.context.memory.grew(len(body))
+        return body
 
     def drained(self) -> None:
         if self.trailers is not None:

@@ -11,6 +11,7 @@ hold the resulting `RequestHead`:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from hpack.table import HeaderTable
@@ -28,8 +29,11 @@ TABLE_BYTES: Final = 4096
 FIELD_OVERHEAD_BYTES: Final = 32
 BLOCKS_MAX: Final = 128
 BLOCK_BYTES_MAX: Final = 4096
-"""Maximum size of a header block that is cached, which keeps the caches below about 2 MB."""
+"""Maximum size of a header block that is cached."""
+FIELDS_CACHED_MAX: Final = 64
 HEADS_MAX: Final = 256
+ENTRY_BYTES: Final = 256
+"""The memory of a cache entry, without its content."""
 _STATIC_LENGTH: Final = 61
 _STATIC: Final[list[Field]] = [(b"", b""), *HeaderTable.STATIC_TABLE]
 _FIRST_DYNAMIC: Final = _STATIC_LENGTH + 1
@@ -76,12 +80,15 @@ class HeaderDecoder:
         "_bytes_max",
         "_entries",
         "_first",
+        "_grew",
         "_heads",
         "_oldest",
         "_sizes",
     )
 
-    def __init__(self, build: HeadBuilder) -> None:
+    def __init__(self, build: HeadBuilder, grew: Callable[[int], None]) -> None:
+        """`grew` is called with the size in bytes of everything that is decoded or cached."""
+        self._grew = grew
         self._build = build
         self._entries: list[Field] = []
         """The HPACK dynamic table, preceded by evicted entries that haven't been freed yet."""
@@ -103,6 +110,12 @@ class HeaderDecoder:
         decoded = next(reversed((self._heads or self._blocks).values()), None)
         return None if decoded is None else decoded[0]
 
+    def trim(self) -> None:
+        """Empty the caches, except for the newest head."""
+        self._blocks.clear()
+        if len(self._heads) > 1:
+            self._heads = dict([self._heads.popitem()])
+
     def decode(self, block: bytes) -> Decoded:
         """Decode a header block into (headers, timeout in seconds). Raises ConnectionFault."""
         known = self._blocks.get(block)
@@ -114,7 +127,8 @@ class HeaderDecoder:
             numbers, timeout = self._walk(block)
         except (IndexError, KeyError, huffman.HuffmanError) as error:
             raise ConnectionFault(COMPRESSION_ERROR, "malformed header block") from error
-        decoded = self._resolve(tuple(numbers), len(block) <= BLOCK_BYTES_MAX)
+        is_cached = len(block) <= BLOCK_BYTES_MAX and len(numbers) <= FIELDS_CACHED_MAX
+        decoded = self._resolve(tuple(numbers), is_cached)
         if timeout is not None:
             decoded = (decoded[0], parse_timeout(timeout))
         if version != self._first + len(self._entries) or size_max != self._bytes_max:
@@ -124,10 +138,11 @@ class HeaderDecoder:
                 del self._entries[:evicted]
                 del self._sizes[:evicted]
                 self._first = self._oldest
-        elif len(block) <= BLOCK_BYTES_MAX:
+        elif is_cached:
             if len(self._blocks) >= BLOCKS_MAX:
                 self._blocks.clear()
             self._blocks[block] = decoded
+            self._grew(len(block) + ENTRY_BYTES)
         return decoded
 
     def _walk(self, block: bytes) -> tuple[list[int | Field], bytes | None]:
@@ -230,6 +245,7 @@ class HeaderDecoder:
             decoded: Decoded = (self._build(fields), None)
         else:
             decoded = (self._resolve(tuple(others), remember)[0], timeout)
+        self._grew(decoded[0].memory_bytes + ENTRY_BYTES)
         if remember:
             if len(self._heads) >= HEADS_MAX:
                 self._heads.clear()

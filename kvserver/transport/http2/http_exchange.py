@@ -28,6 +28,7 @@ class HttpExchange(Http2Stream):
         super().__init__(stream_id, head, table.writer.initial_window)
         self.table = table
         self.context = table.context
+        self.context.memory.grew(head.memory_bytes)
         self._body = bytearray()
         self._drained = asyncio.Event()
         pseudo = {name: value.decode("latin-1") for name, value in self.head.fields}
@@ -59,6 +60,11 @@ class HttpExchange(Http2Stream):
             self.table.consumed(self, len(payload))
             if ended:
                 self._run(bytes(self._body))
+
+    def request_bytes(self) -> int:
+        """The headers count again, because each HTTP request has a decoded copy."""
+        streamed = 0 if self._chunks is None else self._chunks.memory_bytes
+        return self.head.memory_bytes + 2 * len(self._body) + streamed
 
     def closed(self) -> None:
         self.cancelled = True
@@ -101,6 +107,7 @@ class HttpExchange(Http2Stream):
         self._task = self.context.loop.create_task(self._serve(request))
 
     async def _serve(self, request: HttpRequest) -> None:
+        await self.table.handlers.begin(request.body)
         response = await self.context.respond(request)
         if isinstance(response.body, bytes):
             self._send_whole(response)

@@ -37,10 +37,10 @@ class RequestHead:
     __slots__ = (
         "_metadata",
         "content_length",
-        "counted_bytes",
         "encoding",
         "fields",
         "kind",
+        "memory_bytes",
         "method",
         "parsed_metadata",
         "refusal",
@@ -61,8 +61,8 @@ class RequestHead:
         self.refusal = refusal
         self.encoding = encoding
         self.content_length = content_length
-        self.counted_bytes = 0
-        """The part of the headers' size that counts against the connection's memory limit."""
+        self.memory_bytes = 2 * list_bytes(fields) + len(refusal)
+        """An estimate, which includes the decoded metadata."""
         self._metadata: Mapping[str, MetadataValue] | None = None
         self.parsed_metadata: Any = None
         """The gRPC metadata as `rpc.Interceptor` parsed it, cached for calls with these headers."""
@@ -166,9 +166,7 @@ class HeadFactory:
             if found > limit:
                 message = f"{name} larger than max ({found} vs. {limit})"
                 return _refused(RESOURCE_EXHAUSTED, message, status=431)
-        head = self._head(fields)
-        head.counted_bytes = max(0, size - limits.uncounted_head_bytes)
-        return head
+        return self._head(fields)
 
     def _head(self, fields: Sequence[Field]) -> RequestHead:
         pseudo = _pseudo_fields(fields)

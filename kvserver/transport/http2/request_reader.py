@@ -32,17 +32,13 @@ class RequestReader:
     def __init__(
         self, table: StreamTable, heads: HeadFactory, on_first_request: Callable[[], None]
     ) -> None:
-        self.decoder = HeaderDecoder(heads)
+        self.decoder = HeaderDecoder(heads, table.remote.grew)
         self.continued_block: ContinuedBlock | None = None
         self._table = table
         self._writer = table.writer
         self._limits = table.limits
         self.on_first_request = on_first_request
         self._window = table.limits.connection_window_bytes
-        self._large_heads: dict[int, int] = {}
-        """The bytes that unusually large request headers count against the connection's memory
-        limit, by stream ID. Entries of ended streams may remain for a while."""
-        self._large_head_bytes = 0
 
     # Header blocks
 
@@ -88,7 +84,6 @@ class RequestReader:
             not table.is_accepting
             or len(table.streams) >= self._limits.concurrent_streams_max
             or self._writer.unsent_bytes > self._limits.unsent_bytes_max
-            or (head.counted_bytes and not self._hold_head(stream_id, head.counted_bytes))
         ):
             table.count_control_frame()
             table.reject(stream_id, REFUSED_STREAM, ended)  # the client may repeat the request
@@ -114,21 +109,6 @@ class RequestReader:
             call.start()
         elif ended:
             self._deliver(call, b"", True)
-
-    def _hold_head(self, stream_id: int, size: int) -> bool:
-        """Count large headers against the connection's memory limit; False if it is exceeded."""
-        bytes_max = self._limits.received_bytes_max
-        held = self._large_heads
-        if self._large_head_bytes + size > bytes_max or len(held) > 2 * len(self._table.streams):
-            held = self._large_heads = {
-                key: held[key] for key in held if key in self._table.streams
-            }
-            self._large_head_bytes = sum(held.values())
-            if self._large_head_bytes + size > bytes_max:
-                return False
-        held[stream_id] = size
-        self._large_head_bytes += size
-        return True
 
     def _on_later_headers(self, stream_id: int, ended: bool) -> None:
         """Handle a second header block of a stream: request trailers, or a protocol error."""

@@ -34,6 +34,10 @@ class Http2Stream:
         self.head = head
         self.send_window = send_window
 
+    def request_bytes(self) -> int:
+        """Return the memory that the request's body takes now."""
+        raise NotImplementedError
+
     def data(self, payload: bytes, ended: bool) -> None:
         """Handle a DATA frame. `ended` is its END_STREAM flag."""
         raise NotImplementedError

@@ -11,13 +11,23 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvserver.transport.body_stream import PIECE_BYTES
 from kvserver.transport.errors import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
-from kvserver.transport.grpc.framing import PREFIX_BYTES, MessageReader, message, message_head
+from kvserver.transport.grpc.framing import (
+    PREFIX_BYTES,
+    Compressed,
+    MessageReader,
+    held_size,
+    message,
+    message_head,
+)
 from kvserver.transport.http2 import hpack_encoder
 from kvserver.transport.http2.grpc_call import GrpcCall
+from kvserver.transport.turns import TASK_SECONDS
 
-MESSAGES_PER_TURN: Final = 32
-"""How many messages a stream's handler may read before it pauses for other connections."""
+SECONDS_PER_BYTE: Final = 1e-7
+"""The longest time that it takes to parse a byte of a message."""
+COMPRESSION_RATIO_MAX: Final = 1000
 UNJOINED_BYTES_MIN: Final = 1024
 """A response given as several byte strings is concatenated before sending if their average size is
 below this."""
@@ -31,14 +41,17 @@ class StreamingCall(GrpcCall):
     _drained: asyncio.Future[None] | None = None
     _uncredited = 0
     _held_bytes = 0
+    _handled_bytes = 0
+    """The size of the message that the handler has read last, and probably still refers to."""
     _full = False
-    _messages_read = 0
-    """Number of messages that the handler has read since it last yielded to the event loop."""
-    _messages: deque[bytes]
+    _turn_end = 0.0
+    """The time after which the handler must pause for other connections before it reads on."""
+    _messages: deque[bytes | Compressed]
 
     def start(self) -> None:
         self._messages = deque()
-        self._reader = MessageReader(self.head.encoding, self.method.request_bytes_max)
+        self._turn_end = self.context.turns.clock() + TASK_SECONDS
+        self._reader = MessageReader(self.method.request_bytes_max)
         self._run()
 
     # Receiving
@@ -47,26 +60,47 @@ class StreamingCall(GrpcCall):
         return self
 
     async def __anext__(self) -> bytes:
-        self._messages_read += 1
-        if self._messages_read > MESSAGES_PER_TURN and self._messages:
-            self._messages_read = 0
-            await self.table.handlers.next_turn()
+        clock = self.context.turns.clock
+        if self._messages and clock() > self._turn_end:
+            await self._next_turn(TASK_SECONDS)
         while not self._messages:
-            self._messages_read = 0
             if self.ended or self.done:
                 raise StopAsyncIteration
             self._waiter = self.context.loop.create_future()
             await self._waiter
-        body = self._messages.popleft()
-        self._release(1, len(body))
+            self._turn_end = clock() + TASK_SECONDS
+        received = self._messages[0]
+        size = held_size(received)
+        ratio = COMPRESSION_RATIO_MAX if isinstance(received, Compressed) else 1
+        seconds = size * ratio * SECONDS_PER_BYTE
+        if seconds > TASK_SECONDS:  # many streams can get such a message at the same moment
+            await self._next_turn(seconds)
+            if self.done:
+                raise StopAsyncIteration
+        self._messages.popleft()
+        self._release(1, size)
+        body = self._decompress(received.data) if isinstance(received, Compressed) else received
+        self._handled_bytes = len(body)
+        self.method.counters.received(1, len(body))
         return body
 
+    async def _next_turn(self, seconds: float) -> None:
+        await self.table.handlers.next_turn(seconds)
+        self._turn_end = self.context.turns.clock() + TASK_SECONDS
+
     def take_received(self, count_max: int) -> list[bytes]:
-        """Return up to `count_max` messages that have already arrived, without waiting."""
-        take = self._messages.popleft
-        bodies = [take() for _ in range(min(count_max, len(self._messages)))]
-        self._messages_read += len(bodies)
-        self._release(len(bodies), sum(map(len, bodies)))
+        """Return up to `count_max` short messages that have already arrived, without waiting."""
+        messages, size = self._messages, 0
+        bodies: list[bytes] = []
+        while messages and len(bodies) < count_max and size * SECONDS_PER_BYTE < TASK_SECONDS:
+            body = messages[0]
+            if isinstance(body, Compressed):
+                break
+            messages.popleft()
+            bodies.append(body)
+            size += len(body)
+        self.method.counters.received(len(bodies), size)
+        self._release(len(bodies), size)
         return bodies
 
     def _release(self, count: int, size: int) -> None:
@@ -90,8 +124,9 @@ class StreamingCall(GrpcCall):
         except RpcError as error:
             self._cancel_with(error.code, error.message)
             return
-        size = sum(map(len, messages))
-        self.method.counters.received(len(messages), size)
+        size = 0
+        for received in messages:
+            size += held_size(received)
         self.table.writer.stream_messages += len(messages)
         self._messages.extend(messages)
         self._uncredited += len(payload)
@@ -107,6 +142,9 @@ class StreamingCall(GrpcCall):
             return
         if messages or ended:
             self._wake()
+
+    def request_bytes(self) -> int:
+        return self._held_bytes + len(self._messages) * PIECE_BYTES + self._handled_bytes
 
     def _hold(self, growth: int) -> None:
         self._held_bytes += growth

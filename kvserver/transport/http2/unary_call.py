@@ -8,6 +8,7 @@ from typing import Any
 from kvserver.transport.errors import INTERNAL, OK, REFUSED_STREAM, RpcError
 from kvserver.transport.grpc.framing import (
     PREFIX_BYTES,
+    Compressed,
     MessageReader,
     is_one_message,
     message_head,
@@ -19,6 +20,7 @@ from kvserver.transport.http2.grpc_call import GrpcCall
 class UnaryCall(GrpcCall):
     _reader: MessageReader | None = None
     _body: bytes | None = None
+    _is_compressed = False
     request = b""
     _held_bytes = 0
     is_monitored = False
@@ -78,30 +80,38 @@ class UnaryCall(GrpcCall):
             if ended and is_one_message(payload, self.method.request_bytes_max):  # hot
                 self.dispatch(payload[PREFIX_BYTES:])
                 return
-            reader = MessageReader(self.head.encoding, self.method.request_bytes_max)
+            reader = MessageReader(self.method.request_bytes_max)
             self._reader = reader
         try:
             for body in reader.feed(payload):
                 if self._body is not None:
                     raise RpcError(INTERNAL, "more than one message in a unary request")
-                self._body = body
+                self._is_compressed = isinstance(body, Compressed)
+                self._body = body.data if isinstance(body, Compressed) else body
             if ended and reader.held_bytes:
                 raise RpcError(INTERNAL, "unexpected EOF")
             if ended and self._body is None:
                 raise RpcError(INTERNAL, "no message in a unary request")
+            if ended and self._body is not None and self._is_compressed:
+                self._body = self._decompress(self._body)
         except RpcError as error:
             self._release_held()
             self.fail(error.code, error.message)
+            self.context.turns.check_clock()
             return
         if ended:
             request_body, self._body, self._reader = self._body, None, None
             self._release_held()
             assert request_body is not None
             self.dispatch(request_body)
+            self.context.turns.check_clock()  # a short frame has completed a long request
             return
         self._held_bytes += len(payload)
         if self.table.hold(self, len(payload), REFUSED_STREAM):
             self.table.consumed(self, len(payload))
+
+    def request_bytes(self) -> int:
+        return self._held_bytes + len(self.request)
 
     def closed(self) -> None:
         self._release_held()
