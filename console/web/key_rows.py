@@ -56,6 +56,7 @@ def key_row(context: Context, item: Key) -> SafeString:
     return mark_safe(
         f'<tr id="{path_id(item.key)}-row" data-revision="{item.mod_revision}"><td class="pick">'
         f'<input type="checkbox" form="selection" name="key" value="{name}" '
+        'autocomplete="off" '  # or the Back button restores the selection by position
         f'aria-label="Select {name}"></td>\n'
         f'<th scope="row"><a class="mono" href="{url}" title="{name}" aria-label="{name}">'
         f"{key_name(item.key, context['folder'])}</a>{lease if item.lease else ''}</th>\n{value}\n"

@@ -97,6 +97,18 @@ def test_list_and_tree_follow_writes_and_keep_the_selection(tab: Visit, keys: St
     expect(page.locator("li[data-path='/live/'] li .nm")).to_have_text(["a/", "b"])
 
 
+def test_back_button_does_not_move_the_selection_to_another_key(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    keys.put_all({b"/back/b": b"1", b"/back/d": b"2"})
+    tab.open("/c/local/keys?prefix=/back/")
+    page.get_by_label("Select /back/d").check()
+    tab.open("/c/local/leases")
+    keys.put(b"/back/a", b"0")
+    page.go_back()
+    expect(page.locator(".keys td.value")).to_have_text(["0", "1", "2"])
+    expect(page.get_by_label("Select /back/b")).not_to_be_checked()
+
+
 def test_update_keeps_open_menus_typed_text_and_choices(tab: Visit, keys: Store) -> None:
     page = tab.page
     keys.put_all({b"/typed/a": b"checked", b"/typed/c": b"stays"})
