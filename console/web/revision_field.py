@@ -5,6 +5,7 @@ A time in a URL is redirected to its revision, so that views, links and guards o
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 
 from django.contrib import messages
@@ -72,7 +73,7 @@ def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) ->
     try:
         return parse_time(text, at or now(), get_current_timezone(), is_since=is_since)
     except BadTime as error:
-        raise BadAddress(f"{error}.") from None
+        raise BadAddress(re.sub("`(.*?)`", r"“\1”", f"{error}.")) from None
 
 
 def _look_up(reader: Reader, text: str) -> RevisionAtTime | None:
