@@ -9,8 +9,8 @@ from kvserver.proto import changes_pb2
 
 def revision_bounds(client: Client, wall_seconds: float, seconds: float) -> tuple[int, int] | None:
     """Return a lower and an upper bound for the revision that was current at a Unix time, from the
-    records of all endpoints. An unknown bound is 0. Returns None if no endpoint has responded with
-    bounds within `seconds`.
+    records of all endpoints. An unknown bound is 0. The lower bound exceeds the upper one if clocks
+    disagree or were set back. Returns None if no endpoint has responded within `seconds`.
 
     Members record whole seconds. The time is rounded down, so that no later write is included."""
     request = changes_pb2.RevisionAtRequest(time=int(wall_seconds) - 1)

@@ -7,9 +7,10 @@ blame` queries all members.
     <data-dir>/member/authors/<first revision>.log   16 bytes each: revision, seconds, author
     <data-dir>/member/authors/<first revision>.json  the authors: address, user, request
 
-Revisions only grow, so lookups use binary search. The log is written once a second without a sync,
-so a crash loses the last second. A snapshot from the leader leaves a gap, too. The oldest file is
-deleted when the log is too large or too old.
+Within a file, revisions and times only grow, so lookups use binary search. A new file begins if the
+clock goes back. The log is written once a second without a sync, so a crash loses the last second.
+A snapshot from the leader leaves a gap, too. The oldest file is deleted when the log is too large
+or too old.
 
 A record has the time at which this member applied the revision. That is the time of the write for
 the leader and for the member that the client wrote through. Others may be catching up, so their
@@ -144,6 +145,8 @@ class AuthorLog:
         self.flush()
         assert self._wall is not None and self._call_later is not None
         now = self._wall()
+        if now < self._seconds:
+            self._size = self._file_bytes_max
         self._seconds = int(now)
         self._call_later(self._seconds + 1 - now, self.flush)
 
@@ -252,8 +255,10 @@ class AuthorLog:
 
     def revision_at(self, seconds: int) -> tuple[int, int]:
         """Return lower and upper bounds for the store's revision at the end of the Unix second
-        `seconds`. An unknown bound is 0. Call `flush` first."""
-        lowest = 0
+        `seconds`. An unknown bound is 0. The lower bound exceeds the upper one if the clock was set
+        back past that time. Call `flush` first."""
+        lowest, upper_bounds = 0, []
+        now = self._wall() if self._wall else 0.0
         for start in list(self._starts):
             entries = self._read(start)
             numbers = entries[1::2]
@@ -261,9 +266,10 @@ class AuthorLog:
             if position:
                 lowest = max(lowest, entries[2 * (position - 1)])
             for later in range(position, min(len(numbers), position + LATE_SKIPPED_MAX)):
-                if not numbers[later] & LATE and numbers[later] >> AUTHOR_BITS > seconds:
-                    return lowest, entries[2 * later] - 1
-        return lowest, 0
+                if not numbers[later] & LATE and seconds < numbers[later] >> AUTHOR_BITS <= now:
+                    upper_bounds.append(entries[2 * later] - 1)
+                    break
+        return lowest, min(upper_bounds, default=0)
 
     def _read(self, start: int) -> array[int]:
         entries = array("q")

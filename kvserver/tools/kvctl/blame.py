@@ -7,6 +7,7 @@ so all members are queried.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
 
 import click
 
@@ -26,8 +27,9 @@ from kvserver.tools.kvctl.history import read_changes
 from kvserver.tools.kvctl.revision_at import (
     NOT_RECORDED,
     connect_to_all_members,
+    past_time,
     recorded_bounds,
-    time_argument,
+    refuse_empty,
 )
 
 REVISIONS_PER_CALL = 5000
@@ -73,13 +75,20 @@ def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
-@click.option("--since", default="", help="for example 30m, 2d, yesterday or `2026-03-02 17:03`")
+@click.option(
+    "--since",
+    default="",
+    callback=refuse_empty,
+    help="for example 30m, 2d, yesterday or `2026-03-02 17:03`",
+)
 @click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")
 def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
     start = 1
     if since:
-        # Changes in a gap of the records are shown: they may be recent enough.
-        start = recorded_bounds(settings, time_argument(since, is_since=True))[0] + 1
+        # Changes that may be recent enough are shown: in a gap of the records, or by any clock.
+        moment = past_time(since, datetime.now(UTC), is_since=True)
+        lowest, highest = recorded_bounds(settings, moment)
+        start = min(lowest, highest or lowest) + 1
     _show(settings, (prefix,), is_prefix=True, start=start, limit=limit)
 
 

@@ -19,17 +19,18 @@ NOT_RECORDED = (
 TIME_AND_REVISION = "choose a time or a revision, not both"
 
 
-def _refuse_empty(ctx: click.Context, _option: click.Parameter, text: str) -> str:
+def refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
     """Refuse `--at "$UNSET"`, which would otherwise mean the newest state."""
-    if not text and ctx.get_parameter_source("at") is click.core.ParameterSource.COMMANDLINE:
-        bad_arguments("--at is empty")
+    source = ctx.get_parameter_source(str(option.name))
+    if not text and source is click.core.ParameterSource.COMMANDLINE:
+        bad_arguments(f"--{option.name} is empty")
     return text
 
 
 AT = click.option(
     "--at",
     default="",
-    callback=_refuse_empty,
+    callback=refuse_empty,
     help=f"the state at this time, such as {EXAMPLES}",
 )
 
@@ -64,10 +65,8 @@ def chosen_revision(settings: CtlSettings, at: str, revision: int, key: bytes) -
     if revision:
         bad_arguments(TIME_AND_REVISION)
     now = datetime.now(UTC)
-    moment = time_argument(at, now)
+    moment = past_time(at, now)
     shown = format_time(moment, None)
-    if moment > now:
-        bad_arguments(f"{shown} is in the future; it is now {format_time(now, None)}")
     # Read first: a later write then can't look like a gap at the end of the records.
     current = Connection(settings).client.revision(key or b"\0")
     if moment == now:
@@ -75,6 +74,11 @@ def chosen_revision(settings: CtlSettings, at: str, revision: int, key: bytes) -
     lowest, highest = recorded_bounds(settings, moment)
     if not lowest:
         raise CommandFailed(f"the records of the cluster don't go back to {shown}")
+    if 0 < highest < lowest:
+        raise CommandFailed(
+            f"the revision at {shown} is not known: the members' clocks disagree or were set back. "
+            "Choose a revision with `kvctl log`"
+        )
     highest = min(highest or current, current)
     if lowest != highest:
         raise CommandFailed(
@@ -91,6 +95,17 @@ def recorded_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
     if bounds is None:
         raise CommandFailed(NOT_RECORDED)
     return bounds
+
+
+def past_time(text: str, now: datetime, *, is_since: bool = False) -> datetime:
+    """Parse a time that can be looked up in the members' records."""
+    moment = time_argument(text, now, is_since=is_since)
+    if moment > now:
+        shown = format_time(moment, None)
+        bad_arguments(f"{shown} is in the future; it is now {format_time(now, None)}")
+    if moment.microsecond not in (0, now.microsecond):  # "5m ago" has the fraction of `now`
+        bad_arguments("members record whole seconds: leave out the fraction, or choose a revision")
+    return moment
 
 
 def time_argument(text: str, now: datetime | None = None, *, is_since: bool = False) -> datetime:

@@ -56,11 +56,11 @@ def test_log_command_with_since_lists_only_later_changes(done: Done) -> None:
     between = moment()
     done("put", "log/new", "1")
     for since, keys in (
-        ("", ["log/new", "log/old"]),
-        ("1h", ["log/new", "log/old"]),
-        (between, ["log/new"]),
+        ((), ["log/new", "log/old"]),
+        (("--since=1h",), ["log/new", "log/old"]),
+        ((f"--since={between}",), ["log/new"]),
     ):
-        lines = done("log", "--prefix=log/", f"--since={since}").splitlines()
+        lines = done("log", "--prefix=log/", *since).splitlines()
         assert [line.split()[-1] for line in lines] == keys, since
 
 
@@ -99,6 +99,25 @@ def test_at_option_excludes_a_write_of_the_same_second(done: Done) -> None:
     done("put", "second/a", "new")
     written = json.loads(done("blame", "second/a", "-w", "json"))[0]["time"]
     assert done("get", "second/a", f"--at={written}") == "second/a\nold\n"
+
+
+def test_at_option_refuses_a_fraction_of_a_second(kvctl: Run) -> None:
+    assert "whole seconds" in kvctl("get", "a", "--at=2020-01-01T10:00:52.756Z").err
+
+
+@pytest.mark.parametrize(("since", "words"), [("", "is empty"), ("2999-01-01", "in the future")])
+def test_log_refuses_an_empty_or_future_time(kvctl: Run, since: str, words: str) -> None:
+    assert words in kvctl("log", f"--since={since}").err
+
+
+def test_contradicting_clocks_fail_a_lookup_and_hide_no_change(
+    kvctl: Run, done: Done, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    revision = json.loads(done("put", "clocks/a", "v", "-w", "json"))["header"]["revision"]
+    bounds = revision, revision - 1
+    monkeypatch.setattr("kvserver.tools.kvctl.revision_at.revision_bounds", lambda *_: bounds)
+    assert "clocks disagree" in kvctl("get", "clocks/a", "--at=1 second ago").err
+    assert "clocks/a" in done("log", "--since=1s")
 
 
 @pytest.mark.parametrize("command", ["get a", "diff a", "export a"])
