@@ -70,13 +70,16 @@ class State(StrEnum):
     CORRUPT = "CORRUPT"
     NOT_STARTED = "not started"
     DOWN = "down"
+    DAMAGED = "damaged"
+    REPAIRING = "repairing"
     UNREACHABLE = "unreachable"
     """The member is running, but this client can't reach it."""
     REJECTED = "not authenticated"
     UNKNOWN = "not responding"
 
 
-CRITICAL_STATES = {State.NO_LEADER, State.NOSPACE, State.CORRUPT, State.DOWN}
+CRITICAL_STATES = {State.NO_LEADER, State.NOSPACE, State.CORRUPT, State.DOWN, State.DAMAGED}
+REPAIR_STATES = {Cause.DAMAGED: State.DAMAGED, Cause.REPAIRING: State.REPAIRING}
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +122,15 @@ class MemberHealth:
 
     @property
     def is_running(self) -> bool:
-        """Whether there is evidence that the member is running."""
-        return self.state not in (State.NOT_STARTED, State.DOWN, State.UNKNOWN)
+        """Whether there is evidence that the member is running, and has its data."""
+        absent = (State.NOT_STARTED, State.DOWN, State.UNKNOWN, *REPAIR_STATES.values())
+        return self.state not in absent
+
+    @property
+    def is_dependable(self) -> bool:
+        """Whether the member is known to follow a leader closely, so that it could stand in for
+        another. A connection to the others doesn't show that."""
+        return self.has_caught_up and not _reports_no_leader(self.member)
 
     @property
     def has_caught_up(self) -> bool:
@@ -143,7 +153,7 @@ class Health:
     revision: int
     voters: int
     survives: int
-    """How many more voters can fail before writes stop; -1 if that can't be determined."""
+    """How many more voters can certainly fail before writes stop; -1 if that is unknown."""
     has_member_list: bool
     """Whether the member list is known. If not, `rows` has one entry per configured endpoint."""
 
@@ -189,7 +199,7 @@ def diagnose(observation: Observation) -> Health:
     alarms = _find_alarms(members, statuses)
     rows = tuple(_member_health(member, observation, leader, alarms) for member in members)
     voters = [row for row in rows if not row.member.is_learner]
-    spare = max(0, sum(row.is_running for row in voters) - quorum(len(voters)))
+    spare = max(0, sum(row.is_dependable for row in voters) - quorum(len(voters)))
     has_list = all(member.peer_urls for member in members)
     quorum_finding = _check_quorum(observation, voters, spare, has_list)
     findings = [
@@ -275,6 +285,8 @@ def _silent_state(member: Member, observation: Observation, leader: Member | Non
     peers, has_quorum = observation.peers, observation.has_quorum
     if member.cause is Cause.NO_LEADER:
         return State.NO_LEADER
+    if member.cause in REPAIR_STATES:
+        return REPAIR_STATES[member.cause]
     if member.cause in (Cause.CREDENTIALS, Cause.CERTIFICATE):
         return State.REJECTED
     if peers.get(member.id):
@@ -323,7 +335,8 @@ def _check_quorum(
         row.member.status and row.member.status.leader_id for row in voters
     )
     is_lasting = observation.unconfirmed_seconds >= ELECTION_SECONDS_MAX
-    is_majority_down = total - sum(row.state is State.DOWN for row in voters) < quorum(total)
+    down = sum(row.state in (State.DOWN, State.DAMAGED) for row in voters)
+    is_majority_down = total - down < quorum(total)
     if not has_list:
         # Without a member list the metrics give the size. A sole voter always has a leader.
         total = max(total, len(observation.peers), 2)
@@ -419,6 +432,18 @@ SILENT_FINDINGS: dict[State | Cause, tuple[str, str, str, str]] = {
         "Check the CA certificate, the server name and the client certificate.",
     ),
     State.DOWN: ("member-down", "{names} {be} down", "{names} {be} down", "Start {them} again."),
+    State.DAMAGED: (
+        "member-damaged",
+        "{names} {be} damaged",
+        "{names} {be} damaged",
+        "A repair needs a quorum of the other members. The member's log says what it waits for.",
+    ),
+    State.REPAIRING: (
+        "member-repairing",
+        "{names} {be} repairing",
+        "{names} {be} getting a new copy of the data",
+        "Keep the other members running until that is finished.",
+    ),
     State.NOT_STARTED: (
         "member-not-started",
         "Member not started",

@@ -45,6 +45,10 @@ class Cause(Enum):
     NOT_READY = auto()
     """The member doesn't respond, and its supervisor, such as Kubernetes, reports it as not
     ready."""
+    DAMAGED = auto()
+    """The member reports that its files are damaged, and that it waits to begin its repair."""
+    REPAIRING = auto()
+    """The member reports that it is getting its data again. `Member.failure` has the progress."""
 
 
 @dataclass(frozen=True, slots=True)

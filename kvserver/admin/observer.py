@@ -50,6 +50,10 @@ TLS_REJECTION = re.compile(
     "|(client|server's) certificate"
 )
 ACTIVE_PEERS, SERVER_ID = "etcd_network_active_peers", "etcd_server_id"
+REPAIR = "keydeck_repair"
+"""The beginning of the names of the metrics that a member serves during its repair."""
+REPAIR_SECONDS = 2.0
+NOT_CONNECTED = re.compile("timed out|timeout|refused|route|unreachable|not found|resolv", re.I)
 
 
 class Observer:
@@ -250,9 +254,36 @@ class Observer:
         if leaderless.intersection(endpoints):
             return replace(member, failure="no leader", cause=Cause.NO_LEADER)
         failures = [r.failure for r in results if r.failure and r.endpoint in endpoints]
+        for result in results:
+            if result.endpoint in endpoints and (repairing := self._in_repair(member, result)):
+                return repairing
         if failures:
             return replace(member, failure=failure_reason(failures[0]), cause=cause_of(failures[0]))
         return replace(member, failure="no usable client URL")
+
+    def _in_repair(self, member: Member, result: EndpointResult) -> Member | None:
+        """Return `member` with the state of its repair, if it reports one. Its port then accepts
+        connections and serves metrics, but no gRPC."""
+        if (
+            _is_from_server(result)
+            or not result.failure
+            or NOT_CONNECTED.search(failure_reason(result.failure))
+        ):
+            return None
+        try:
+            config = self._transport.config
+            metrics = read_metrics(config, result.endpoint, REPAIR_SECONDS, REPAIR, SERVER_ID)
+        except OSError:
+            return None
+        ids = [labels.get("server_id") for labels, _ in metrics.values(SERVER_ID)]
+        if not metrics.total(f"{REPAIR}ing") or (member.id and member.hex_id not in ids):
+            return None
+        if metrics.total(f"{REPAIR}_waiting"):
+            return replace(member, failure="waiting for a repair", cause=Cause.DAMAGED)
+        progress = f"{metrics.total(f'{REPAIR}_received_bytes') / 1e6:,.1f} MB received"
+        if pending := metrics.total(f"{REPAIR}_pending_entries"):
+            progress += f", {pending:,.0f} entries to apply"
+        return replace(member, failure=progress, cause=Cause.REPAIRING)
 
     def _read_peers(self, endpoints: Sequence[Endpoint], seconds: float) -> dict[int, bool]:
         peers: dict[int, bool] = {}

@@ -20,6 +20,7 @@ from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
 from kvserver.errors import FatalError, KeydeckError
+from kvserver.http.repair_app import RepairApp, RepairProgress
 from kvserver.limits import GIL_SWITCH_SECONDS
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
@@ -149,10 +150,16 @@ def _failed(log: Logger, error: Exception) -> int:
 async def _repair(config: Config, log: Logger, damage: FatalError) -> None:
     fs, clock = RealFileSystem(), SystemClock()
     layout = DataDir.at(config.data_dir, config.wal_dir)
-    client = HttpClient(asyncio.get_running_loop(), Listeners(config, clock, log).peer_client)
+    listeners = Listeners(config, clock, log)
+    client = HttpClient(asyncio.get_running_loop(), listeners.peer_client)
     lock = prepare(fs, layout, log)
     try:
-        await SelfRepair(config, fs, layout, client, clock, log).run(damage)
+        record = read_record(fs, layout.member)
+        waiting = RepairProgress(is_repairing=True, is_waiting=True)
+        async with listeners.repairing(
+            RepairApp(record.member_id if record else 0, lambda: waiting)
+        ):
+            await SelfRepair(config, fs, layout, client, clock, log).run(damage)
     finally:
         client.stop()
         lock.release()

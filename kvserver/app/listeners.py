@@ -7,20 +7,24 @@ applies to all of them.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from urllib.parse import urlsplit
 
 from kvserver.config import Config
 from kvserver.errors import FatalError
+from kvserver.http.repair_app import RepairApp
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tls import ClientTls, ServerTls, TlsSettings
 from kvserver.transport import Server as Transport
+from kvserver.transport.limits import TransportLimits
 from kvserver.transport.remote import host_and_port
 from kvserver.transport.sockets import address_to_listen_at
 from kvserver.transport.tls import TlsSource
 
 SECURE_SCHEMES = ("https", "unixs")
+REPAIR_CONNECTIONS_MAX = 100
 
 
 class Listeners:
@@ -59,6 +63,24 @@ class Listeners:
         )
         await self._listen(transport, http_urls, tls, "client", serve_grpc=False)
         await self._listen(monitoring, config.listen_metrics_urls, tls, "metrics", serve_grpc=False)
+
+    @asynccontextmanager
+    async def repairing(self, app: RepairApp) -> AsyncIterator[None]:
+        """Serve `app` on the client and metrics URLs. Only HTTP/1 is offered, so a gRPC client
+        can't connect, and uses another member."""
+        config, settings = self._config, self._client_settings()
+        tls = self._clients and ServerTls(settings, self._log.warn, protocols=["http/1.1"])
+        transport = Transport((), app, TransportLimits(connections_max=REPAIR_CONNECTIONS_MAX))
+        urls = (
+            *config.listen_client_urls,
+            *config.listen_client_http_urls,
+            *config.listen_metrics_urls,
+        )
+        try:
+            await self._listen(transport, urls, tls, "repair status", serve_grpc=False)
+            yield
+        finally:
+            await transport.drain(0)
 
     async def _listen(
         self,

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import random
+from contextlib import AsyncExitStack
 from typing import Any
 
 from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recover
@@ -19,6 +20,7 @@ from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
 from kvserver.config import Config
 from kvserver.errors import FatalError, KeydeckError
+from kvserver.http.repair_app import RepairApp, RepairProgress
 from kvserver.limits import PEER_DIAL_SECONDS_BASE, QUOTA_BYTES_WARN, SHUTDOWN_GRACE_SECONDS_MIN
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
@@ -207,10 +209,14 @@ class MemberServer:
         self._log.info("configuring peer listeners", listen_peer_urls=self._config.listen_peer_urls)
         await self._listeners.listen_to_peers(services.peers)
         freeze_gc()
-        self._core.start()
-        services.start()
-        self._start_maintenance()
-        await self.wait(self._core.cluster.published)
+        async with AsyncExitStack() as repair:
+            if self._core.member.node.is_repairing:
+                app = RepairApp(self._recovered.member_id, self._repair_progress)
+                await repair.enter_async_context(self._listeners.repairing(app))
+            self._core.start()
+            services.start()
+            self._start_maintenance()
+            await self.wait(self._core.cluster.published)
         if self._removed.done():
             return
         self._log.info(
@@ -219,6 +225,14 @@ class MemberServer:
         await self._listeners.listen_to_clients(services.clients, services.monitoring)
         self._log.info("ready to serve client requests")
         notify_ready(os.environ, self._log)
+
+    def _repair_progress(self) -> RepairProgress:
+        node, stats = self._core.member.node, self._core.network.stats.values()
+        return RepairProgress(
+            is_repairing=True,
+            received_bytes=sum(peer.received_bytes for peer in stats),
+            pending_entries=max(node.history_index, node.committed) - node.applied_index,
+        )
 
     def _start_maintenance(self) -> None:
         """Start the jobs that concern the database's file. They end with the scheduler."""

@@ -27,6 +27,7 @@ from kvserver.http.monitoring_app import MonitoringApp
 from kvserver.http.peer_app import PeerApp
 from kvserver.http.pprof import ROOT as PPROF_ROOT
 from kvserver.http.pprof import Pprof
+from kvserver.http.repair_app import RepairProgress, register_repair
 from kvserver.limits import (
     GRPC_OVERHEAD_BYTES,
     HELD_METRICS_BYTES_MAX,
@@ -220,6 +221,7 @@ class Services:
         server_metrics.register_unused(registry)
         storage_metrics.register_disk(registry, storage, self._snapshot_receiver)
         storage_metrics.register_repairs(registry, core.recovered.record)
+        register_repair(registry, RepairProgress)
         storage_metrics.register_store(registry, member, storage)
         storage_metrics.register_maintenance(registry, member)
         storage_metrics.register_watches(registry, member)

@@ -30,6 +30,7 @@ from kvserver.raft.types import Snapshot
 from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
+from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.transfer import TimeoutReader, TransferLimits, read_envelope, submit_cleanup
 from kvserver.storage.backend.api import FileBackend, Job, Pause
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -149,7 +150,7 @@ class SnapshotReceiver:
         self._images += 1
         file = SpooledImage(self._fs, self._directory, self._images)
         try:
-            await self._write(file, first, body)
+            await self._write(file, first, body, self._network.stats_of(sender))
             self._log.info(
                 "received a database snapshot",
                 sender=format_id(sender),
@@ -160,11 +161,14 @@ class SnapshotReceiver:
         finally:
             submit_cleanup(self._thread, file.remove)
 
-    async def _write(self, file: SpooledImage, first: bytes, body: TimeoutReader) -> None:
+    async def _write(
+        self, file: SpooledImage, first: bytes, body: TimeoutReader, stats: PeerStats
+    ) -> None:
         buffered, size = [first], len(first)
         async for chunk in body:
             buffered.append(chunk)
             size += len(chunk)
+            stats.received_bytes += len(chunk)
             if size >= SNAPSHOT_READ_BYTES:
                 await self._in_thread(file.write, b"".join(buffered))
                 buffered, size = [], 0

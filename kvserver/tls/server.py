@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Sequence
 
 from kvserver.tls.certificates import (
     name_is_allowed,
@@ -13,6 +14,7 @@ from kvserver.tls.certificates import (
 from kvserver.tls.origin import Resolver, SystemResolver, check_origin
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
+from kvserver.transport.server import ALPN_PROTOCOLS
 from kvserver.transport.tls import TlsRefused
 
 NOT_ALLOWED = "client certificate authentication failed"
@@ -51,6 +53,7 @@ class ServerTls:
         *,
         checks_origin: bool = False,
         resolver: Resolver | None = None,
+        protocols: Sequence[str] = ALPN_PROTOCOLS,
     ) -> None:
         """Load the certificate files. Raises `TlsError` if they are invalid. With `checks_origin`,
         the IP address of a connecting member must match that member's certificate."""
@@ -63,7 +66,7 @@ class ServerTls:
             settings.client_key_file,
         )
         self._settings = settings
-        self._context = Reloading(files, settings.server_context, warn)
+        self._context = Reloading(files, lambda: settings.server_context(protocols), warn)
         crl = settings.crl_file
         self._revoked = Reloading((crl,), lambda: revoked_serials(crl), warn) if crl else None
         self._resolver = resolver or SystemResolver()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -71,10 +71,10 @@ class TlsSettings(NamedTuple):
 
     # -- contexts
 
-    def server_context(self) -> ssl.SSLContext:
+    def server_context(self, protocols: Sequence[str] = ALPN_PROTOCOLS) -> ssl.SSLContext:
         """Create a listener's context. Raises `TlsError` that names the invalid file."""
         context = self._context(ssl.PROTOCOL_TLS_SERVER)
-        context.set_alpn_protocols(ALPN_PROTOCOLS)
+        context.set_alpn_protocols(protocols)
         load_pair(context, self.cert_file, self.key_file)
         if self.is_self_signed and not self.version_max and self.version_min == "TLS1.2":
             # Like etcd's, the certificate uses P-521, whose TLS 1.3 signatures gRPC clients reject.

@@ -234,7 +234,7 @@ class ProtocolDetector(asyncio.Protocol):
         # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
         serve_http = acceptor.serve_http and remote.is_tls
         transport = self._hand_over()
-        if not acceptor.serve_grpc and not remote.is_tls:
+        if not acceptor.serve_grpc and not (self._tls and self._tls.selected_alpn_protocol()):
             transport.abort()
             return
         context = self._context

@@ -128,6 +128,11 @@ AVAILABILITY = {
         False,
     ),
     "reads time out with a leader": (unconfirmed(M1, M2, M3), ["quorum-unknown"], False),
+    "repairing": (
+        confirmed(M1, M2, silent(3, Cause.REPAIRING), peers=ALL),
+        ["member-repairing"],
+        False,
+    ),
     "one cut off": (confirmed(LEADERLESS, M2, M3), ["member-cut-off"], False),
     "majority not ready": (
         unconfirmed(silent(1), silent(2, Cause.NOT_READY), silent(3, Cause.NOT_READY), seconds=0),
@@ -165,6 +170,11 @@ def test_lost_quorum_finding_says_when_the_cause_may_be_a_network_partition(
     finding = diagnose(observation).quorum_finding
     assert (finding.id, finding.command) == ("quorum-lost", "")
     assert ("cut off" in finding.summary) == may_be_cut_off
+
+
+def test_member_that_only_its_peers_can_reach_is_no_spare() -> None:
+    health = diagnose(confirmed(M1, M2, silent(3), peers=ALL))
+    assert health.survives == 0 and "can fail" not in health.quorum_finding.summary
 
 
 def test_fault_tolerance_is_unknown_without_a_member_list() -> None:
@@ -246,6 +256,9 @@ def test_diagnosis_uses_the_newest_leader_and_revision_that_any_member_reports()
     [
         ([M1, M2, M3], 3, 1),
         ([M1, M2, silent(3)], 3, 0),
+        ([M1, M2, silent(3, Cause.REPAIRING)], 3, 0),
+        ([M1, M2, responding(3, raft_index=2000)], 3, 0),
+        ([LEADERLESS, M2, M3], 3, 0),
         ([LEADERLESS, silent(2), silent(3)], 3, -1),
         ([M1, responding(2, is_learner=True), silent(3, is_learner=True)], 1, 0),
     ],

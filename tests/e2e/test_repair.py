@@ -6,19 +6,30 @@ import os
 import random
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import grpc
 import pytest
 
+from kvserver.admin.observation import Cause
+from kvserver.admin.observer import Observer
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record, write_record
-from tests.support.clusters import SECONDS_MAX, Cluster, ClusterMember, cluster_of
+from tests.support.certificates import Authority
+from tests.support.clusters import SECONDS_MAX, Cluster, ClusterMember, cluster_of, running_cluster
 from tests.support.damage import ZEROED_END, damage_file
 from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
-from tests.support.servers import KEYDECK_COMMAND, STOPPED, kinds, program, wait_until
+from tests.support.servers import (
+    KEYDECK_COMMAND,
+    STOPPED,
+    ServerProcess,
+    kinds,
+    program,
+    wait_until,
+)
 
 KEY, VALUE = b"the-key", b"the-value"
 LOG_BYTES = 10_000_000
@@ -136,6 +147,34 @@ def test_member_that_finds_damage_while_it_runs_repairs_itself(tmp_path: Path) -
         assert not [path for path in open_files if path.endswith(".damaged")]
 
 
+def assert_alive_and_not_ready(process: ServerProcess) -> None:
+    paths = ("/livez", "/health?serializable=true", "/health", "/readyz")
+    assert [process.http_answer(path)[0] for path in paths] == [200, 200, 503, 503]
+    assert "keydeck_repairing 1" in process.http_get("/metrics").splitlines()
+    with process.channel() as channel, pytest.raises(grpc.RpcError) as refusal:
+        services.KVStub(channel).Range(rpc.RangeRequest(key=KEY), timeout=SECONDS_MAX)
+    assert "failed to connect" in refusal.value.details()
+
+
+def test_damaged_member_with_tls_shows_its_state_and_accepts_no_grpc_connection(
+    tmp_path: Path,
+) -> None:
+    authority = Authority()
+    certificate, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
+    flags = [f"--cert-file={certificate}", f"--key-file={key}"]
+    tls = {"tls_ca": authority.certificate}
+    with running_cluster("keydeck", tmp_path, 3, flags, tls=tls) as (process, other, _):
+        other.kill()
+        process.kill()
+        next(process.data_dir.rglob("*.wal")).unlink()
+        process.spawn()
+        wait_until(lambda: "waits for a healthy majority" in process.log(), SECONDS_MAX, "waiting")
+        assert_alive_and_not_ready(process)
+        with closing(process.client()) as client:
+            (member,) = Observer(client).observe(SECONDS_MAX).members
+        assert member.cause is Cause.DAMAGED
+
+
 def test_damaged_member_changes_nothing_with_repair_off_or_without_a_majority(
     tmp_path: Path,
 ) -> None:
@@ -151,6 +190,7 @@ def test_damaged_member_changes_nothing_with_repair_off_or_without_a_majority(
         cluster[1].process.kill()
         process.spawn()
         wait_until(lambda: "waits for a healthy majority" in process.log(), SECONDS_MAX, "waiting")
+        assert_alive_and_not_ready(process)
         assert process.terminate() == STOPPED
         assert not list(process.data_dir.rglob("*.damaged"))
 

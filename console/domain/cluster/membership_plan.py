@@ -23,6 +23,8 @@ class Quorum:
 
     voters: int
     up: int
+    unsure: int = 0
+    """How many of the running voters may be behind, and so don't count as spare."""
 
     @property
     def needed(self) -> int:
@@ -31,7 +33,7 @@ class Quorum:
     @property
     def survives(self) -> int:
         """Return how many more voters can fail without losing the quorum; -1 if it is lost."""
-        return self.up - self.needed if self.up >= self.needed else -1
+        return max(0, self.up - self.unsure - self.needed) if self.up >= self.needed else -1
 
     @property
     def next_failure(self) -> str:
@@ -41,7 +43,7 @@ class Quorum:
         if self.voters == 1:
             return "the next failure stops the cluster"
         if self.survives == 0:
-            return "the next failure stops writes"
+            return f"the next failure {'stops' if self.up == self.needed else 'may stop'} writes"
         return f"tolerates {self.survives} failure{'s' * (self.survives > 1)}"
 
 
@@ -74,7 +76,8 @@ class Plan:
 
 def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
     voters = [row for row in rows if not row.member.is_learner]
-    return Quorum(len(voters), sum(row.is_running for row in voters))
+    running = [row for row in voters if row.is_running]
+    return Quorum(len(voters), len(running), sum(not row.is_dependable for row in running))
 
 
 def start_flags(
@@ -125,7 +128,7 @@ def plan_add(
     health: Health, members: Sequence[Member], urls: Sequence[str], *, as_voter: bool
 ) -> Plan:
     before = quorum_of(health.rows)
-    after = Quorum(before.voters + 1, before.up) if as_voter else before
+    after = Quorum(before.voters + 1, before.up, before.unsure) if as_voter else before
     waiting = [row.member for row in health.rows if row.state is State.NOT_STARTED]
     learners = [row.member for row in health.rows if row.member.is_learner]
     taken = {url: member.label for member in members for url in member.peer_urls}
@@ -183,7 +186,7 @@ def plan_add(
 def plan_promote(health: Health, row: MemberHealth) -> Plan:
     before = quorum_of(health.rows)
     is_up = row.member.status is not None
-    after = Quorum(before.voters + 1, before.up + is_up)
+    after = Quorum(before.voters + 1, before.up + is_up, before.unsure)
     share = _synced_percent(health, row)
     checks = (
         *_leadership(health),
@@ -209,7 +212,7 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
     member = row.member
     before = quorum_of(health.rows)
     is_up = row.is_running
-    after = before if member.is_learner else Quorum(max(0, before.voters - 1), before.up - is_up)
+    after = quorum_of(other for other in health.rows if other.member.id != member.id)
     others_down = [
         other.member.label
         for other in health.rows

@@ -9,11 +9,11 @@ groups:
           summary: "{{ $labels.pod }} has no leader"
           description: Writes fail. `kubectl describe ec` or the console's overview names the members that have to return.
       - alert: EtcdMemberDown
-        expr: up{keydeck_dev_cluster!=""} == 0
+        expr: up{keydeck_dev_cluster!=""} == 0 or keydeck_repairing == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.pod }} doesn't answer"
+          summary: "{{ $labels.pod }} doesn't answer, or is repairing itself"
           description: The cluster goes on as long as a majority of its members does.
       - alert: EtcdDatabaseNearlyFull
         expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8

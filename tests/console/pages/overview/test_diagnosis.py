@@ -205,15 +205,28 @@ def test_failing_members_are_diagnosed(
         tools.expect("no-response", "member-unknown")
 
 
-def test_member_that_has_repaired_itself_is_reported(
+def test_repair_is_reported_while_it_waits_while_it_runs_and_afterwards(
     kind: str, tmp_path: Path, connect: Callable[..., Tools]
 ) -> None:
-    with cluster_of(tmp_path, KEYDECK_COMMAND, *[program(kind)] * 2) as cluster:
+    flags = ("--snapshot-count=20", "--snapshot-catchup-entries=5")
+    with cluster_of(tmp_path, KEYDECK_COMMAND, *[program(kind)] * 2, flags=flags) as cluster:
         servers = processes(cluster)
+        for number in range(150):
+            cluster[1].put(b"k", b"%d" % number)
         tools = connect(servers, servers)
         tools.console()  # the console has seen the member before its repair
         servers[0].kill()
         next(servers[0].data_dir.rglob("*.wal")).unlink()
+        servers[2].kill()
+        servers[0].environment = {"GOFAIL_FAILPOINTS": 'raftBeforeSaveSnap=sleep("600s")'}
+        servers[0].spawn()
+        tools.expect("quorum-lost", "member-damaged")
+        servers[2].start()
+        tools.expect("member-repairing")
+        assert "the next failure stops writes" in tools.page("members").text.lower()
+        assert "MB received" in tools.page("overview_live").text
+        servers[0].kill()
+        servers[0].environment = {}
         servers[0].start()
         for tool in (tools.console, tools.doctor):
             wait_until(lambda tool=tool: "member-repaired" in tool(), SECONDS_MAX, tool.__name__)

@@ -1,0 +1,67 @@
+"""Health checks and metrics of a member that is damaged or repairing itself, and so serves no
+clients (docs/guides/damage.md). It is alive, so that no supervisor restarts it, but not ready."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+from urllib.parse import parse_qs
+
+from kvserver.membership.ids import format_id
+from kvserver.observability.metrics import CONTENT_TYPE, Registry
+from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.http_message import TEXT_HEADERS, text_response
+
+
+class RepairProgress(NamedTuple):
+    """The state of a repair. The defaults describe a member that needs none."""
+
+    is_repairing: bool = False
+    is_waiting: bool = False
+    """Whether the member still has its damaged files, and takes no part in raft."""
+    received_bytes: int = 0
+    pending_entries: int = 0
+
+
+def register_repair(registry: Registry, read: Callable[[], RepairProgress]) -> None:
+    registry.gauge(
+        "keydeck_repairing",
+        "1 from the time that this member finds damage until it serves clients again.",
+        lambda: read().is_repairing,
+    )
+    registry.gauge(
+        "keydeck_repair_waiting",
+        "1 while this member is damaged and waits for the others before it begins its repair.",
+        lambda: read().is_waiting,
+    )
+    registry.gauge(
+        "keydeck_repair_received_bytes",
+        "Bytes received during the current repair.",
+        lambda: read().received_bytes,
+    )
+    registry.gauge(
+        "keydeck_repair_pending_entries",
+        "Raft entries that the current repair is known to have left to apply.",
+        lambda: read().pending_entries,
+    )
+
+
+class RepairApp:
+    """Answers all HTTP requests on the client and metrics ports during a repair."""
+
+    def __init__(self, member_id: int, read: Callable[[], RepairProgress]) -> None:
+        self._registry = Registry()
+        labels = {"server_id": format_id(member_id)}
+        self._registry.labelled("etcd_server_id", "gauge", "Member ID.", lambda: [(labels, 1)])
+        register_repair(self._registry, read)
+
+    async def __call__(self, request: HttpRequest) -> HttpResponse:
+        if request.path == "/metrics":
+            return HttpResponse(200, {"Content-Type": CONTENT_TYPE}, self._registry.render())
+        if request.path.split("/")[1:2] == ["livez"]:
+            return text_response(200, "ok")
+        if request.path != "/health":
+            return text_response(503, "this member is repairing itself")
+        if parse_qs(request.query).get("serializable") == ["true"]:  # the older liveness probe
+            return HttpResponse(200, TEXT_HEADERS, b'{"health":"true","reason":""}')
+        return text_response(503, '{"health":"false","reason":"REPAIRING"}')
