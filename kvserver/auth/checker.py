@@ -67,19 +67,20 @@ class Checker:
 
     def permit_keys(self, identity: Identity, is_write: bool, keys: Sequence[bytes]) -> None:
         """Raise an error unless the user has permission for all `keys`: write permission if
-        `is_write`, otherwise read permission. `keys` must be sorted."""
-        if not self.store.is_enabled:
+        `is_write`, otherwise read permission. `keys` must be sorted. These are the keys of a lease,
+        for which an outdated token is enough if there are none, or if the user has role root."""
+        self.permit_user(identity)
+        if not self.store.is_enabled or not keys or self.store.is_admin(identity.username):
             return
         permissions = self.store.user_permissions(identity)
-        if permissions.is_root:
-            return
         if (permissions.write if is_write else permissions.read).first_missing(keys) is not None:
             raise errors.PermissionDenied
 
     def permit_user(self, identity: Identity) -> None:
-        """Raise an error unless the request was made by an authenticated user."""
-        if self.store.is_enabled:
-            self.store.user_permissions(identity)
+        """Raise an error unless the request was made with credentials. As in etcd, they may be
+        outdated, and their user may not exist."""
+        if self.store.is_enabled and not identity.username:
+            raise errors.UserEmpty
 
     def permit_admin(self, identity: Identity) -> None:
         """Raise unless the identity has role root."""

@@ -86,15 +86,19 @@ def test_admin_request_is_checked_for_user_name_then_existence_then_root_role() 
     setup.checker.permit_admin(Identity("root", 1))
 
 
-def test_permission_check_rejects_unknown_users_and_outdated_auth_revisions() -> None:
+def test_only_access_to_keys_is_refused_to_unknown_users_and_outdated_credentials() -> None:
     setup = AuthSetup()
     with pytest.raises(errors.UserEmpty):
         setup.checker.permit_user(NOBODY)
-    with pytest.raises(errors.AuthOldRevision):
-        setup.checker.permit_user(Identity("u", 1))
-    with pytest.raises(errors.PermissionDenied):
-        setup.checker.permit_user(setup.identity("ghost"))
-    setup.checker.permit_user(setup.identity("u"))
+    for identity, error in (
+        (Identity("u", 1), errors.AuthOldRevision),
+        (setup.identity("ghost"), errors.PermissionDenied),
+    ):
+        setup.checker.permit_user(identity)
+        setup.checker.permit_keys(identity, True, [])
+        with pytest.raises(error):
+            setup.checker.permit_keys(identity, True, [b"a"])
+    setup.checker.permit_keys(Identity("root", 1), True, [b"a"])
 
 
 def test_recreated_user_has_no_old_permissions() -> None:
@@ -400,7 +404,7 @@ def test_plain_passwords_in_old_entries_are_hashed_at_apply() -> None:
 
     def stored(name: str, **fields: Any) -> bytes:
         request = rpc_pb2.AuthUserAddRequest(name=name, **fields)
-        applier.apply(Kind.AUTH_USER_ADD, request, 5)
+        applier.apply(Kind.AUTH_USER_ADD, request, 5, 0.0)
         user = setup.store.user(name)
         assert user is not None
         return user.password
