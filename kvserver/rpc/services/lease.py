@@ -30,6 +30,7 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 """How long a lease request waits for the leader to apply committed entries (spec/lease.md K7)."""
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
+LISTED_PER_STEP: Final = 500
 
 Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
 """A function that checks whether a caller may "read" or "write" the keys of a lease, and raises
@@ -66,6 +67,8 @@ class LeaseService:
         self._leader = leader
         self._authorize = authorize
         self._tasks = CallTasks()
+        self._listing = asyncio.Lock()
+        """Held while the leases are listed, which needs a copy of their IDs."""
         self._promotion: asyncio.Event | None = None
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
@@ -98,18 +101,25 @@ class LeaseService:
 
     # -- reads
 
-    def leases(self, call: AnyCall, body: bytes) -> bytes:
+    def leases(self, call: AnyCall, body: bytes) -> None:
         """List the leases from this member's local state (spec/lease.md L1)."""
         parse(rpc_pb2.LeaseLeasesRequest, body)
+        self._tasks.start(call, self._list_leases, call)
+
+    async def _list_leases(self, call: AnyCall) -> bytes:
         member = self._member
-        ids = member.lessor.leases()
-        if self._authorize is not None:
-            for lease_id in ids:
-                self._authorize(call, "read", member.state.lease_keys(lease_id))
-        response = rpc_pb2.LeaseLeasesResponse(
-            leases=[rpc_pb2.LeaseStatus(ID=lease_id) for lease_id in ids]
-        )
-        return member.header(member.store.revision) + response.SerializeToString()
+        async with self._listing:
+            ids = member.lessor.leases()
+            parts = [member.header(member.store.revision)]
+            for first in range(0, len(ids), LISTED_PER_STEP):
+                response = rpc_pb2.LeaseLeasesResponse()
+                for lease_id in ids[first : first + LISTED_PER_STEP]:
+                    if keys := member.state.lease_keys(lease_id):
+                        self._permit(call, "read", keys)
+                    response.leases.add(ID=lease_id)
+                parts.append(response.SerializeToString())
+                await member.scheduler.requests.next_turn()
+        return b"".join(parts)
 
     def time_to_live(self, call: AnyCall, body: bytes) -> bytes | None:
         request = parse(rpc_pb2.LeaseTimeToLiveRequest, body)
