@@ -60,6 +60,10 @@ class BackupError(KeydeckError):
     """A backup or a snapshot file can't be read or stored. The message says why."""
 
 
+class ComparesUnfinished(KeydeckError):
+    """A transaction can't be applied yet, because its compares need more steps."""
+
+
 class RequestError(KeydeckError):
     """An error that the client gets as a gRPC status."""
 
@@ -97,6 +101,13 @@ class LeaseProvided(RequestError):
 class TooManyOps(RequestError):
     code = Code.INVALID_ARGUMENT
     message = "etcdserver: too many operations in txn request"
+
+
+class ResponseTooLarge(RequestError):
+    """Not an error of etcd. No client repeats a request after this code."""
+
+    code = Code.FAILED_PRECONDITION
+    message = "keydeck: the transaction was executed, but its response repeats too much data"
 
 
 class DuplicateKey(RequestError):

@@ -14,6 +14,11 @@ REQUEST_BYTES_MAX: Final = 1_572_864
 GRPC_OVERHEAD_BYTES: Final = 524_288
 """Added to `--max-request-bytes` to get the size limit of a received gRPC message."""
 TXN_OPS_MAX: Final = 128
+REPEATED_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""How much of a transaction's response may come from key ranges that it has already read."""
+COPIED_BYTES_MAX: Final = 32 * 1024 * 1024
+"""Maximum size of the values that the puts of a transaction store again (`ignore_value`). Applying
+also waits for a flush after so many of these bytes, because the log doesn't contain them."""
 HELD_REQUESTS_BYTES_MAX: Final = 256 * 1024 * 1024
 """The memory for unanswered requests on the client port, where it is also at most an eighth of the
 member's memory. On the peer port, it limits requests and also responses."""

@@ -25,7 +25,7 @@ from kvserver.membership.membership import Membership
 from kvserver.proto import internal_pb2, legacy_pb2, membership_pb2, rpc_pb2
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.store import Result, Store
-from kvserver.storage.mvcc.txn import run_txn
+from kvserver.storage.mvcc.txn import Choice, execute, run_plain_txn
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 NEAR_QUOTA_BYTES: Final = 512 * 1024 * 1024
@@ -77,7 +77,6 @@ class Applier:
         self._handlers: dict[Kind, Callable[[Any, float], Result]] = {
             Kind.PUT: self._put,
             Kind.DELETE_RANGE: self._delete_range,
-            Kind.TXN: self._txn,
             Kind.COMPACTION: self._compact,
             Kind.LEASE_GRANT: self._lease_grant,
             Kind.LEASE_REVOKE: self._lease_revoke,
@@ -98,11 +97,20 @@ class Applier:
         now: float,
         identity: Identity = NOBODY,
         index: int = 0,
+        is_awaited: bool = True,
+        choice: Choice | None = None,
     ) -> Result:
         """Apply the command in the raft entry at `index`, on behalf of the user `identity`. The
-        monotonic time `now` is used only for the deadlines of leases and tokens."""
+        monotonic time `now` is used only for the deadlines of leases and tokens. `is_awaited` says
+        whether a client waits for the result.
+
+        A transaction that isn't plain has an empty body; `txn_response` reads it from `choice`. If
+        `choice` isn't complete after one more step, nothing changes and `ComparesUnfinished` is
+        raised."""
         if self.alarms.has_corrupt or self._auth_store.is_enabled:
             self._check_allowed(kind, request, identity)
+        if kind is Kind.TXN:
+            return self._txn(request, is_awaited, choice)
         handler = self._handlers.get(kind)
         if handler is None:
             return self.store.revision, self.auth.apply(kind, request, index, now)
@@ -159,13 +167,28 @@ class Applier:
     def _delete_range(self, request: rpc_pb2.DeleteRangeRequest, now: float) -> Result:
         return self.store.delete_range(request)
 
-    def _txn(self, request: rpc_pb2.TxnRequest | PlainTxn, now: float) -> Result:
+    def _txn(
+        self, request: rpc_pb2.TxnRequest | PlainTxn, is_awaited: bool, choice: Choice | None
+    ) -> Result:
         if not self.is_near_quota and not self.alarms.has_nospace:
-            return run_txn(self.store, request)
+            return self._run_txn(request, is_awaited, choice)
         cost = txn_cost(request)
         if cost > 0 and self.alarms.has_nospace:
             raise errors.NoSpace
-        return self._apply_within_quota(cost, lambda: run_txn(self.store, request))
+        return self._apply_within_quota(cost, lambda: self._run_txn(request, is_awaited, choice))
+
+    def _run_txn(
+        self, request: rpc_pb2.TxnRequest | PlainTxn, is_awaited: bool, choice: Choice | None
+    ) -> Result:
+        if isinstance(request, PlainTxn):
+            return run_plain_txn(self.store, request, is_awaited=is_awaited)
+        if choice is None:
+            choice = Choice(self.store, request)
+            choice.finish()
+        elif not choice.step():
+            raise errors.ComparesUnfinished
+        execute(self.store, choice)
+        return self.store.revision, b""
 
     def _compact(self, request: rpc_pb2.CompactionRequest, now: float) -> Result:
         self._on_compaction(self.store.compact(request.revision))

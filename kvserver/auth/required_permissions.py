@@ -38,6 +38,13 @@ def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[Requir
             yield READ, request.key, request.range_end
     elif kind is rpc_pb2.TxnRequest:
         txns = [request]
+        leases: set[int] = set()
+
+        def unchecked_keys(lease_id: int) -> Sequence[bytes]:
+            is_checked = lease_id in leases
+            leases.add(lease_id)
+            return () if is_checked else lease_keys(lease_id)
+
         for txn in txns:  # the list grows; recursion would overflow on the deepest transactions
             for compare in txn.compare:
                 yield READ, compare.key, compare.range_end
@@ -46,7 +53,7 @@ def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[Requir
                 if name == "request_txn":
                     txns.append(op.request_txn)
                 elif name is not None:
-                    yield from required_permissions(getattr(op, name), lease_keys)
+                    yield from required_permissions(getattr(op, name), unchecked_keys)
     elif kind is rpc_pb2.LeaseRevokeRequest or kind is rpc_pb2.LeaseKeepAliveRequest:
         for key in lease_keys(request.ID):
             yield WRITE, key, b""

@@ -315,7 +315,7 @@ class MemberLoop:
         if self.reads.rounds:
             self.reads.run(self.apply_loop.applied_index)
         self._clients.outbox.flush()  # now, and not after the event loop has polled all sockets
-        return bool(queue) and not self.apply_loop.delay.is_active
+        return bool(queue) and not self.apply_loop.is_waiting
 
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
         """Apply committed raft entries for a short time. Return whether the caller should call this

@@ -17,6 +17,7 @@ from kvserver.member.proposals import Waiter
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.platform.scheduler import Job, WorkQueue, do_nothing
 from kvserver.storage.backend.api import Upcoming
+from kvserver.storage.mvcc import range_cursor
 
 LONG_READS_MAX: Final = 8
 
@@ -83,15 +84,36 @@ class SlicedReads:
         close: Callable[[], None] = do_nothing,
         *,
         is_long: bool = True,
-        is_write: bool = False,
     ) -> None:
         """Run the read `cursor` in short steps, then send the result of `reply()` to `call`.
         Nothing is sent if `reply()` returns None. If the read is abandoned, `close` is called.
 
-        With `is_long`, the read counts towards the limit on concurrent long reads. `is_write` says
-        that the RPC has already changed data, so it must not fail with a retryable error."""
+        With `is_long`, the read counts towards the limit on concurrent long reads."""
         self._long_reads += is_long
-        self._resume(_Read(cursor, call, reply, close, is_long, is_write, self.store_generation))
+        self._resume(_Read(cursor, call, reply, close, is_long, False, self.store_generation))
+
+    def start(
+        self,
+        cursor: range_cursor.Cursor,
+        call: Caller,
+        reply: Callable[[], bytes | None],
+        is_long: Callable[[], bool],
+        *,
+        is_write: bool = False,
+    ) -> None:
+        """Like `run`, but take the first step at once, unless a long read has to wait. `is_write`
+        says that the RPC has already changed data, so it must not fail with a retryable error."""
+        read = _Read(cursor, call, reply, do_nothing, False, is_write, self.store_generation)
+        if self.is_full and is_long():
+            cursor.hold()
+            self.when_free(partial(self._continue, read, True))
+        elif self._step(read):
+            self._continue(read, is_long())
+
+    def _continue(self, read: _Read, is_long: bool) -> None:
+        read.is_long = is_long
+        self._long_reads += is_long
+        self._resume(read)
 
     @property
     def is_full(self) -> bool:

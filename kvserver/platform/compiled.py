@@ -53,7 +53,8 @@ MODULES = {
     "storage/bbolt": "importer reader writer",
     "storage/mvcc": """
         compaction compare deletion_history event index index_builder key_history key_tree
-        long_delete range_cursor range_query range_slices revision store txn validation
+        long_delete range_cursor range_query range_slices revision store txn txn_cost
+        txn_response validation
     """,
     "storage/wal": "encoder payload wal writer",
     "transport": """

@@ -31,8 +31,8 @@ def deliver(
     if failpoints.is_armed(BEFORE_SEND):
         blocked = [watcher for watcher in watchers if watcher.stream.must_delay()]
         watchers = [watcher for watcher in watchers if watcher not in blocked]
-    events = entries[0] if len(entries) == 1 else b"".join(entries)
-    response_bytes = len(header) + _ID_BYTES_MAX + len(events)
+    events_bytes = len(entries[0]) if len(entries) == 1 else sum(map(len, entries))
+    response_bytes = len(header) + _ID_BYTES_MAX + events_bytes
     if len(entries) > 1 and response_bytes >= limit_bytes:
         for watcher in watchers:
             if watcher.stream.sink.writable:
@@ -56,7 +56,7 @@ def deliver(
             continue
         body = bodies.get(watcher.id)
         if body is None:
-            body = bodies[watcher.id] = header + watcher.id_field + events
+            body = bodies[watcher.id] = b"".join([header, watcher.id_field, *entries])
         watcher.had_events = True
         group.append(body)
     if group_sink is not None:

@@ -30,10 +30,12 @@ class EncodedEvents:
     """A list of watch events with a cache of their protobuf encodings. Each event has two
     encodings: with and without prev_kv."""
 
-    __slots__ = ("_history", "_plain", "_with_prev", "events")
+    __slots__ = ("_history", "_plain", "_with_prev", "events", "previous_bytes")
 
     def __init__(self, events: Sequence[Event], history: History) -> None:
         self.events = events
+        self.previous_bytes = 0
+        """The size of the cached encodings with prev_kv."""
         self._history = history
         self._plain: dict[int, bytes] = {}
         self._with_prev: dict[int, bytes] = {}
@@ -62,6 +64,7 @@ class EncodedEvents:
             prev_kv = prev_kv_of(event, self._history)
             entry = self._entry(position) if prev_kv is None else entry_of(event, prev_kv)
             self._with_prev[position] = entry
+            self.previous_bytes += len(entry)
         return entry
 
 

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvserver.limits import WATCH_CATCH_UP_REVISIONS_MAX
-from kvserver.storage.mvcc.event import Event
+from kvserver.storage.mvcc.event import EVENTS_BYTES_MAX, Event
 from kvserver.watch.delivery import CachedResponse
 from kvserver.watch.encoded_events import EncodedEvents, History
-from kvserver.watch.watcher import NUL, Watcher
+from kvserver.watch.watcher import NUL, PREV_KV, Watcher
 
 BATCH_EVENTS_MAX: Final = 10_000
 """The maximum number of past events that are loaded together for watchers that are catching up."""
@@ -25,6 +25,8 @@ READ_EVENTS_FIRST = 8  # not Final: the simulator changes it
 """How many past watch events are read first, to estimate the size of the following ones."""
 READ_BYTES: Final = 192 * 1024
 """The size limit for one read of past events from the store. A single event may exceed it."""
+SHARED_RANGES_MAX: Final = 256
+"""The number of watched ranges whose results are kept for other watchers of the same range."""
 
 
 class HistoryBatch:
@@ -59,7 +61,7 @@ class HistoryBatch:
         events = self._history.events_from(main, sub, self.last, self._next_read)
         bytes_before = self._bytes
         self._add(events)
-        if len(events) < self._next_read:
+        if len(events) < self._next_read and self._bytes - bytes_before < EVENTS_BYTES_MAX:
             self._complete(self.last)  # nothing more up to `last`
         elif (
             self._bytes >= BATCH_BYTES_MAX
@@ -107,9 +109,26 @@ class HistoryBatch:
                     if count > WATCH_CATCH_UP_REVISIONS_MAX:
                         stop, next_revision = index, main
                         break
-        return CachedResponse(
-            self._encoded.select(found[begin:stop], watcher.options), next_revision
-        )
+        if not watcher.options & PREV_KV:
+            entries = self._encoded.select(found[begin:stop], watcher.options)
+            return CachedResponse(entries, next_revision)
+        return self._with_previous(found[begin:stop], watcher.options, next_revision)
+
+    def _with_previous(self, positions: list[int], options: int, end: int) -> CachedResponse:
+        """Like `response`, for events with previous values, which the size of the batch doesn't
+        include. The response ends early if they are large."""
+        if self._encoded.previous_bytes > 2 * BATCH_BYTES_MAX:
+            self._encoded = EncodedEvents(self._events, self._history)
+        entries: list[bytes] = []
+        size = revision = 0
+        for position in positions:
+            if self._revisions[position] != revision and size >= BATCH_BYTES_MAX:
+                return CachedResponse(entries, self._revisions[position])
+            revision = self._revisions[position]
+            for entry in self._encoded.select((position,), options):
+                entries.append(entry)
+                size += len(entry)
+        return CachedResponse(entries, end)
 
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:
         """Return the ascending positions of this batch's events whose key is in [key, end)."""
@@ -120,5 +139,6 @@ class HistoryBatch:
             low = bisect_left(self._keys, key)
             high = len(self._keys) if end == NUL else bisect_left(self._keys, end)
             found = sorted(p for k in self._keys[low:high] for p in self._positions[k])
-            self._found[key, end] = found
+            if len(self._found) < SHARED_RANGES_MAX:
+                self._found[key, end] = found
         return found

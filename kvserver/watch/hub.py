@@ -24,12 +24,15 @@ from kvserver.watch.delivery import deliver
 from kvserver.watch.encoded_events import EncodedEvents, History, entry_of, is_filtered, prev_kv_of
 from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.unsynced_watchers import READ_WORK, SERVE_WORK, STEP_WORK_MAX, UnsyncedWatchers
-from kvserver.watch.watcher import NO_DELETE, PREV_KV, Phase, StreamState, Watcher
+from kvserver.watch.watcher import NO_DELETE, NO_PUT, PREV_KV, Phase, StreamState, Watcher
 
 FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
 EXTRA_STEPS_MAX: Final = 10
 """Under heavy writes, the work limit for one step of sending past events is raised by up to this
 multiple of the normal limit."""
+MATCHES_MAX: Final = 100_000
+"""The number of pairs of an event and a watched range above which the watchers of a revision get it
+in steps, like past events."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
@@ -91,16 +94,22 @@ class WatchHub:
                 watchers, error = self._failed.pop(0)
                 self._fail(watchers, error)
 
-    def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
+    def notify_deletion(
+        self, deleted: list[list[bytes]], deletion: History, events: Sequence[Event] = ()
+    ) -> None:
         """Start sending a revision that deletes very many keys to the synced watchers. Call this
-        instead of `notify`; `keys` must be sorted. Later calls of `step` read the events from
-        `deletion`, even after a compaction. Newer responses are queued behind them."""
+        instead of `notify`. `deleted` has sorted lists of these keys, and `events` the revision's
+        other events. Later calls of `step` read all events from `deletion`, even after a
+        compaction. Newer responses are queued behind them."""
         revision = deletion.revision
         self.notify(revision, ())
+        put = sorted([event.key for event in events if not event.is_delete])
+        deleted = [*deleted, sorted([event.key for event in events if event.is_delete])]
+        found = dict.fromkeys(self._synced.watching_any(put, NO_PUT))
+        for keys in deleted:
+            found.update(dict.fromkeys(self._synced.watching_any(keys, NO_DELETE)))
         watchers = []
-        for watcher in self._synced.watching_any(keys):
-            if watcher.options & NO_DELETE:
-                continue
+        for watcher in found:
             if watcher.stream.sink.writable and watcher.stream.output.writable:
                 watchers.append(watcher)
             else:
@@ -334,7 +343,11 @@ class WatchHub:
     def _send_events(self, events: Sequence[Event]) -> list[Watcher]:
         """Send a revision that has several events, in one response per watcher."""
         blocked: list[Watcher] = []
-        matches = self._synced.match(events)
+        matches = self._synced.match(events, MATCHES_MAX)
+        if matches is None:
+            for watcher in self._synced.watching_any(sorted([event.key for event in events]), 0):
+                self._synced.remove(watcher)
+                self._mark_unsynced(watcher, self.revision)
         if not matches:
             return blocked
         began, sent_before, responses = self.timer.now(), self.events_sent, 0

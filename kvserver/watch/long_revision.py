@@ -10,6 +10,8 @@ from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.watcher import Watcher
 
 STEP_EVENTS = 100  # not Final: the simulator changes it
+STEP_MATCHES = 20_000
+"""A step has fewer events if it could match more pairs of an event and a watched range."""
 
 
 class LongRevision:
@@ -40,11 +42,12 @@ class LongRevision:
         """Read and encode the next events of the revision. Return the amount of work done: the
         number of events read plus the number encoded."""
         revision = self._revision
-        events = self._history.events_from(revision, self._next_sub, revision, STEP_EVENTS)
+        limit = min(STEP_EVENTS, 1 + STEP_MATCHES // (1 + len(self._responses)))
+        events = self._history.events_from(revision, self._next_sub, revision, limit)
         encoded = EncodedEvents(events, self._history)
         count = len(events)
         joined: dict[bytes, bytes] = {}
-        for group, positions in self._watchers.match(events).items():
+        for group, positions in (self._watchers.match(events) or {}).items():
             for options in group.by_options:
                 entries = encoded.select(positions, options)
                 response = self._responses[group.key, group.end, options]

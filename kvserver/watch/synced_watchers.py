@@ -74,23 +74,32 @@ class SyncedWatchers:
         else:
             del self._keys[key]
 
-    def watching_any(self, keys: list[bytes]) -> list[Watcher]:
-        """Return the watchers that watch at least one of `keys`, which must be sorted."""
+    def watching_any(self, keys: list[bytes], filter_: int) -> list[Watcher]:
+        """Return the watchers that watch at least one of `keys`, which must be sorted, and don't
+        have the option `filter_`."""
         found: list[Watcher] = []
-        for group in [*self._keys.values(), *self._ranges.values()]:
+        for group in [*self._keys.values(), *self._ranges.values()] if keys else []:
             at = bisect_left(keys, group.key)
             if at < len(keys) and (group.end == NUL or keys[at] < (group.end or group.key + NUL)):
-                for watchers in group.by_options.values():
-                    found += watchers
+                for options, watchers in group.by_options.items():
+                    if not options & filter_:
+                        found += watchers
         return found
 
-    def match(self, events: Sequence[Event]) -> dict[WatcherGroup, list[int]]:
+    def match(
+        self, events: Sequence[Event], matches_max: int = 0
+    ) -> dict[WatcherGroup, list[int]] | None:
         """Find the watchers of `events`. Return a dict from each group of watchers with the same
-        key range to the indexes of the events in that range."""
+        key range to the indexes of the events in that range, or None if that would be more than
+        `matches_max` indexes. 0 is no limit."""
         matched: dict[WatcherGroup, list[int]] = {}
+        count = 0
         for position, event in enumerate(events):
             for group in self.find(event.key):
                 matched.setdefault(group, []).append(position)
+                count += 1
+            if 0 < matches_max < count:
+                return None
         return matched
 
     def find(self, key: bytes) -> list[WatcherGroup]:

@@ -13,7 +13,7 @@ from typing import Final
 from kvserver.platform import failpoints
 from kvserver.watch.delivery import CachedResponse
 from kvserver.watch.encoded_events import History
-from kvserver.watch.history_batch import HistoryBatch
+from kvserver.watch.history_batch import BATCH_BYTES_MAX, SHARED_RANGES_MAX, HistoryBatch
 from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.watcher import Watcher
 
@@ -23,6 +23,7 @@ READ_WORK: Final = 4
 """Estimated microseconds for reading one past event from the store."""
 SERVE_WORK: Final = 3
 """Estimated microseconds for sending one response to a watcher. Each event adds one more."""
+BYTES_PER_WORK: Final = 4000
 
 
 class UnsyncedWatchers:
@@ -41,6 +42,8 @@ class UnsyncedWatchers:
         self._batch: HistoryBatch | LongRevision | None = None
         self._pending: deque[Watcher] = deque()
         self._responses: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
+        self._served_bytes = 0
+        """An upper bound for the size of `_responses`."""
 
     def drop_batch(self) -> None:
         """Drop the cached past events, because the store was replaced or no watcher needs them."""
@@ -89,7 +92,9 @@ class UnsyncedWatchers:
         current = self._batch
         assert current is not None and current.can_serve(watcher)
         response = self._response(watcher, current)
-        work = SERVE_WORK + response.event_count
+        size = sum(map(len, response.entries))
+        work = SERVE_WORK + response.event_count + size // BYTES_PER_WORK
+        self._served_bytes += size
         if response.entries and not response.send(watcher, header(), self._fragment_bytes):
             return work, False, 0
         del self.ready[watcher]
@@ -101,5 +106,8 @@ class UnsyncedWatchers:
     def _response(self, watcher: Watcher, current: HistoryBatch | LongRevision) -> CachedResponse:
         shared_by = watcher.key, watcher.end, watcher.options, watcher.next_revision
         if shared_by not in self._responses:
+            if len(self._responses) >= SHARED_RANGES_MAX or self._served_bytes > BATCH_BYTES_MAX:
+                self._responses.clear()
+                self._served_bytes = 0
             self._responses[shared_by] = current.response(watcher)
         return self._responses[shared_by]

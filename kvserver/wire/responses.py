@@ -46,10 +46,6 @@ def range_stream_response(range_response: bytes) -> bytes:
     return length_delimited(b"\x0a", range_response)
 
 
-def put_response(prev_kv: bytes) -> bytes:
-    return length_delimited(b"\x12", prev_kv) if prev_kv else b""
-
-
 def delete_response(deleted: int) -> bytes:
     """Encode a `DeleteRangeResponse` that reports the number of `deleted` keys."""
     return number_field(b"\x10", deleted)
@@ -64,6 +60,13 @@ def op_response(op: bytes, revision: int, response: bytes) -> bytes:
     H3)."""
     header = length_delimited(b"\x0a", b"\x18" + varint(revision))
     return length_delimited(b"\x1a", length_delimited(op, header + response))
+
+
+def op_response_prefix(op: bytes, revision: int, response_bytes: int) -> bytes:
+    """Return what `op_response` puts before a response of `response_bytes` bytes."""
+    header = length_delimited(b"\x0a", b"\x18" + varint(revision))
+    inner = op + varint(len(header) + response_bytes) + header
+    return b"\x1a" + varint(len(inner) + response_bytes) + inner
 
 
 def nested_txn_prefix(response_bytes: int) -> bytes:

@@ -97,7 +97,7 @@ def test_skipping_the_check_far_from_the_quota_rejects_the_same_writes_as_checki
 
     def outcome(applier: Applier, kind: Kind, request: Any) -> Any:
         try:
-            return applier.apply(kind, request, 0.0)
+            return applier.apply(kind, request, 0.0)[0]
         except errors.NoSpace:
             return errors.NoSpace
 

@@ -119,4 +119,4 @@ def test_errors_have_etcds_code_and_text(code: Code, text: str) -> None:
 
 def test_error_catalogue_lists_every_etcd_error() -> None:
     assert len(ROWS) == 63
-    assert set(declared()) == {PREFIX + text for _, text in ROWS}
+    assert set(declared()) - {errors.ResponseTooLarge.message} == {PREFIX + t for _, t in ROWS}

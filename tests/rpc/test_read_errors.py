@@ -10,10 +10,10 @@ import grpc
 import pytest
 
 from kvserver.proto import election_pb2, election_pb2_grpc, rpc_pb2
-from kvserver.storage.mvcc.deletion_history import PreviousRecords
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.long_delete import LONG_KEYS
 from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.txn_response import TxnResponse
 from kvserver.tools.kvutl.main import run
 from tests.support.in_process import Member, running
 
@@ -126,7 +126,7 @@ async def test_election_observe_stream_fails_if_a_stored_event_cannot_be_read(
     await put(member, b"k")
 
 
-@pytest.mark.parametrize("job", [HashJob, PreviousRecords])
+@pytest.mark.parametrize("job", [HashJob, TxnResponse])
 async def test_error_in_a_multi_step_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch, job: type
 ) -> None:
@@ -139,7 +139,7 @@ async def test_error_in_a_multi_step_read_fails_only_its_call(
             request = rpc_pb2.DeleteRangeRequest(**EVERYTHING, prev_kv=True)
             await member.kv.DeleteRange(request, timeout=60)
     assert failure.value.code() == grpc.StatusCode.INTERNAL
-    await put(member, b"k")
+    await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), timeout=60)
     assert logged(member) == ["handler failed"]
 
 

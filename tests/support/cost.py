@@ -7,6 +7,7 @@ under `LARGE`. The user "reader" may read `PREFIX`, and "writer" may also write 
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import re
 import shutil
@@ -36,7 +37,13 @@ USERS = ("anonymous", "reader", "writer", "root")
 PREFIX, SMALL, LARGE = b"/d/", b"/d/small/", b"/d/large/"
 SMALL_KEYS, LARGE_KEYS = 10_000, 16
 PROBE = Path(__file__).with_name("probe")
-FLAGS = (*CALM, FAST_HASHES, "--auth-token-ttl=3600", "--snapshot-count=1000000")
+FLAGS = (
+    *CALM,
+    FAST_HASHES,
+    "--auth-token-ttl=3600",
+    "--snapshot-count=1000000",
+    "--auto-defrag=false",
+)
 
 
 @dataclass(frozen=True)
@@ -115,14 +122,14 @@ class Meter:
         self._file = process.data_dir.with_name("probe")
         self._file.parent.mkdir(parents=True, exist_ok=True)
         self._file.write_bytes(bytes(8))
-        self._resident_bytes = 0
+        self._own_bytes = self._mapped_bytes = 0
         search_path = os.pathsep.join(filter(None, [str(PROBE), os.environ.get("PYTHONPATH")]))
         probe = {"PYTHONPATH": search_path, "KEYDECK_PROBE": str(self._file)}
         process.environment = {**process.environment, **probe}
 
     def reset(self) -> None:
         Path(f"/proc/{self._process.pid}/clear_refs").write_text("5")  # resets VmHWM
-        self._resident_bytes = self._status("VmRSS")
+        self._own_bytes, self._mapped_bytes = self._status("RssAnon"), self._status("RssFile")
         self._take_busy_seconds()
 
     def read(self) -> Cost:
@@ -135,7 +142,8 @@ class Meter:
             return seconds[-1] > 0
 
         wait_until(has_timer_run, SECONDS_MAX, "the member's event loop runs")
-        return Cost(max(seconds), self._status("VmHWM") - self._resident_bytes)
+        mapped = max(self._mapped_bytes, self._status("RssFile"))  # the kernel can drop these pages
+        return Cost(max(seconds), self._status("VmHWM") - mapped - self._own_bytes)
 
     def _take_busy_seconds(self) -> float:
         with self._file.open("r+b", buffering=0) as file:
@@ -164,6 +172,8 @@ class MeasuredCluster:
         shutil.copyfile(self._database, self._old_database)
         cluster[2].process.spawn()
         self._wait_until_applied()
+        self._first_meter = copy.copy(self._meters[cluster[2].process.name])
+        self._first_meter.reset()
 
     @contextlib.contextmanager
     def caller(self, user: str) -> Iterator[Caller]:
@@ -194,15 +204,13 @@ class MeasuredCluster:
 
     def measure_restart(self) -> Cost:
         """Crash a member, and let it apply all entries since the setup again from its WAL. The
-        growth is that above its size before the crash."""
+        growth is that above its size after the setup."""
         process = self._cluster[2].process
-        meter = self._meters[process.name]
-        meter.reset()
         process.kill()
         shutil.copyfile(self._old_database, self._database)
         process.spawn()
         self._wait_until_applied()
-        return meter.read()
+        return self._first_meter.read()
 
     def _wait_until_applied(self) -> None:
         for member in self._cluster.members:

@@ -104,7 +104,7 @@ def test_deletion_of_many_keys_delays_only_streams_that_watch_them(harness: HubH
     harness.create(b"b", b"c")
     harness.take()
     harness.history.commit((b"a", None), (b"c", None))
-    harness.hub.notify_deletion([b"a", b"c"], copy(harness.history))
+    harness.hub.notify_deletion([[b"a", b"c"]], copy(harness.history))
     harness.put(b"b")
     assert revisions(harness.sink.read()) == [4]
 
@@ -117,7 +117,7 @@ def test_compaction_after_a_mass_deletion_cancels_no_watcher_whose_send_buffer_i
     harness.take()
     harness.sink.room = 1
     harness.history.commit((b"a", None), (b"b", None))
-    harness.hub.notify_deletion([b"a", b"b"], copy(harness.history))
+    harness.hub.notify_deletion([[b"a", b"b"]], copy(harness.history))
     harness.put(b"c")
     harness.put(b"d")
     harness.history.compact(5)
@@ -136,7 +136,7 @@ def test_small_deletion_does_not_wait_for_another_streams_mass_deletion(
     harness.create(b"a")
     for keys in (many, [b"a"]):
         harness.history.commit(*((key, None) for key in keys))
-        harness.hub.notify_deletion(keys, copy(harness.history))
+        harness.hub.notify_deletion([keys], copy(harness.history))
     for _ in range(5):
         harness.hub.step()
     assert revisions(harness.sink.read()) == [4]
@@ -457,3 +457,30 @@ def test_installing_a_snapshot_with_an_older_revision_stops_the_member(harness: 
     harness.history.revision -= 1
     with pytest.raises(FatalError, match="takes the revision back from 2 to 1"):
         harness.hub.history_replaced()
+
+
+def test_revision_that_matches_very_many_ranges_is_sent_in_steps(
+    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.watch.hub.MATCHES_MAX", 3)
+    harness.create(b"a", b"y")
+    harness.create(b"a", b"z")
+    harness.take()
+    harness.put(b"b", b"a")
+    harness.put(b"c")
+    assert not harness.sink.read()
+    harness.settle()
+    assert harness.taken() == [(0, 3, [b"b", b"a", b"c"]), (1, 3, [b"b", b"a", b"c"])]
+
+
+def test_response_with_large_previous_values_ends_early_between_revisions(
+    harness: HubHarness,
+) -> None:
+    keys = [b"%02d" % number for number in range(12)]
+    for key in keys:
+        harness.put(key, value=bytes(1_000_000))
+    for first in range(0, 12, 2):
+        harness.commit(*((key, None) for key in keys[first : first + 2]))
+    harness.create(b"0", b"9", start_revision=14, prev_kv=True)
+    harness.settle()
+    assert [found for _, _, found in harness.taken()] == [[], keys[:10], keys[10:]]

@@ -73,7 +73,7 @@ class WatchMachine(RuleBasedStateMachine):
     def long_delete(self, kept: set[bytes]) -> None:
         if deleted := sorted(set(self.history.keys()) - kept):
             self.history.commit(*((key, None) for key in deleted))
-            self.hub.notify_deletion(deleted, copy(self.history))
+            self.hub.notify_deletion([deleted], copy(self.history))
 
     @rule(back=st.integers(0, 20))
     def compact(self, back: int) -> None:

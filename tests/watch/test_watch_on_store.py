@@ -7,8 +7,8 @@ import pytest
 from kvserver.lease.lessor import Lessor
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.mvcc.txn import run_txn
 from kvserver.watch.stream import WatchStream
+from tests.storage.mvcc.fakes import run_txn
 from tests.support.memory_backend import MemoryBackend
 from tests.watch.fakes import FakeSink, new_hub
 

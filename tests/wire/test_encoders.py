@@ -41,8 +41,6 @@ def test_range_response_bytes_match_protobuf(records: list[Any], more: bool, cou
 @given(kvs)
 def test_get_and_put_response_bytes_match_protobuf(kv: Any) -> None:
     assert responses.get_response(encoded(kv)) == encoded(rpc_pb2.RangeResponse(kvs=[kv], count=1))
-    assert responses.put_response(encoded(kv)) == encoded(rpc_pb2.PutResponse(prev_kv=kv))
-    assert responses.put_response(b"") == encoded(rpc_pb2.PutResponse())
 
 
 @given(numbers, st.lists(kvs, max_size=4))

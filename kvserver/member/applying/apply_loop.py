@@ -2,7 +2,8 @@
 
 An entry is applied, answered and sent to watchers before the next one. After a short time slice,
 the event loop runs other work. A deletion of very many keys (a "long deletion") leaves most of its
-work for later (storage/mvcc/long_delete.py).
+work for later (storage/mvcc/long_delete.py), and a long response is read afterwards. Long compares
+take several slices, during which nothing else is applied.
 
 An entry up to `RawNode.history_index` is history: a member that restarts, joins, repairs itself or
 was cut off applies it long after the others. It changes the replicated state like any entry, but it
@@ -14,12 +15,12 @@ import math
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind, decode_command
-from kvserver.limits import UNAPPLIED_ENTRIES_MAX
+from kvserver.limits import COPIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX
 from kvserver.member.applying.apply_times import BATCH_SIZE, ApplyTimes
 from kvserver.member.applying.conf_changes import apply_conf_change
 from kvserver.member.disk.storage import MemberStorage
@@ -32,11 +33,12 @@ from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Job
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import Entry, EntryType
-from kvserver.storage.mvcc.deletion_history import DeletionHistory, PreviousRecords
-from kvserver.storage.mvcc.long_delete import LongDelete
+from kvserver.storage.mvcc.deletion_history import DeletionHistory
+from kvserver.storage.mvcc.txn import Choice
+from kvserver.storage.mvcc.txn_response import TxnResponse, txn_response, write_response
 from kvserver.transport.http2.unary_call import reply_or_join
 from kvserver.watch.hub import WatchHub
-from kvserver.wire.plain_requests import PlainTxn
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 from kvserver.wire.response_header import ResponseHeaderEncoder
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
@@ -55,6 +57,13 @@ class Boundary(Enum):
     TERM_START = auto()
     """The first raft entry of a new leader. Once it is applied, so are all entries that earlier
     leaders committed."""
+
+
+class _PausedTxn(NamedTuple):
+    """The first queued entry, if it is a transaction whose compares are being evaluated."""
+
+    choice: Choice
+    proposal: Proposal | None
 
 
 class ApplyLoop:
@@ -80,6 +89,9 @@ class ApplyLoop:
         self.current_at = -math.inf
         """When this member last logged an entry without being behind. No later entry is older."""
         self._node = node
+        self._paused: _PausedTxn | None = None
+        self._awaits_flush = False
+        self._wakeup = runtime.wakeup
         self._applier = applier
         self._store = applier.store
         self._storage = storage
@@ -101,17 +113,32 @@ class ApplyLoop:
     def installed(self, index: int, term: int) -> None:
         """Resume applying after `index` and `term`, the position of a newly installed snapshot."""
         self.applied_index, self.applied_term = index, term
+        paused, self._paused = self._paused, None
+        if paused is not None and paused.proposal is not None:
+            paused.proposal.fail(errors.Timeout())
         self._node.applied(index)
         self._applier.refresh_quota()
 
     # -- slices
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether `run` can apply nothing until the member's loop is woken."""
+        return self._awaits_flush or self.delay.is_active
+
     def run(self, *, may_wait: bool = True) -> Boundary | None:
         """Apply queued raft entries for a short time. If an entry that needs the member's attention
         stops this early, return that entry's kind.
 
-        `may_wait` only affects failpoints: if it is false, a failpoint's sleep blocks the event
+        If `may_wait` is false, no flush is awaited, and a failpoint's sleep blocks the event
         loop."""
+        if self._paused is not None and not self._paused.choice.step():
+            return None
+        if self._store.copied_bytes > COPIED_BYTES_MAX and may_wait:
+            if not self._awaits_flush:
+                self._awaits_flush = True
+                self._storage.when_durable(self._flushed)
+            return None
         queue, times = self.queue, self._times
         boundary: Boundary | None = None
         now = times.begin()
@@ -121,13 +148,15 @@ class ApplyLoop:
         if self.applied_index < history_index:
             self._quota.suspend()
         while queue and boundary is None and times.clock_read_at <= end:
-            if is_armed and self._is_delayed(queue[0], may_wait=may_wait):
+            if is_armed and self._paused is None and self._is_delayed(queue[0], may_wait=may_wait):
                 break
             if max(len(self._store.index.deletions), self._hub.deletion_count) >= LONG_DELETES_MAX:
                 self._hub.step()
                 self._store.index.step_deletions()
                 break
             boundary = self._apply_entry(queue[0], now)
+            if self._paused is not None:
+                break
             queue.popleft()
             if len(times.batch) >= BATCH_SIZE:
                 times.note_batch()
@@ -146,6 +175,11 @@ class ApplyLoop:
             applier.is_over_quota = False
             self._quota.activate()
         return boundary
+
+    def _flushed(self) -> None:
+        self._awaits_flush = False
+        self._store.copied_bytes = 0
+        self._wakeup.request()
 
     def _is_delayed(self, entry: Entry, *, may_wait: bool) -> bool:
         if entry.type != EntryType.NORMAL:
@@ -169,6 +203,8 @@ class ApplyLoop:
             boundary = Boundary.TERM_START
         else:
             self._apply_command(index, data, proposal, now)
+            if self._paused is not None:
+                return None
         self.applied_index = index
         self.applied_term = term
         return boundary
@@ -187,6 +223,9 @@ class ApplyLoop:
     def _apply_command(
         self, index: int, data: bytes, proposal: Proposal | None, now: float
     ) -> None:
+        choice: Choice | None = None
+        if self._paused is not None:
+            (choice, proposal), self._paused = self._paused, None
         if proposal is not None:
             kind, request, waiter = proposal.kind, proposal.request, proposal.waiter
             identity = proposal.identity
@@ -199,21 +238,34 @@ class ApplyLoop:
         times = self._times
         if times.batch and not (is_short and kind is times.batch_kind):
             times.note_batch()
+        if choice is None and kind is Kind.TXN and not is_short:
+            choice = Choice(self._store, request)
         failure: errors.RequestError | None = None
         try:
-            revision, body = self._applier.apply(kind, request, now, identity, index)
+            revision, body = self._applier.apply(
+                kind, request, now, identity, index, waiter is not None, choice
+            )
+        except errors.ComparesUnfinished:
+            self._paused = _PausedTxn(cast(Choice, choice), proposal)
+            return
         except errors.RequestError as error:
             failure = error.with_traceback(None)  # which would form a cycle with this frame
-        deletion = self._store.take_long_delete()
         if waiter is not None and failure is not None:
             waiter.fail(failure.code, failure.message)
         elif waiter is not None:
-            response = self._header(0 if kind >= Kind.CLUSTER_VERSION_SET else revision) + body
-            if deletion is not None and kind is Kind.DELETE_RANGE and request.prev_kv:
-                self._reply_with_previous(cast(Caller, waiter), response, deletion)
+            header = self._header(0 if kind >= Kind.CLUSTER_VERSION_SET else revision)
+            if choice is not None:
+                self._respond(cast(Caller, waiter), header, txn_response(self._store, choice))
+            elif (
+                not isinstance(request, PlainPut)
+                and (kind is Kind.PUT or kind is Kind.DELETE_RANGE)
+                and request.prev_kv
+            ):
+                previous = write_response(self._store, request, body)
+                self._respond(cast(Caller, waiter), header, previous)
             else:
-                waiter.reply(response)
-        if self._notify(deletion) and self._authors.is_enabled:
+                waiter.reply(header + body)
+        if self._notify() and self._authors.is_enabled:
             remote = None if waiter is None else getattr(waiter, "remote", None)
             # A leader has applied its first, empty entry before all others of its term.
             is_leading = self._node.is_leader and self._node.term == self.applied_term
@@ -225,25 +277,28 @@ class ApplyLoop:
         else:
             times.note(kind, request, proposal, failure)
 
-    def _notify(self, deletion: LongDelete | None) -> bool:
+    def _notify(self) -> bool:
         """Send the watch events of the last applied command to the watchers. Return False if the
         command produced no events."""
         events = self._store.take_events()
-        if events:
-            self._hub.notify(events[0].main, events)
-        elif deletion is not None:
-            self._hub.notify_deletion(deletion.keys, DeletionHistory(self._store, deletion))
+        deletions = self._store.take_long_deletes()
+        if deletions:
+            history = DeletionHistory(self._store, deletions, events)
+            self._hub.notify_deletion([deletion.keys for deletion in deletions], history, events)
             self._deleting.wake(DELETION_PAUSE_SECONDS)
+        elif events:
+            self._hub.notify(events[0].main, events)
         else:
             return False
         return True
 
-    # -- long deletions
-
-    def _reply_with_previous(self, call: Caller, response: bytes, deletion: LongDelete) -> None:
-        previous = PreviousRecords(self._store, deletion)
-        self._sliced_reads.run(
-            previous, call, lambda: reply_or_join(call, [response, *previous.parts]), is_write=True
+    def _respond(self, call: Caller, header: bytes, response: TxnResponse) -> None:
+        self._sliced_reads.start(
+            response,
+            call,
+            lambda: reply_or_join(call, response.response(header)),
+            response.is_long,
+            is_write=True,
         )
 
     def _step_deletions(self) -> bool:

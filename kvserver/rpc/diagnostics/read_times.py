@@ -56,12 +56,12 @@ class ReadTimes:
             response = f"range_response_count:{kv_count} size:{size}"
             self._warn(request, now - arrived, response=response)
 
-    def note_txn(self, request: rpc_pb2.TxnRequest, arrived: float, reply: bytes) -> None:
+    def note_txn(self, request: rpc_pb2.TxnRequest, arrived: float, size_bytes: int) -> None:
         """Record the duration of a read-only transaction, and log it if it was slow."""
         took = self.now() - arrived
         self.times.request("ReadonlyTxn", True).observe(took)
         if took > self._warning_seconds:
-            self._warn(request, took, response=f"size:{len(reply)}")
+            self._warn(request, took, response=f"size:{size_bytes}")
 
     def note_failure(self, request: Read, arrived: float, error: errors.RequestError) -> None:
         took = self.now() - arrived

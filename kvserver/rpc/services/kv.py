@@ -23,7 +23,9 @@ from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.storage.mvcc.range_cursor import is_long_range, open_range, read_range
 from kvserver.storage.mvcc.range_stream import range_stream
-from kvserver.storage.mvcc.txn import check_revision, run_txn
+from kvserver.storage.mvcc.txn import Choice, check_revision, execute
+from kvserver.storage.mvcc.txn_cost import check_txn_cost
+from kvserver.storage.mvcc.txn_response import txn_response
 from kvserver.storage.mvcc.validation import (
     check_delete,
     check_put,
@@ -119,7 +121,14 @@ class KVService:
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
         self._check_ranges(call, request)
-        self._proposals.propose(Kind.TXN, request, call, self._access.identity(call))
+        identity = self._access.identity(call)
+        if identity is not NOBODY or not self._auth.is_enabled:  # or it is refused when applied
+            try:
+                check_txn_cost(self._store, request, self._txn_ops_max)
+            except errors.RequestError:
+                self._access.permit(call, request)  # the error reveals something about the keys
+                raise
+        self._proposals.propose(Kind.TXN, request, call, identity)
         return None
 
     def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
@@ -133,19 +142,41 @@ class KVService:
             if op.HasField("request_range"):
                 read = op.request_range
                 self._access.permit(call, read)
-                check_revision(self._store, read.revision)
+                check_revision(read.revision, self._store.revision, self._store.compact_revision)
 
     def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:
+        """Start a read-only transaction at the current revision: first its compares, then its
+        reads."""
+        store = self._store
         try:
             self._access.permit(call, request)
-            revision, body = run_txn(self._member.store, request)
+            # Also refuses an outdated token if the transaction is empty.
+            auth_revision = self._access.identity(call).revision or self._auth.revision
         except errors.RequestError as error:
             self._times.note_failure(request, arrived, error)
             raise
-        reply = self._member.header(revision) + body
-        self._times.note_txn(request, arrived, reply)
+        choice = Choice(store, request)
+
+        def read() -> bytes | None:
+            try:
+                execute(store, choice)
+            except errors.RequestError as error:
+                self._times.note_failure(request, arrived, error)
+                raise
+            response = txn_response(store, choice)
+
+            def answer() -> bytes | None:
+                self._check_revision(auth_revision)
+                parts = response.response(self._member.header(choice.revision))
+                self._times.note_txn(request, arrived, sum(map(len, parts)))
+                return reply_or_join(call, parts)
+
+            self._sliced_reads.start(response, call, answer, response.is_long)
+            return None
+
+        self._sliced_reads.start(choice, call, read, lambda: False)
         self._turns.check_clock()
-        return reply
+        return None
 
     # -- reads
 

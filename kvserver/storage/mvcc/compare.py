@@ -3,10 +3,13 @@ the transaction (T9)."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final, TypeVar
 
-from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.range_query import interval_end
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.storage.mvcc.range_query import RangeQuery
+from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, Answer, cost_of, fetch, page_of
+from kvserver.storage.mvcc.revision import main_of
 from kvserver.storage.mvcc.store import Store
 from kvserver.wire.key_value import decode_kv
 
@@ -22,42 +25,80 @@ _LESS: Final[int] = rpc_pb2.Compare.LESS
 _NOT_EQUAL: Final[int] = rpc_pb2.Compare.NOT_EQUAL
 
 
+_MISSING: Final = kv_pb2.KeyValue()
+KEY_COST: Final = 5
+"""The estimated microseconds for a compare of one key that reads no record."""
+
 Stored = TypeVar("Stored", int, bytes)
 
 
-def compare_holds(store: Store, compare: rpc_pb2.Compare) -> bool:
-    """Whether a Txn's compare is true. A missing key has 0 as its version, revisions and lease, and
-    every comparison of its value is false (C3, C4)."""
-    key = compare.key
-    range_end = compare.range_end
-    if not range_end:
-        return _holds(store, compare, key)
-    keys = store.index.keys(key, interval_end(key, range_end))
-    if not keys:
-        return compare.target != _VALUE and _number_relates(store, compare, b"")
-    return all(_holds(store, compare, k) for k in keys)
+class Comparer:
+    """Evaluates compares at the revision that the store has when this object is created."""
+
+    def __init__(self, store: Store) -> None:
+        self.holds = True
+        self.answer = Answer()
+        self._store = store
+        self._revision = store.revision
+
+    def evaluate(self, compares: list[rpc_pb2.Compare]) -> Iterator[int]:
+        """Set `holds` to whether all `compares` are true. Yield the estimated microseconds of each
+        piece of work."""
+        store = self._store
+        self.holds = True
+        for compare in compares:
+            if compare.range_end or compare.target == _VALUE or store.revision != self._revision:
+                yield from self._evaluate_range(compare)
+            else:
+                stored, given = _indexed_numbers(store, compare)
+                self.holds = _relates(compare.result, stored, given)
+                yield KEY_COST
+            if not self.holds:
+                return
+
+    def _evaluate_range(self, compare: rpc_pb2.Compare) -> Iterator[int]:
+        """A missing key has 0 as its version, revisions and lease, and every comparison of its
+        value is false (C3, C4)."""
+        request = rpc_pb2.RangeRequest(key=compare.key, range_end=compare.range_end)
+        query = RangeQuery(request, self._revision)
+        is_empty = True
+        key: bytes | None = query.key
+        while key is not None and self.holds:
+            page, key = page_of(self._store, query, key, PAGE_KEYS_MIN)
+            is_empty = is_empty and not page
+            if compare.target == _MOD:
+                result, given = compare.result, compare.mod_revision
+                self.holds = all(_relates(result, main_of(found), given) for found in page)
+            else:
+                for records in fetch(self._store, page, self.answer):
+                    if not all(_holds(compare, decode_kv(record)) for record in records):
+                        self.holds = False
+                    yield 2 * cost_of(records)
+            yield KEY_COST + len(page) if key is None else PAGE_KEYS_MIN
+        if is_empty:
+            self.holds = compare.target != _VALUE and _holds(compare, _MISSING)
 
 
-def _holds(store: Store, compare: rpc_pb2.Compare, key: bytes) -> bool:
-    if compare.target != _VALUE:
-        return _number_relates(store, compare, key)
-    revision = store.index.revision(key)
-    if revision is None:
-        return False
-    stored = decode_kv(store.record(revision)).value
-    return _relates(compare.result, stored, compare.value)
+def _holds(compare: rpc_pb2.Compare, kv: kv_pb2.KeyValue) -> bool:
+    target: int = compare.target
+    if target == _VALUE:
+        return _relates(compare.result, kv.value, compare.value)
+    if target == _MOD:
+        return _relates(compare.result, kv.mod_revision, compare.mod_revision)
+    if target == _CREATE:
+        return _relates(compare.result, kv.create_revision, compare.create_revision)
+    if target == _VERSION:
+        return _relates(compare.result, kv.version, compare.version)
+    if target == _LEASE:
+        return _relates(compare.result, kv.lease, compare.lease)
+    return _relates(compare.result, 0, 0)
 
 
-def _number_relates(store: Store, compare: rpc_pb2.Compare, key: bytes) -> bool:
-    stored, given = _numbers(store, compare, key)
-    return _relates(compare.result, stored, given)
-
-
-def _numbers(store: Store, compare: rpc_pb2.Compare, key: bytes) -> tuple[int, int]:
-    """Return the two numbers that a Txn compare tests: the key's actual version, revision or lease
-    ID, and the number given in `compare`. An unset number counts as 0 (C2). An unknown compare
-    target gives (0, 0) (C5)."""
-    index = store.index
+def _indexed_numbers(store: Store, compare: rpc_pb2.Compare) -> tuple[int, int]:
+    """Return the two numbers that a compare of one key tests, without reading its record: the key's
+    current version, revision or lease ID, and the number given in `compare`. An unset number counts
+    as 0 (C2). An unknown compare target gives (0, 0) (C5)."""
+    index, key = store.index, compare.key
     target: int = compare.target
     if target == _MOD:
         return index.mod_revision(key), compare.mod_revision

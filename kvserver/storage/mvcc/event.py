@@ -7,6 +7,9 @@ from typing import NamedTuple
 from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone, main_of, sub_of
 from kvserver.wire.key_value import create_revision_of, key_of, tombstone_event_kv
 
+EVENTS_BYTES_MAX = 2 * 1024 * 1024
+"""A read of past events ends early once they have this size."""
+
 
 class Event(NamedTuple):
     """One change of one key. A named tuple, because every write creates one."""

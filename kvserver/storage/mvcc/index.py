@@ -20,7 +20,7 @@ from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.key_tree import KeyTree
 from kvserver.storage.mvcc.long_delete import LongDelete
-from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of
+from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of, revision_key
 
 CHANGES_MAX: Final = 32_768
 """The number of recent key creations and deletions that the key index remembers. They are used to
@@ -191,7 +191,7 @@ class Index:
 
     def find(self, key: bytes, bound: bytes) -> RevisionKey | None:
         """Return the revision key of the last put of `key` before `bound`, or None if the key
-        didn't exist then. `bound` must be a result of `bound_after`."""
+        didn't exist then."""
         if self._seek(key):
             newest = self.live.revision()
             return newest if newest < bound else _find(self.live.history(), bound)
@@ -242,7 +242,7 @@ class Index:
         stop = self._skip(key, end, limit)
         following = None if stop == end else stop
         live, dead = self.live.revisions(key, stop), self.dead.revisions(key, stop)
-        pending = self._pending(key, stop, main_of(bound))
+        pending = self._pending(key, stop, bound)
         if not pending and max(live + dead, default=b"") < bound:  # no key has changed since
             return live, following
         rows: list[tuple[bytes, RevisionKey]] = []
@@ -257,12 +257,12 @@ class Index:
         rows.sort()
         return [revision for _, revision in rows], following
 
-    def _pending(self, key: bytes, end: bytes | None, before: int | None = None) -> set[bytes]:
+    def _pending(self, key: bytes, end: bytes | None, before: bytes | None = None) -> set[bytes]:
         """Return the keys in [key, end) that a `LongDelete` has yet to remove from the index. With
-        `before`, only deletions before that revision count."""
+        `before`, only deletions below that revision key count."""
         found: set[bytes] = set()
         for deletion in self.deletions:
-            if before is None or deletion.main < before:
+            if before is None or revision_key(deletion.main, deletion.sub) < before:
                 found.update(deletion.pending(key, end))
         return found
 

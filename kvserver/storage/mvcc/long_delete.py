@@ -18,7 +18,7 @@ from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
 from kvserver.wire.key_value import encode_tombstone
 
 LONG_KEYS = 500  # not Final: the simulator changes it
-"""Outside a Txn, a deletion of more keys than this updates the index in steps (`LongDelete`)."""
+"""A deletion of more keys than this updates the index in steps (`LongDelete`)."""
 STEP_KEYS = 100  # not Final: the simulator changes it
 """Keys removed from the index per step, which takes about half a millisecond."""
 
@@ -32,19 +32,21 @@ class Tombstones(Sequence[Pair]):
     """A lazy sequence of the tombstone records of a large deletion. Each record is created when it
     is read, because building them all at once would block the event loop."""
 
-    def __init__(self, keys: list[bytes], main: int) -> None:
+    def __init__(self, keys: list[bytes], main: int, sub: int) -> None:
         self._keys = keys
         self._main = main
+        self._sub = sub
 
     def __len__(self) -> int:
         return len(self._keys)
 
     def __iter__(self) -> Iterator[Pair]:
-        return map(tombstone_pair, self._keys, repeat(self._main), count())
+        return map(tombstone_pair, self._keys, repeat(self._main), count(self._sub))
 
     def __getitem__(self, position: Any) -> Any:
         """Return the record at an integer position. Slices are not supported."""
-        return tombstone_pair(self._keys[position], self._main, position % len(self._keys))
+        sub = self._sub + position % len(self._keys)
+        return tombstone_pair(self._keys[position], self._main, sub)
 
 
 class LongDelete:
@@ -54,15 +56,17 @@ class LongDelete:
         self,
         keys: list[bytes],
         main: int,
+        sub: int,
         remove: Callable[[bytes, RevisionKey], None],
         *,
         is_revoke: bool,
     ) -> None:
         # `remove(key, tombstone)` removes a key from the index and from its lease.
         self.keys = keys
-        """The deleted keys in ascending order; never modified. A key's position is the sub revision
-        of its tombstone."""
+        """The deleted keys in ascending order; never modified. The sub revision of a key's
+        tombstone is `sub` plus its position."""
         self.main = main
+        self.sub = sub
         self.is_revoke = is_revoke
         self._remove = remove
         self._is_pending = bytearray(b"\1") * len(keys)
@@ -86,7 +90,7 @@ class LongDelete:
     def _remove_at(self, position: int) -> None:
         if self._is_pending[position]:
             self._is_pending[position] = False
-            self._remove(self.keys[position], tombstone_key(self.main, position))
+            self._remove(self.keys[position], tombstone_key(self.main, self.sub + position))
 
     def pending(self, key: bytes, end: bytes | None) -> Iterator[bytes]:
         """Yield the deleted keys in [key, end) that are still in the key index."""

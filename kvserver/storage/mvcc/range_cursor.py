@@ -6,13 +6,13 @@ doesn't, and a compaction waits for cursors below it. So the steps give one cons
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvserver.platform.scheduler import STEP_SECONDS
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.open_reads import OpenRead
-from kvserver.storage.mvcc.range_query import RangeQuery, has_filters, interval_end
+from kvserver.storage.mvcc.range_query import RangeQuery, has_filters
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS, Answer, slices
 from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.storage.mvcc.store import Result, Store
@@ -25,38 +25,55 @@ LARGE_BYTES: Final = 512 * 1024
 """A Range response of at least this size is sent in parts instead of being joined."""
 
 
-class RangeCursor:
-    """A Range in progress. Call `step` until it returns True, then `response`."""
+class Cursor:
+    """A read of the store in progress. Call `step` until it returns True."""
 
-    __slots__ = ("_answer", "_header_revision", "_open_read", "_open_reads", "_slices", "revision")
-
-    def __init__(self, store: Store, query: RangeQuery) -> None:
-        store.counters.ranges += 1
-        self.revision = query.revision
-        self._header_revision = store.revision
+    def __init__(self, store: Store, revision: int, work: Iterator[int], answer: Answer) -> None:
+        # `work` yields the estimated microseconds of each piece. It reads nothing below `revision`,
+        # and must not refer to this object: compactions wait until an abandoned cursor is freed.
+        self._oldest_revision = revision
         self._open_reads = store.compactions.open_reads
         self._open_read: OpenRead | None = None
-        self._answer = Answer()
-        self._slices = slices(store, query, self._answer)
+        self._answer = answer
+        self._work = work
 
     def step(self) -> bool:
-        """Read the next part of the Range. Return True when the response is complete. The first
-        call must be in the event loop iteration that created the cursor."""
+        """Read the next part. Return True when the read is complete. Unless `hold` is called, the
+        first call must be in the event loop iteration that created the cursor."""
         spent = 0
         answer = self._answer
         answer.upcoming = []
-        for cost in self._slices:
+        for cost in self._work:
             spent += cost
             if spent >= STEP_COST or answer.upcoming:
-                if self._open_read is None:
-                    self._open_read = self._open_reads.begin(self.revision)
+                self.hold()
                 return False
         self._open_read = None
         return True
 
+    def hold(self) -> None:
+        """Make compactions wait until the read is complete."""
+        if self._open_read is None:
+            self._open_read = self._open_reads.begin(self._oldest_revision)
+
+    def finish(self) -> None:
+        """Read the rest without yielding to the event loop."""
+        while not self.step():
+            pass
+
     def upcoming(self) -> list[RevisionKey]:
         """Return the revision keys of the records to preload from disk before the next `step`."""
         return self._answer.upcoming
+
+
+class RangeCursor(Cursor):
+    """A Range in progress. Call `step` until it returns True, then `response`."""
+
+    def __init__(self, store: Store, query: RangeQuery) -> None:
+        store.counters.ranges += 1
+        self._header_revision = store.revision
+        answer = Answer()
+        super().__init__(store, query.revision, slices(store, query, answer), answer)
 
     @property
     def kv_count(self) -> int:
@@ -65,8 +82,7 @@ class RangeCursor:
     def result(self) -> Result:
         """Finish the Range. Return the revision for the response header (H2), and the encoded
         response without its header."""
-        while not self.step():
-            pass
+        self.finish()
         return self._header_revision, b"".join(self._parts(b""))
 
     def response(self, header: Callable[[int], bytes]) -> list[bytes]:
@@ -102,6 +118,11 @@ def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
 
 def is_long_range(store: Store, request: rpc_pb2.RangeRequest) -> bool:
     """Whether the Range reads too many keys to be answered in one event loop iteration."""
-    if request.count_only or 0 < request.limit <= PAGE_KEYS:
+    query = RangeQuery(request, 0)
+    stops_early = query.keys_needed is not None or query.wants_last
+    if query.count_only or (stops_early and query.limit <= PAGE_KEYS):
         return False
-    return store.index.count(request.key, interval_end(request.key, request.range_end)) > PAGE_KEYS
+    keys = store.index.live.count(query.key, query.end)
+    if request.revision > 0:  # the keys may have been deleted since
+        keys += store.index.dead.count(query.key, query.end)
+    return keys > PAGE_KEYS

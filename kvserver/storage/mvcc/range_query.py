@@ -5,12 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.revision import RevisionKey, main_of
+from kvserver.storage.mvcc.revision import RevisionKey, bound_after, main_of, revision_key
 from kvserver.wire.key_value import create_revision_of
-
-NEWEST: Final = -1
-"""A special revision number that makes a query read the current state, including the changes of the
-running transaction."""
 
 _NONE: Final = rpc_pb2.RangeRequest.NONE
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
@@ -37,27 +33,27 @@ class RangeQuery:
     """A parsed Range request whose revision is known to be neither compacted nor in the future."""
 
     __slots__ = (
+        "bound",
         "count_only",
         "descends",
         "end",
         "filters",
-        "is_past",
         "key",
         "keys_needed",
         "keys_only",
         "limit",
         "revision",
+        "sub",
         "target",
         "wants_last",
     )
 
-    def __init__(
-        self, request: rpc_pb2.RangeRequest, revision: int, *, is_past: bool = False
-    ) -> None:
-        # `is_past`: the running transaction has made changes after `revision`, although the store
-        # still reports it as the current one.
+    def __init__(self, request: rpc_pb2.RangeRequest, revision: int, sub: int = 0) -> None:
+        # An operation of a transaction also sees the first `sub` changes of the next revision.
         self.revision = revision
-        self.is_past = is_past
+        self.sub = sub
+        self.bound = revision_key(revision + 1, sub) if sub else bound_after(revision)
+        """The query sees the changes whose revision keys are below this."""
         self.key: bytes = request.key
         self.end = interval_end(self.key, request.range_end)
         self.limit = max(request.limit, 0)
@@ -80,9 +76,12 @@ class RangeQuery:
 
     def reads_newest(self, store_revision: int) -> bool:
         """Whether the query reads the newest revision of every key."""
-        if self.revision == NEWEST:
-            return True
-        return self.revision == store_revision and not self.is_past
+        return self.revision == store_revision
+
+    def overlaps(self, other: RangeQuery) -> bool:
+        return (self.end is None or other.key < self.end) and (
+            other.end is None or self.key < other.end
+        )
 
 
 class Filters:

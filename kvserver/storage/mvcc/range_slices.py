@@ -7,14 +7,16 @@ adds up the durations to decide when to let other requests run."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from heapq import merge
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final
 
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.index import Page
 from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.revision import (
     RevisionKey,
-    bound_after,
     main_of,
 )
 from kvserver.storage.mvcc.store import Store
@@ -23,7 +25,7 @@ from kvserver.wire.key_value import (
     decode_kv,
     without_value,
 )
-from kvserver.wire.responses import range_kvs_parts
+from kvserver.wire.responses import prev_kvs, range_kvs_parts
 
 PAGE_KEYS: Final = 2000
 """The maximum number of keys that a Range reads from the key index at a time."""
@@ -33,8 +35,10 @@ many of them may not have existed."""
 FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
 """The approximate total size of the records that a Range reads from the backend at a time."""
-FETCH_COST_MIN: Final = 250
-"""The minimum estimated time, in microseconds, of one read of records from the backend."""
+RECORDS_AT_ONCE: Final = 50
+"""The number of records that are read before their size is looked at. Each may have megabytes."""
+BYTES_PER_MICROSECOND: Final = 2000
+SORTED_AT_ONCE: Final = 10_000
 UNJOINED_PARTS_MAX: Final = 1200
 """If a Range response consists of more byte strings than this, they are concatenated to make
 sending faster."""
@@ -42,23 +46,27 @@ sending faster."""
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _MOD: Final = rpc_pb2.RangeRequest.MOD
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
-SORT_FIELDS: Final[dict[int, Callable[[bytes], int | bytes]]] = {
+_SORT_FIELDS: Final[dict[int, Callable[[bytes], int | bytes]]] = {
     rpc_pb2.RangeRequest.VERSION: lambda record: decode_kv(record).version,
     rpc_pb2.RangeRequest.CREATE: create_revision_of,
-    rpc_pb2.RangeRequest.MOD: lambda record: decode_kv(record).mod_revision,
     rpc_pb2.RangeRequest.VALUE: lambda record: decode_kv(record).value,
 }
-"""For each sort target except KEY, a function that extracts that field from a record."""
-_BY_REVISION_KEY: Final = frozenset({_KEY, _MOD})
-"""The sort targets that only need the revision key, not the record."""
+"""For each sort target except KEY and MOD, a function that extracts that field from a record."""
+_field_of: Final = itemgetter(0)
+
+Row = tuple[Any, RevisionKey]
+"""A key's value of the sort target, and its revision key."""
 
 
 class Answer:
     """The partial result of a Range."""
 
-    __slots__ = ("count", "final_parts", "kv_count", "more", "parts", "upcoming")
-
     def __init__(self) -> None:
+        self.reset(is_deleted=False)
+
+    def reset(self, *, is_deleted: bool) -> None:
+        """Start again. With `is_deleted`, records are encoded as a DeleteRange's `prev_kvs`."""
+        self.is_deleted = is_deleted
         self.count = 0
         self.parts: list[bytes] = []
         """The encoded `kvs` field of the RangeResponse, as a list of byte strings."""
@@ -70,38 +78,36 @@ class Answer:
         self.upcoming: list[RevisionKey] = []
         """The revision keys of the records to preload from disk before the Range continues."""
 
+    def size_bytes(self) -> int:
+        return sum(map(len, self.parts))
+
 
 def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     """Run a Range and fill `answer`. Yield the estimated microseconds of each piece of work."""
     revisions: list[RevisionKey] = []
+    yield from select(store, query, revisions, answer)
+    for records in fetch(store, revisions, answer):
+        _encode(query, records, answer)
+        yield cost_of(records)
+
+
+def select(
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
+) -> Iterator[int]:
+    """Fill `revisions` with the revision keys of the response's records, in their final order."""
     yield from _collect(store, query, revisions, answer)
-    if query.count_only:
-        return
-    filters = query.filters
-    if filters is not None:
-        revisions = [revision for revision in revisions if filters.pass_revision(revision)]
-    if query.target not in _BY_REVISION_KEY or (filters is not None and filters.need_record):
-        yield from _encode_by_record(store, query, revisions, answer)
-        return
-    if query.target == _MOD:
-        # A stable sort by main only, so ties stay in key order, also when descending (R8).
-        revisions.sort(key=main_of, reverse=query.descends)
-    elif query.descends:
+    if query.target == _KEY and query.descends:
         revisions.reverse()
+    if query.target != _KEY or query.filters is not None:
+        yield from _filter_and_sort(store, query, revisions, answer)
     if query.limit and len(revisions) > query.limit:
         answer.more = True
         del revisions[query.limit :]
-    for records in _fetch(store, revisions, answer):
-        _encode(query, records, answer)
-        yield max(len(records), FETCH_COST_MIN)
 
 
-def count(store: Store, query: RangeQuery) -> int:
-    """Return the number of keys in the query's key range (R4), computed in one call."""
-    answer = Answer()
-    for _ in _count(store, query, answer):
-        pass
-    return answer.count
+def cost_of(records: list[bytes]) -> int:
+    """Return the estimated microseconds that it took to read `records`."""
+    return len(records) + sum(map(len, records)) // BYTES_PER_MICROSECOND
 
 
 def _collect(
@@ -112,7 +118,7 @@ def _collect(
     index = store.index
     key, end = query.key, query.end
     if query.count_only or not query.reads_newest(store.revision) or index.pending_count(key, end):
-        yield from _count(store, query, answer)
+        yield from count(store, query, answer)
         if answer.count and not query.count_only:
             yield from _walk(store, query, query.key, revisions)
         return
@@ -124,8 +130,8 @@ def _collect(
         keys_needed = min(keys_needed, query.keys_needed)
     page, following = index.page(key, end, min(keys_needed, PAGE_KEYS))
     revisions += page
+    yield len(page) // 2
     if following is not None and keys_needed > PAGE_KEYS:
-        yield PAGE_KEYS // 2
         yield from _walk(store, query, following, revisions)
 
 
@@ -142,7 +148,7 @@ def _walk(
             limit = min(limit, max(keys_needed - len(revisions), PAGE_KEYS_MIN))
         page, following = page_of(store, query, following, limit)
         revisions += page
-        yield limit
+        yield len(page) if following is None else limit
     if keys_needed is not None:
         del revisions[keys_needed:]
 
@@ -152,64 +158,104 @@ def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
     their revision keys, and the key at which to continue."""
     if query.reads_newest(store.revision):
         return store.index.page(key, query.end, limit)
-    return store.index.page_at(key, query.end, limit, bound_after(query.revision))
+    return store.index.page_at(key, query.end, limit, query.bound)
 
 
-def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
+def count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     """Set `answer.count` to the number of keys in the query's range (R4). The keys are only scanned
     if the key index doesn't remember all changes since the query's revision."""
     index = store.index
     if query.reads_newest(store.revision):
         answer.count = index.count(query.key, query.end)
         return
-    recent = index.count_at(query.revision, query.key, query.end)
+    recent = None if query.sub else index.count_at(query.revision, query.key, query.end)
     if recent is not None:
         answer.count = recent
         return
-    bound = bound_after(query.revision)
     key: bytes | None = query.key
     while key is not None:
-        page, key = index.page_at(key, query.end, PAGE_KEYS, bound)
+        page, key = index.page_at(key, query.end, PAGE_KEYS, query.bound)
         answer.count += len(page)
-        yield PAGE_KEYS
+        yield len(page) if key is None else PAGE_KEYS
 
 
-def _fetch(store: Store, revisions: list[RevisionKey], answer: Answer) -> Iterator[list[bytes]]:
-    """Yield the records for `revisions` in lists of limited size. An empty list tells the caller to
-    preload the records in `answer.upcoming` from disk."""
+def fetch(
+    store: Store, revisions: list[RevisionKey], answer: Answer, size: int = 0
+) -> Iterator[list[bytes]]:
+    """Yield the records for `revisions` in lists of limited size, at first of at most `size`
+    records. An empty list tells the caller to preload the records in `answer.upcoming`."""
     backend = store.backend
-    at, size, total = 0, FETCH_RECORDS_MIN, len(revisions)
+    at, size, total = 0, size or FETCH_RECORDS_MIN, len(revisions)
     while at < total:
         if backend.reads_ahead:
             answer.upcoming = revisions[at : at + size]
             yield []
-        records = backend.get_many(revisions[at : at + size])
+        records: list[bytes] = []
+        stop, size_bytes = min(at + size, total), 0
+        while at < stop and size_bytes < 2 * FETCH_BYTES:
+            some = backend.get_many(revisions[at : min(at + RECORDS_AT_ONCE, stop)])
+            records += some
+            at += len(some)
+            size_bytes += sum(map(len, some)) if at < total else 0
         yield records
-        at += len(records)
-        if at < total:
-            average = sum(map(len, records)) // len(records) + 1
-            size = max(1, min(size * 4, FETCH_BYTES // average))
+        size = max(1, min(size * 4, FETCH_BYTES // (size_bytes // len(records) + 1)))
 
 
-def _encode_by_record(
+def _filter_and_sort(
     store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
-    """Read the records for `revisions`, then filter, sort and encode them into `answer`. Used when
-    a filter or the sort order depends on the records' content."""
-    filters = query.filters
-    records: list[bytes] = []
-    for piece in _fetch(store, revisions, answer):
-        records += piece if filters is None else filter(filters.pass_record, piece)
-        yield max(2 * len(piece), FETCH_COST_MIN)
-    field = SORT_FIELDS.get(query.target)
-    if field is not None:
-        records.sort(key=field, reverse=query.descends)
-    elif query.descends:
-        records.reverse()
-    if query.limit and len(records) > query.limit:
-        answer.more = True
-        del records[query.limit :]
-    _encode(query, records, answer)
+    """Filter and sort `revisions` in place. Ties keep their order, also when descending (R8). With
+    a limit, only the rows that can still be in the response are kept."""
+    runs: list[list[Row]] = [[]]
+    kept = query.limit + 1 if query.limit else None
+    for rows, cost in _rows(store, query, revisions, answer):
+        if len(runs[-1]) >= SORTED_AT_ONCE:
+            runs.append([])
+        run = runs[-1]
+        run += rows
+        if len(run) >= SORTED_AT_ONCE or (kept is not None and len(run) > 2 * kept):
+            run.sort(key=_field_of, reverse=query.descends)
+            cost += len(run) // 4
+            runs[-1] = run[:kept]
+        yield cost
+    runs[-1].sort(key=_field_of, reverse=query.descends)
+    merged = iter(
+        runs[0] if len(runs) == 1 else merge(*runs, key=_field_of, reverse=query.descends)
+    )
+    revisions.clear()
+    while page := list(islice(merged, PAGE_KEYS)):
+        revisions += [revision for _, revision in page]
+        yield len(page)
+
+
+def _rows(
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
+) -> Iterator[tuple[list[Row], int]]:
+    """Yield the rows that pass the filters, some at a time, with their cost in microseconds."""
+    filters, field = query.filters, _SORT_FIELDS.get(query.target)
+    by_mod = query.target == _MOD
+    for first in range(0, len(revisions), PAGE_KEYS):
+        page = revisions[first : first + PAGE_KEYS]
+        cost = len(page) // 2
+        if filters is not None:
+            page = [revision for revision in page if filters.pass_revision(revision)]
+        if field is None and (filters is None or not filters.need_record):
+            yield [(main_of(revision) if by_mod else 0, revision) for revision in page], cost
+            continue
+        yield [], cost
+        at = 0
+        for records in fetch(store, page, answer):
+            rows: list[Row] = []
+            for record in records:
+                revision = page[at]
+                at += 1
+                if filters is not None and not filters.pass_record(record):
+                    continue
+                if field is not None:
+                    rows.append((field(record), revision))
+                else:
+                    rows.append((main_of(revision) if by_mod else 0, revision))
+            yield rows, 2 * cost_of(records)
 
 
 def _encode(query: RangeQuery, records: list[bytes], answer: Answer) -> None:
@@ -218,7 +264,7 @@ def _encode(query: RangeQuery, records: list[bytes], answer: Answer) -> None:
         records = [without_value(record, keeps_lease) for record in records]
     answer.kv_count += len(records)
     parts = answer.parts
-    parts += range_kvs_parts(records)
+    parts += [prev_kvs(records)] if answer.is_deleted else range_kvs_parts(records)
     # Slice by slice: joining a whole response of 100 MB would block the event loop.
     if len(parts) - answer.final_parts > UNJOINED_PARTS_MAX:
         if len(records) >= FETCH_RECORDS_MIN:  # long records are fetched in smaller numbers

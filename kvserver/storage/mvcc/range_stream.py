@@ -12,14 +12,13 @@ separately, and so loses and repeats keys.)
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from operator import itemgetter
 from typing import Final
 
 from kvserver.errors import Compacted
 from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_query import RangeQuery
-from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, SORT_FIELDS, count, page_of
+from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, Answer, count, fetch, page_of, select
 from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.validation import check_range_stream
@@ -50,18 +49,20 @@ def range_stream(
 
 
 def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | list[RevisionKey]]:
-    total = count(store, query)
+    answer = Answer()
+    found: list[RevisionKey] = []
+    is_sorted = query.target != _KEY
+    for _ in select(store, query, found, answer) if is_sorted else count(store, query, answer):
+        yield answer.upcoming or b""
+        answer.upcoming = []
+        _check_revision(store, query)
+    total = answer.count
     left = min(total, query.limit) if query.limit else total
     if query.count_only:
         left = 0
-    key: bytes | None = query.key
+    key: bytes | None = None if is_sorted else query.key
     size = FIRST_CHUNK_KEYS
     pending = b""
-    found: list[RevisionKey] = []
-    if left and query.target != _KEY:
-        for _ in _sort(store, query, found):
-            yield b""
-        key = None
     while left:
         size = min(size, left)
         while len(found) < size and key is not None:
@@ -71,7 +72,9 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
                 yield b""  # very many deleted keys may lie in between
         if store.backend.reads_ahead:
             yield found[:size]
-        records = _records(store, query, found[:size])
+        _check_revision(store, query)
+        records = next(filter(None, fetch(store, found[:size], answer, size)))
+        size = len(records)  # fewer if they are large
         del found[:size]
         left -= size
         if query.keys_only:
@@ -88,21 +91,6 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
     yield range_stream_response(header + pending + range_summary(more, total))
 
 
-def _records(store: Store, query: RangeQuery, revisions: list[RevisionKey]) -> list[bytes]:
+def _check_revision(store: Store, query: RangeQuery) -> None:
     if query.revision < store.compact_revision:
         raise Compacted
-    return store.backend.get_many(revisions)
-
-
-def _sort(store: Store, query: RangeQuery, found: list[RevisionKey]) -> Iterator[None]:
-    """Fill `found` with the range's revision keys, sorted by the query's sort target and then by
-    key. With a limit, only the first limit + 1 keys are sorted, as for Range (R10)."""
-    field = SORT_FIELDS[query.target]
-    rows: list[tuple[int | bytes, RevisionKey]] = []
-    key: bytes | None = query.key
-    while key is not None and (query.keys_needed is None or len(rows) < query.keys_needed):
-        page, key = page_of(store, query, key, PAGE_KEYS_MIN)
-        records = _records(store, query, page)
-        rows += zip(map(field, records), page, strict=True)
-        yield
-    found += (revision for _, revision in sorted(rows[: query.keys_needed], key=itemgetter(0)))

@@ -4,7 +4,8 @@ The store is used only on the event loop. A write only changes memory; the flush
 changes later. A write either succeeds, or raises a `RequestError` before it changes anything
 (spec/kv.md §4 step 9).
 
-Results are `(revision for the header, response body without its header)`."""
+Results are `(revision for the header, response body without its header)`. Those of writes lack the
+previous values, which txn_response.py reads for a client that waits for them."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from kvserver.errors import Compacted, FutureRev, KeyNotFound, LeaseNotFound
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.mvcc.compaction import NEVER_COMPACTED, CompactionJob, Compactions
-from kvserver.storage.mvcc.event import Event, event_of
+from kvserver.storage.mvcc.event import EVENTS_BYTES_MAX, Event, event_of
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.index_builder import IndexBuilder
 from kvserver.storage.mvcc.long_delete import LONG_KEYS, LongDelete, Tombstones
@@ -35,7 +36,7 @@ from kvserver.wire.key_value import (
     tombstone_event_kv,
 )
 from kvserver.wire.plain_requests import PlainPut
-from kvserver.wire.responses import delete_response, get_response, prev_kvs, put_response
+from kvserver.wire.responses import delete_response, get_response
 
 Result = tuple[int, bytes]
 
@@ -83,13 +84,15 @@ class Store:
         self.compact_revision = NEVER_COMPACTED
         self.compactions = Compactions(backend, self.index)
         self._events: list[Event] = []
-        self._long_delete: LongDelete | None = None
+        self._long_deletes: list[LongDelete] = []
+        self.copied_bytes = 0
+        """The size of the values that puts with `ignore_value` have stored again."""
 
     def restore(self, built: IndexBuilder | None = None) -> CompactionJob | None:
         """Load the store's state from the backend. `built` is a key index that was built in
         advance, if any. Return a job that repeats an interrupted compaction, or None."""
         self._events = []
-        self._long_delete = None
+        self._long_deletes = []
         self.index.deletions.clear()
         if built is None:
             built = IndexBuilder()
@@ -112,19 +115,19 @@ class Store:
 
     def take_events(self) -> Sequence[Event]:
         """Return the watch events since the last call, and forget them. Call this after each
-        applied request. If there are no events, check for a large deletion with
-        `take_long_delete`."""
+        applied request. Those of large deletions are missing: see `take_long_deletes`."""
         events = self._events
         if events:
             self._events = []
         return events
 
-    def take_long_delete(self) -> LongDelete | None:
-        """If the last request deleted very many keys, return that deletion once; otherwise return
-        None. The watch events and `prev_kvs` of such a deletion must be read separately
-        (deletion_history.py)."""
-        deletion, self._long_delete = self._long_delete, None
-        return deletion
+    def take_long_deletes(self) -> Sequence[LongDelete]:
+        """Return the last request's deletions of very many keys, once. Their watch events must be
+        read separately (deletion_history.py)."""
+        deletions = self._long_deletes
+        if deletions:
+            self._long_deletes = []
+        return deletions
 
     def still_attached(self, keys: list[bytes]) -> list[bytes]:
         """Return a lease's `keys` without those that an unfinished large deletion has already
@@ -142,24 +145,17 @@ class Store:
             if request.lease and not self.lessor.exists(request.lease):
                 raise LeaseNotFound
             self.write_put(request.key, request.value, request.lease, main, 0)
-            body = b""
         else:
             self.check_put_against_state(request)
-            body = self.put_op(request, main, 0)
+            self.put_op(request, main, 0)
         self.revision = main
-        return main, body
+        return main, b""
 
     def delete_range(self, request: rpc_pb2.DeleteRangeRequest) -> Result:
-        key, end = request.key, interval_end(request.key, request.range_end)
-        if request.range_end and self.index.count(key, end) > LONG_KEYS:
-            keys = self.index.keys(key, end)
-            self._begin_long_delete(keys, is_revoke=False)
-            return self.revision, delete_response(len(keys))
-        main = self.revision + 1
-        deleted, body = self.delete_op(request, main, 0)
+        deleted = self.delete_op(request, self.revision + 1, 0)
         if deleted:
-            self.revision = main
-        return self.revision, body
+            self.revision += 1
+        return self.revision, delete_response(deleted)
 
     def delete(self, key: bytes) -> bytes:
         """Delete one key. Returns the body of a DeleteRangeResponse."""
@@ -172,11 +168,9 @@ class Store:
     def lease_revoke_keys(self, keys: list[bytes]) -> int:
         """Delete the keys of a revoked lease, given in ascending order, at one revision."""
         live = self.still_attached(keys)
-        if len(live) > LONG_KEYS:
-            self._begin_long_delete(live, is_revoke=True)
-        elif live:
+        if live:
             self.revision += 1
-            self._write_deletes(live, self.revision, 0)
+            self._write_deletes(live, self.revision, 0, is_revoke=True)
         return self.revision
 
     def compact(self, revision: int) -> CompactionJob:
@@ -189,15 +183,6 @@ class Store:
         previous, self.compact_revision = self.compact_revision, revision
         return self.compactions.schedule(revision, previous)
 
-    def _begin_long_delete(self, keys: list[bytes], *, is_revoke: bool) -> None:
-        self.revision += 1
-        self._long_delete = LongDelete(
-            keys, self.revision, self._remove_pending, is_revoke=is_revoke
-        )
-        self.index.begin_deletion(self._long_delete)
-        self.backend.append_tombstones(Tombstones(keys, self.revision))
-        self.counters.deletes += len(keys)
-
     # Shared by requests and the operations of transactions
 
     def check_put_against_state(self, request: rpc_pb2.PutRequest) -> None:
@@ -209,40 +194,24 @@ class Store:
         if (request.ignore_value or request.ignore_lease) and not self.index.is_live(request.key):
             raise KeyNotFound
 
-    def put_op(self, request: rpc_pb2.PutRequest, main: int, sub: int) -> bytes:
-        """Execute a validated put at revision (main, sub). Return the response without header."""
-        key = request.key
-        value = request.value
-        lease = request.lease
-        previous = b""
-        if request.prev_kv or request.ignore_value:
-            revision = self.index.revision(key)
-            previous = b"" if revision is None else self.record(revision)
-        if request.ignore_value and previous:
-            value = decode_kv(previous).value
-        if request.ignore_lease:
-            lease = self.lease_of(key)
+    def put_op(self, request: rpc_pb2.PutRequest, main: int, sub: int) -> None:
+        """Execute a validated put at revision (main, sub)."""
+        key, value = request.key, request.value
+        if request.ignore_value and (revision := self.index.revision(key)):
+            value = decode_kv(self.record(revision)).value
+            self.copied_bytes += len(value)
+        lease = self.lease_of(key) if request.ignore_lease else request.lease
         self.write_put(key, value, lease, main, sub)
-        return put_response(previous) if request.prev_kv else b""
 
-    def delete_op(
-        self, request: rpc_pb2.DeleteRangeRequest, main: int, sub: int
-    ) -> tuple[int, bytes]:
-        """Execute a DeleteRange. Return the number of deleted keys and the body of the response."""
+    def delete_op(self, request: rpc_pb2.DeleteRangeRequest, main: int, sub: int) -> int:
+        """Execute a DeleteRange from revision (main, sub) on. Return the number of deleted keys."""
         key = request.key
-        index = self.index
         if not request.range_end:
-            keys = [key] if index.is_live(key) else []
+            keys = [key] if self.index.is_live(key) else []
         else:
-            keys = index.keys(key, interval_end(key, request.range_end))
-        if not keys:
-            return 0, b""
-        body = delete_response(len(keys))
-        if request.prev_kv:
-            revisions = [found for deleted_key in keys if (found := index.revision(deleted_key))]
-            body += prev_kvs(self.backend.get_many(revisions))
-        self._write_deletes(keys, main, sub)
-        return len(keys), body
+            keys = self.index.keys(key, interval_end(key, request.range_end))
+        self._write_deletes(keys, main, sub, is_revoke=False)
+        return len(keys)
 
     # Changes of single keys
 
@@ -273,10 +242,17 @@ class Store:
         event_kv = tombstone_event_kv(record, main)
         self._events.append(_new_event(Event, (key, event_kv, True, False, main, sub)))
 
-    def _write_deletes(self, keys: list[bytes], main: int, sub: int) -> None:
+    def _write_deletes(self, keys: list[bytes], main: int, sub: int, *, is_revoke: bool) -> None:
         """Write the deletion of live keys, given in ascending order."""
-        for position, key in enumerate(keys):
-            self._write_delete(key, main, sub + position)
+        if len(keys) <= LONG_KEYS:
+            for position, key in enumerate(keys):
+                self._write_delete(key, main, sub + position)
+            return
+        deletion = LongDelete(keys, main, sub, self._remove_pending, is_revoke=is_revoke)
+        self._long_deletes.append(deletion)
+        self.index.begin_deletion(deletion)
+        self.backend.append_tombstones(Tombstones(keys, main, sub))
+        self.counters.deletes += len(keys)
 
     def _remove_pending(self, key: bytes, tombstone: RevisionKey) -> None:
         """Remove a key that a `LongDelete` has deleted from the key index and from its lease."""
@@ -336,8 +312,10 @@ class Store:
 
     def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
         """Return up to `limit` past watch events, oldest first (spec/watch.md V3). They start at
-        revision `main` and sub revision `sub`, and end with `last_revision`."""
-        pairs = self.backend.scan(revision_key(main, sub), bound_after(last_revision), limit)
+        revision `main` and sub revision `sub`, and end with `last_revision` or at
+        `EVENTS_BYTES_MAX`."""
+        first, last = revision_key(main, sub), bound_after(last_revision)
+        pairs = self.backend.scan(first, last, limit, EVENTS_BYTES_MAX)
         return [event_of(revision, record) for revision, record in pairs]
 
 

@@ -31,8 +31,8 @@ _VALUE: Final = rpc_pb2.RangeRequest.VALUE
 _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
 
 NESTED_OPS_FACTOR: Final = 16
-"""Limits the total number of operations in a Txn and its nested Txns to this multiple of
-`--max-txn-ops`. etcd has no such limit, so one request can keep every member busy for seconds."""
+"""Limits the total number of operations, and that of compares, in a Txn and its nested Txns to this
+multiple of `--max-txn-ops`. In etcd, one request can keep every member busy for seconds."""
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
@@ -92,7 +92,7 @@ class _LevelCheck:
     def __init__(self, ops_max: int) -> None:
         self.changes = 0
         self.is_nested = False
-        self._ops_left = ops_max
+        self._ops_left = self._compares_left = ops_max
         self._deleted_from: list[bytes] = []
         """The start keys of the Txn's open-ended deletes that could run before the operation being
         checked."""
@@ -101,7 +101,8 @@ class _LevelCheck:
         compares, success, failure = request.compare, request.success, request.failure
         count = max(len(compares), len(success), len(failure))
         self._ops_left -= len(success) + len(failure)
-        if count > budget or self._ops_left < 0:
+        self._compares_left -= len(compares)
+        if count > budget or self._ops_left < 0 or self._compares_left < 0:
             raise TooManyOps
         for compare in compares[:]:  # copied: the end of a repeated field is a slow exception
             if not compare.key:
@@ -147,8 +148,8 @@ class _LevelCheck:
         self.changes += 1
 
 
-class _DeletedKeys:
-    """The key ranges that a Txn deletes, stored as sorted, disjoint intervals [first, end)."""
+class KeyRanges:
+    """A union of key ranges, stored as sorted, disjoint intervals [first, end)."""
 
     def __init__(self) -> None:
         self._firsts: list[bytes] = []
@@ -173,11 +174,11 @@ class _DeletedKeys:
         return at >= 0 and key < self._ends[at]
 
 
-def _changes(ops: Ops) -> tuple[set[bytes], _DeletedKeys]:
+def _changes(ops: Ops) -> tuple[set[bytes], KeyRanges]:
     """Return the keys that the operations may put and the intervals that they may delete. Raises
     `DuplicateKey` if they change a key twice. The order of the checks follows T4 exactly."""
     direct_puts: list[bytes] = []
-    deleted = _DeletedKeys()
+    deleted = KeyRanges()
     children: list[rpc_pb2.TxnRequest] = []
     for op in ops:
         kind = op.WhichOneof("request")
@@ -209,7 +210,7 @@ def _deleted_by(request: rpc_pb2.DeleteRangeRequest) -> Interval:
     return key, request.range_end or key + b"\0"
 
 
-def _reject_duplicates(keys: Iterable[bytes], put: set[bytes], deleted: _DeletedKeys) -> None:
+def _reject_duplicates(keys: Iterable[bytes], put: set[bytes], deleted: KeyRanges) -> None:
     for key in keys:
         if key in put or key in deleted:
             raise DuplicateKey

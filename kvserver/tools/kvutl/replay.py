@@ -107,12 +107,12 @@ class Replay:
                 change_membership(change, entry.index, self.state.membership)
         elif entry.data:
             kind, request, identity = decode_command(entry.data, entry.index)
-            self._applier.apply(kind, request, 0.0, identity, entry.index)
+            self._applier.apply(kind, request, 0.0, identity, entry.index, is_awaited=False)
 
     def _finish_work(self) -> None:
         store = self.state.store
         store.take_events()
-        store.take_long_delete()
+        store.take_long_deletes()
         while store.index.deletions:
             store.index.step_deletions()
         while store.compactions.jobs:

@@ -11,8 +11,10 @@ from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
 from kvserver.storage.mvcc.range_cursor import read_range
-from kvserver.storage.mvcc.store import Store
-from kvserver.storage.mvcc.txn import run_txn
+from kvserver.storage.mvcc.store import Result, Store
+from kvserver.storage.mvcc.txn import Choice, execute, run_plain_txn
+from kvserver.storage.mvcc.txn_response import TxnResponse, txn_response, write_response
+from kvserver.wire.plain_requests import PlainTxn
 from tests.support.memory_backend import MemoryBackend
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -53,12 +55,12 @@ class MemoryStore:
         self.store.restore()
 
     def put(self, key: bytes, value: bytes = b"", **fields: Any) -> rpc_pb2.PutResponse:
-        revision, body = self.store.put(Put(key=key, value=value, **fields))
+        revision, body = run_write(self.store, Put(key=key, value=value, **fields))
         return _with_revision(rpc_pb2.PutResponse.FromString(body), revision)
 
     def delete(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Any:
         request = Delete(key=key, range_end=range_end, **fields)
-        revision, body = self.store.delete_range(request)
+        revision, body = run_write(self.store, request)
         return _with_revision(rpc_pb2.DeleteRangeResponse.FromString(body), revision)
 
     def range(self, key: bytes, range_end: bytes = b"", **fields: Any) -> rpc_pb2.RangeResponse:
@@ -93,6 +95,25 @@ class MemoryStore:
         self.leases = Leases(*self.leases.keys)
         self.store = Store(self.backend, self.leases)
         return self.store.restore()
+
+
+def run_write(store: Store, request: Put | Delete) -> Result:
+    """Apply a write, and read its previous values if it asks for them."""
+    revision, body = store.put(request) if isinstance(request, Put) else store.delete_range(request)
+    return revision, body_of(write_response(store, request, body)) if request.prev_kv else body
+
+
+def run_txn(store: Store, request: Txn | PlainTxn) -> Result:
+    """Apply a transaction, and read its response."""
+    if isinstance(request, PlainTxn):
+        return run_plain_txn(store, request)
+    choice = finish(Choice(store, request))
+    execute(store, choice)
+    return store.revision, body_of(txn_response(store, choice))
+
+
+def body_of(response: TxnResponse) -> bytes:
+    return b"".join(finish(response).response(b""))
 
 
 def flush(backend: MemoryBackend) -> None:

@@ -9,7 +9,6 @@ from kvserver.storage.mvcc import compaction
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import STEP_BYTES
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
-from kvserver.storage.mvcc.txn import run_txn
 from tests.storage.mvcc.fakes import (
     ALL,
     Delete,
@@ -20,6 +19,7 @@ from tests.storage.mvcc.fakes import (
     finish,
     flush,
     keys,
+    run_txn,
     txn,
 )
 

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.fakes import ALL, Compare, MemoryStore, Put, txn
+from tests.storage.mvcc.fakes import ALL, Compare, MemoryStore, Put, run_txn, txn
 
 EQUAL, GREATER, LESS, NOT_EQUAL = 0, 1, 2, 3
 VERSION, CREATE, MOD, VALUE, LEASE = range(5)

@@ -10,8 +10,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import compaction, hash_job
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
-from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, finish, flush, txn
+from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, finish, flush, run_txn, txn
 
 LEASE = 0x1234
 BARE = 1084519789

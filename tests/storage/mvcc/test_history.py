@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.proto import kv_pb2
-from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, txn
+from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, run_txn, txn
 
 
 @pytest.fixture

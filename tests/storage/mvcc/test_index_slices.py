@@ -84,6 +84,7 @@ def test_store_that_is_compacted_keeps_no_memory_for_deleted_keys() -> None:
         kv_store.delete(b"0", b"9")
         kv_store.compact(kv_store.put(b"last").header.revision)
         kv_store.store.take_events()
+        kv_store.store.take_long_deletes()
         flush(kv_store.backend)
         return tracemalloc.get_traced_memory()[0]
 

@@ -11,9 +11,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import range_slices
 from kvserver.storage.mvcc.range_cursor import open_range
 from kvserver.storage.mvcc.revision import revision_key
-from kvserver.storage.mvcc.txn import run_txn
 from kvserver.storage.mvcc.validation import check_range
-from tests.storage.mvcc.fakes import ALL, MemoryStore, Put, Range, finish, keys, txn
+from tests.storage.mvcc.fakes import ALL, MemoryStore, Put, Range, finish, keys, run_txn, txn
 
 KEY, VERSION, CREATE, MOD, VALUE = range(5)
 NONE, ASCEND, DESCEND = range(3)

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.fakes import ALL, MemoryStore, Put, finish, keys, txn
+from tests.storage.mvcc.fakes import ALL, MemoryStore, Put, finish, keys, run_txn, txn
 
 
 def everything(kv_store: MemoryStore) -> list[Any]:

@@ -4,6 +4,7 @@ crashes. Every response must be equal byte for byte."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
@@ -16,7 +17,7 @@ from kvserver.errors import DuplicateKey, RequestError
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import (
     compaction,
-    deletion_history,
+    compare,
     hash_job,
     index,
     key_tree,
@@ -26,12 +27,26 @@ from kvserver.storage.mvcc import (
     store,
 )
 from kvserver.storage.mvcc.compaction import CompactionJob
+from kvserver.storage.mvcc.deletion_history import DeletionHistory
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.range_cursor import RangeCursor, open_range, read_range
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.mvcc.txn import run_txn
+from kvserver.storage.mvcc.txn import Choice, execute
+from kvserver.storage.mvcc.txn_response import TxnResponse, txn_response
 from kvserver.storage.mvcc.validation import check_txn
-from tests.storage.mvcc.fakes import Compare, Delete, Leases, Put, Range, finish, flush, txn
+from tests.storage.mvcc.fakes import (
+    Compare,
+    Delete,
+    Leases,
+    Put,
+    Range,
+    body_of,
+    finish,
+    flush,
+    run_txn,
+    run_write,
+    txn,
+)
 from tests.support.memory_backend import MemoryBackend
 from tests.support.model import Model
 
@@ -124,6 +139,9 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(range_slices, "PAGE_KEYS", 2)
     monkeypatch.setattr(range_slices, "PAGE_KEYS_MIN", 1)
     monkeypatch.setattr(range_slices, "FETCH_RECORDS_MIN", 1)
+    monkeypatch.setattr(range_slices, "RECORDS_AT_ONCE", 2)
+    monkeypatch.setattr(range_slices, "SORTED_AT_ONCE", 3)
+    monkeypatch.setattr(compare, "PAGE_KEYS_MIN", 1)
     monkeypatch.setattr(index, "SKIPPED_KEYS", 2)
     monkeypatch.setattr(index, "CHANGES_MAX", 6)
     monkeypatch.setattr(hash_job, "STEP_RECORDS", 3)
@@ -153,6 +171,8 @@ class StoreMachine(RuleBasedStateMachine):
         one."""
         self.cursors: list[tuple[RangeCursor, int, bytes]] = []
         """The open cursors, each with its expected response."""
+        self.responses: list[tuple[Choice | TxnResponse, bytes]] = []
+        """The transactions that are being read, each with its expected response."""
         self.saved = (deepcopy(self.model), -1)
 
     @initialize(keys=st.lists(KEYS, max_size=10), request=puts)
@@ -180,6 +200,9 @@ class StoreMachine(RuleBasedStateMachine):
     def check_events(self) -> None:
         """Check that the store's events match the model's last change."""
         events = self.store.take_events()
+        if deletions := self.store.take_long_deletes():
+            history, main = DeletionHistory(self.store, deletions, events), self.store.revision
+            events = [e for sub in range(0, 99, 3) for e in history.events_from(main, sub, main, 3)]
         if not events:
             return
         main = self.model.revision
@@ -194,29 +217,53 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(request=puts | keeping_puts)
     def put(self, request: Put) -> None:
-        self.both(lambda: self.store.put(request), lambda: self.model.put(request))
+        self.both(lambda: run_write(self.store, request), lambda: self.model.put(request))
         self.check_events()
 
     @rule(request=deletes)
     def delete(self, request: Delete) -> None:
-        revision, body = self.store.delete_range(request)
-        deletion = self.store.take_long_delete()
-        if deletion is not None and request.prev_kv:
-            body += b"".join(finish(deletion_history.PreviousRecords(self.store, deletion)).parts)
-        self.both(lambda: (revision, body), lambda: self.model.delete_range(request))
+        self.both(lambda: run_write(self.store, request), lambda: self.model.delete_range(request))
         self.check_events()
 
-    @rule(request=txns)
-    def txn(self, request: rpc_pb2.TxnRequest) -> None:
+    @rule(request=txns, is_deferred=st.booleans())
+    def txn(self, request: rpc_pb2.TxnRequest, is_deferred: bool) -> None:
+        """With `is_deferred`, the response is read later, and so are the compares if there are no
+        writes."""
         request = _at_revision(request, self.model.revision)
         try:
-            check_txn(request, 128)
+            is_read_only = check_txn(request, 128)
         except (DuplicateKey, RequestError):
             return
         if _keeps_a_deleted_key(request):
             return
-        self.both(lambda: run_txn(self.store, request), lambda: self.model.txn(request))
+        if not is_deferred:
+            self.both(lambda: run_txn(self.store, request), lambda: self.model.txn(request))
+        else:
+            with suppress(RequestError):
+                expected = self.model.txn(request).SerializeToString()
+                choice = Choice(self.store, request)
+                cursor = choice if is_read_only else self._execute(finish(choice))
+                cursor.hold()
+                self.responses.append((cursor, expected))
         self.check_events()
+
+    @precondition(lambda self: self.responses)
+    @rule(steps=st.sampled_from([1, 3, 1000]))
+    def step_response(self, steps: int) -> None:
+        cursor, expected = self.responses[0]
+        if not any(cursor.step() for _ in range(steps)):
+            return
+        if isinstance(cursor, Choice):
+            self.responses[0] = self._execute(cursor), expected
+        else:
+            assert body_of(cursor) == expected
+            del self.responses[0]
+
+    def _execute(self, choice: Choice) -> TxnResponse:
+        execute(self.store, choice)
+        response = txn_response(self.store, choice)
+        response.hold()
+        return response
 
     @rule(lease=st.sampled_from(LEASES))
     def revoke(self, lease: int) -> None:
@@ -227,7 +274,6 @@ class StoreMachine(RuleBasedStateMachine):
         keys = sorted(self.leases.keys.pop(lease))
         assert self.model.revoke(lease) == self.store.still_attached(keys)
         assert self.store.lease_revoke_keys(keys) == self.model.revision
-        self.store.take_long_delete()
         self.check_events()
 
     @rule(keys=st.lists(KEYS, min_size=3, max_size=8), lease=st.sampled_from(LEASES))
@@ -341,6 +387,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.store = Store(self.backend, self.leases)
         job = self.store.restore()
         self.cursors.clear()
+        self.responses.clear()
         self.model.compaction_hashes.clear()
         self.jobs = [] if job is None else [(job, None)]
         assert (-1 if job is None else job.revision) == unfinished
@@ -364,6 +411,8 @@ class StoreMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Check that the stored records match the model's."""
+        while self.responses:
+            self.step_response(1)
         while self.cursors:
             self.step_cursor(0)
         while self.jobs:

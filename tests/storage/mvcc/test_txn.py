@@ -10,10 +10,20 @@ from hypothesis import strategies as st
 
 from kvserver.errors import Compacted, FutureRev, KeyNotFound, LeaseNotFound
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.txn import run_txn
 from kvserver.wire.decoding import decode_trusted
 from kvserver.wire.plain_requests import plain_txn
-from tests.storage.mvcc.fakes import ALL, Compare, Delete, MemoryStore, Put, Range, keys, ops, txn
+from tests.storage.mvcc.fakes import (
+    ALL,
+    Compare,
+    Delete,
+    MemoryStore,
+    Put,
+    Range,
+    keys,
+    ops,
+    run_txn,
+    txn,
+)
 from tests.support.wire import nested_put
 
 VERSION = Compare.VERSION

@@ -1,0 +1,67 @@
+"""Refuses a writing transaction that would keep all members busy, before it is proposed.
+
+etcd has no such limits, and a committed entry must be applied as etcd applies it. So the cost is
+estimated from the keys that exist when the request arrives."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvserver.errors import RequestTooLarge, TooManyOps
+from kvserver.limits import COPIED_BYTES_MAX
+from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.range_query import interval_end
+from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.validation import KeyRanges
+
+COMPARES_PER_KEY_MAX: Final = 4
+FREE_COMPARED_KEYS: Final = 2048
+"""Compares of ranges may read each of their keys `COMPARES_PER_KEY_MAX` times, and this many keys
+in addition."""
+NESTED_DELETED_KEYS_MAX: Final = 50_000
+"""The maximum number of keys in the ranges of more deletes than one level can have. Each delete
+removes up to `LONG_KEYS` keys at once."""
+
+
+def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> None:
+    """Raise `TooManyOps` or `RequestTooLarge`. Operations of all branches count."""
+    compared: list[tuple[bytes, bytes]] = []
+    deleted: list[tuple[bytes, bytes]] = []
+    copied: set[bytes] = set()
+    txns = [request]
+    for txn in txns:  # the list grows
+        compared += [(c.key, c.range_end) for c in txn.compare[:] if c.range_end]
+        for op in txn.success[:] + txn.failure[:]:
+            kind = op.WhichOneof("request")
+            if kind == "request_txn":
+                txns.append(op.request_txn)
+            elif kind == "request_put" and op.request_put.ignore_value:
+                copied.add(op.request_put.key)
+            elif kind == "request_delete_range" and op.request_delete_range.range_end:
+                deleted.append((op.request_delete_range.key, op.request_delete_range.range_end))
+    if len(compared) > COMPARES_PER_KEY_MAX:
+        allowed = COMPARES_PER_KEY_MAX * _distinct_keys(store, compared) + FREE_COMPARED_KEYS
+        if _keys(store, compared) > allowed:
+            raise TooManyOps
+    if len(deleted) > 2 * ops_max and _keys(store, deleted) > NESTED_DELETED_KEYS_MAX:
+        raise TooManyOps
+    if len(copied) > 2 * ops_max:  # the values can grow before the transaction is applied
+        raise TooManyOps
+    copied_bytes = 0
+    for key in copied:
+        if revision := store.index.revision(key):
+            copied_bytes += len(store.record(revision))
+        if copied_bytes > COPIED_BYTES_MAX:
+            raise RequestTooLarge
+
+
+def _keys(store: Store, ranges: list[tuple[bytes, bytes]]) -> int:
+    return sum([store.index.live.count(key, interval_end(key, end)) for key, end in ranges])
+
+
+def _distinct_keys(store: Store, ranges: list[tuple[bytes, bytes]]) -> int:
+    open_ranges = sorted([(key, end) for key, end in ranges if end == b"\0"])[:1]
+    union = KeyRanges()
+    for key, end in ranges:
+        union.add(key, min(end, open_ranges[0][0]) if open_ranges else end)
+    return _keys(store, [*union, *open_ranges])

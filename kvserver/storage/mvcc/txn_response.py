@@ -1,0 +1,159 @@
+"""Builds the response of a write or a transaction after it has been executed, in steps.
+
+Each operation reads the store's history at its own position in the transaction (spec/kv.md T11). So
+the size of a response never affects what is applied, or a member at which no client waits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from kvserver.errors import ResponseTooLarge
+from kvserver.limits import REPEATED_RESPONSE_BYTES_MAX
+from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.range_cursor import LARGE_BYTES, Cursor, is_long_range
+from kvserver.storage.mvcc.range_query import RangeQuery
+from kvserver.storage.mvcc.range_slices import PAGE_KEYS, Answer, slices
+from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.txn import DELETE, END, PUT, RANGE, TXN, Choice, Path
+from kvserver.wire.responses import (
+    DELETE_OP,
+    PUT_OP,
+    RANGE_OP,
+    TXN_SUCCEEDED,
+    delete_response,
+    nested_txn_prefix,
+    op_response_prefix,
+    range_summary,
+)
+
+READ_COST: Final = 50
+"""The estimated microseconds that a read takes in addition to those for its keys."""
+SMALL_BYTES: Final = 16 * 1024
+"""The size up to which the result of an operation doesn't count as repeated."""
+SHORT_READS_MAX: Final = 2
+"""A response with more reads than this counts as a long read, whatever they read."""
+
+
+class TxnResponse(Cursor):
+    """Reads the response of executed operations. `step` raises `ResponseTooLarge`."""
+
+    def __init__(
+        self, store: Store, path: Path, changes: list[int], before: int, oldest: int
+    ) -> None:
+        # `before` is the revision before the operations; they read none below `oldest`.
+        self._store = store
+        self._path = path
+        self._changes = changes
+        self._parts: list[bytes] = []
+        answer = Answer()
+        work = _respond(store, path, changes, before, answer, self._parts)
+        super().__init__(store, oldest, work, answer)
+
+    def is_long(self) -> bool:
+        """Whether the response may be as large as that of a long Range."""
+        reads = [_read_of(kind, request) for kind, request in self._path]
+        found = [read for read in reads if read is not None]
+        if len(found) > SHORT_READS_MAX or self._changes[-1] > PAGE_KEYS:
+            return bool(found)
+        return any(is_long_range(self._store, read) for read in found)
+
+    def response(self, header: bytes) -> list[bytes]:
+        """Return the encoded response after `header`, in parts if it is large."""
+        parts = [header + self._parts[0], *self._parts[1:], b""]
+        return parts if sum(map(len, parts)) >= LARGE_BYTES else [b"".join(parts)]
+
+
+def txn_response(store: Store, choice: Choice) -> TxnResponse:
+    """Start to read the response of a transaction, right after `execute`."""
+    return TxnResponse(store, choice.path, choice.changes, choice.revision, choice.compact_revision)
+
+
+def write_response(store: Store, request: Any, body: bytes) -> TxnResponse:
+    """Start to read the response of a Put or DeleteRange with `prev_kv`, right after it has been
+    applied with the result `body`."""
+    kind, changes = PUT, 1
+    if isinstance(request, rpc_pb2.DeleteRangeRequest):
+        kind, changes = DELETE, rpc_pb2.DeleteRangeResponse.FromString(body).deleted
+    before = store.revision - 1
+    return TxnResponse(store, [(kind, request)], [0, changes], before, before)
+
+
+def _respond(
+    store: Store, path: Path, changes: list[int], before: int, answer: Answer, parts: list[bytes]
+) -> Iterator[int]:
+    repeats = _Repeats()
+    size = 0
+    open_txns: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
+    for position, (kind, request) in enumerate(path):
+        if kind == TXN:
+            open_txns.append((len(parts), size))
+            parts.append(TXN_SUCCEEDED if request else b"")
+            size += len(parts[-1])
+            continue
+        if kind == END:
+            first, size_before = open_txns.pop()
+            if open_txns:
+                prefix = nested_txn_prefix(size - size_before)
+                parts[first] = prefix + parts[first]
+                size += len(prefix)
+            continue
+        earlier, own = changes[position], changes[position + 1] - changes[position]
+        answer.reset(is_deleted=kind == DELETE)
+        read = _read_of(kind, request) if kind == RANGE or own else None
+        read_bytes = 0
+        if read is not None:
+            if read.revision > 0:
+                query = RangeQuery(read, read.revision)
+            elif earlier and earlier == changes[-1]:
+                query = RangeQuery(read, before + 1)
+            else:
+                query = RangeQuery(read, before, earlier)
+            yield READ_COST
+            yield from slices(store, query, answer)
+            read_bytes = answer.size_bytes()
+            repeats.add(query, read_bytes)
+        if kind == RANGE:
+            store.counters.ranges += 1
+            tag, head, tail = RANGE_OP, b"", range_summary(answer.more, answer.count)
+        elif kind == DELETE:
+            tag, head, tail = DELETE_OP, delete_response(own), b""
+        else:  # `prev_kv` has the field number of a Range's `kvs`
+            tag, head, tail = PUT_OP, b"", b""
+        if open_txns:
+            revision = before + 1 if earlier or own else before
+            op_bytes = len(head) + read_bytes + len(tail)
+            head = op_response_prefix(tag, revision, op_bytes) + head
+        parts.append(head)
+        parts.extend(answer.parts)
+        parts.append(tail)
+        size += len(head) + read_bytes + len(tail)
+
+
+def _read_of(kind: str, request: Any) -> rpc_pb2.RangeRequest | None:
+    """Return the Range that yields the records of an operation's response, if there are any."""
+    if kind == RANGE:
+        read: rpc_pb2.RangeRequest = request
+        return read
+    if kind not in (PUT, DELETE) or not request.prev_kv:
+        return None
+    range_end = request.range_end if kind == DELETE else b""
+    return rpc_pb2.RangeRequest(key=request.key, range_end=range_end)
+
+
+class _Repeats:
+    """Limits how much of a response may be records that it already contains. So a response can have
+    all the data, as a Range can, but not many times."""
+
+    def __init__(self) -> None:
+        self._reads: list[tuple[RangeQuery, int]] = []
+        self._repeated_bytes = 0
+
+    def add(self, query: RangeQuery, size_bytes: int) -> None:
+        if size_bytes <= SMALL_BYTES:
+            return
+        shared = sum([size for earlier, size in self._reads if earlier.overlaps(query)])
+        self._repeated_bytes += min(size_bytes, shared)
+        if self._repeated_bytes > REPEATED_RESPONSE_BYTES_MAX:
+            raise ResponseTooLarge
+        self._reads.append((query, size_bytes))

@@ -1,0 +1,124 @@
+"""Transactions whose compares, deletions or responses take many steps, and refused ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from kvserver.errors import RequestTooLarge, ResponseTooLarge, TooManyOps
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.storage.mvcc import txn_cost
+from kvserver.storage.mvcc.txn import Choice
+from kvserver.storage.mvcc.txn_cost import check_txn_cost
+from tests.rpc.test_read_errors import put, until, watch
+from tests.storage.mvcc.fakes import Compare, Delete, MemoryStore, Put, Range, txn
+from tests.support.in_process import Member, running
+
+KEYS = [b"k%04d" % number for number in range(3000)]
+ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
+
+
+@pytest.fixture
+async def member(tmp_path: Path) -> AsyncIterator[Member]:
+    async with running(tmp_path / "data") as member:
+        yield member
+
+
+async def test_response_may_have_all_data_but_not_repeat_much_of_it(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.storage.mvcc.txn_response.REPEATED_RESPONSE_BYTES_MAX", 500_000)
+    for key in KEYS[:6]:
+        await member.kv.Put(Put(key=key, value=bytes(200_000)))
+    halves = Range(key=b"k", range_end=KEYS[3]), Range(key=KEYS[3], range_end=b"l")
+    response = await member.kv.Txn(txn(Put(key=b"a"), txn(*halves), Range(key=KEYS[0])))
+    nested = response.responses[1].response_txn.responses
+    assert [kv.key for op in nested for kv in op.response_range.kvs] == KEYS[:6]
+
+    with pytest.raises(grpc.RpcError, match=ResponseTooLarge.message):
+        await member.kv.Txn(txn(*halves, *halves, Put(key=b"b")))
+    assert (await member.kv.Range(Range(key=b"b"))).count == 1
+
+
+async def test_writes_wait_for_the_compares_before_them_and_reads_do_not(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    revision = await put(member, *KEYS)
+    step, is_paused, may_end = Choice.step, asyncio.Event(), asyncio.Event()
+
+    def held_step(choice: Choice) -> bool:
+        is_paused.set()
+        return may_end.is_set() and step(choice)
+
+    monkeypatch.setattr(Choice, "step", held_step)
+    are_empty = [Compare(**ALL_KEYS, target="VALUE", value=b"")]
+    first = member.kv.Txn(txn(Put(key=b"a"), compare=are_empty))
+    await is_paused.wait()
+    second = member.kv.Put(Put(key=KEYS[-1], value=b"changed"))
+    while len(member.server._core.member.apply_loop.queue) < 2:
+        read = await member.kv.Range(Range(key=b"a", serializable=True))
+        assert read.header.revision == revision
+    may_end.set()
+    assert (await first).succeeded
+    assert [(await call).header.revision for call in (first, second)] == [
+        revision + 1,
+        revision + 2,
+    ]
+
+
+async def test_watchers_get_a_long_deletion_with_the_other_changes_of_its_transaction(
+    member: Member,
+) -> None:
+    await put(member, *KEYS)
+    everything = {"key": b"a", "range_end": b"z"}
+    stream = await watch(
+        member,
+        everything,
+        {**everything, "filters": ["NODELETE"]},
+        {"key": b"a", "filters": ["NOPUT"]},
+        {"key": b"z"},
+    )
+    later, earlier = Delete(key=KEYS[2000], range_end=b"l"), Delete(**ALL_KEYS)
+    await member.kv.Txn(txn(Put(key=b"b"), later, Put(key=b"a"), Delete(key=KEYS[5]), earlier))
+    await put(member, b"z")
+    found = {r.watch_id: [event.kv.key for event in r.events] for r in await until(stream, b"z")}
+    in_order = [b"b", *KEYS[2000:], b"a", KEYS[5], *KEYS[:5], *KEYS[6:2000]]
+    assert found == {0: in_order, 1: [b"b", b"a"]}
+
+
+def compares(*ranges: tuple[bytes, bytes]) -> rpc.TxnRequest:
+    return txn(Put(key=b"a"), compare=[Compare(key=key, range_end=end) for key, end in ranges])
+
+
+@pytest.mark.parametrize(
+    ("request_", "error"),
+    [
+        (compares(*[(b"k", b"l")] * 4), None),
+        (compares(*[(b"k", b"l")] * 5), TooManyOps),
+        (compares(*[(b"k", b"\0")] * 5), TooManyOps),
+        (compares(*[(b"k%03d" % n, b"k%03d" % (n + 1)) for n in range(100)], (b"k", b"\0")), None),
+        (compares(*[(b"k", KEYS[16])] * 128), None),
+        (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:5]]), None),
+        (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:11]]), RequestTooLarge),
+        (txn(*[Put(key=b"%d" % n, ignore_value=True) for n in range(257)]), TooManyOps),
+        (txn(*[Delete(**ALL_KEYS)] * 256), None),
+        (txn(*[Delete(**ALL_KEYS)] * 257), TooManyOps),
+        (txn(*[Delete(key=key, range_end=key + b"0") for key in KEYS[:2000]]), None),
+    ],
+)
+def test_transaction_is_refused_only_if_it_multiplies_the_work_for_its_keys(
+    request_: rpc.TxnRequest, error: type[Exception] | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(txn_cost, "COPIED_BYTES_MAX", 1000)
+    kv_store = MemoryStore()
+    kv_store.txn(*[Put(key=key, value=bytes(100)) for key in KEYS])
+    if error is None:
+        check_txn_cost(kv_store.store, request_, 128)
+    else:
+        with pytest.raises(error):
+            check_txn_cost(kv_store.store, request_, 128)
