@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from kvserver.app.bootstrap import Recovered, make_state, with_members
 from kvserver.app.cluster_member import ClusterMember
+from kvserver.app.known_history import history_id
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.auth.store import AuthStore
 from kvserver.auth.token_options import make_tokens
@@ -125,6 +126,7 @@ class Core:
         """Store the member list outside the database. Until this member has caught up, its list may
         be older than the stored one."""
         record = with_members(self.recovered.record, self.state.membership.members())
+        record = record._replace(history_id=record.history_id or history_id(self.member))
         if self.cluster.published.done() and record != self.recovered.record:
             self.recovered.record = record
             self._save_record(record)

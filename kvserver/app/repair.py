@@ -1,22 +1,24 @@
 """Repairs a member whose files are damaged, from the other members (docs/guides/damage.md).
 
-Every kind of damage has the same remedy. The member waits until the others have a quorum without
-it, sets its log and database aside, and starts with an empty log under its old ID. The leader then
-sends it everything, as to a new member. `raft.Config.lost_term` makes that safe."""
+Every kind of damage has the same remedy. The member checks that the others have a quorum and its
+history, and that its disks are writable and have room. Only then does it set its log and database
+aside, and start with an empty log under its old ID. The leader then sends it everything, as to a
+new member. `raft.Config.lost_term` makes that safe."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import re
-from contextlib import suppress
+from collections import Counter
 from dataclasses import dataclass
 from itertools import count
 
-from kvserver.app.bootstrap import with_members
+from kvserver.app.bootstrap import refuse_unmounted, with_members
+from kvserver.app.known_history import KnownHistory, OtherHistory, ReadTable
 from kvserver.config import Config
 from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
-from kvserver.limits import WAL_SEGMENT_BYTES
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WAL_SEGMENT_BYTES
 from kvserver.membership import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
@@ -24,12 +26,19 @@ from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import members_of
 from kvserver.rafthttp.new_term import end_term, has_quorum
+from kvserver.storage.backend.intact_rows import scan_table
 from kvserver.storage.datadir import DataDir
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import (
+    BAD_SECTOR,
+    FileSystem,
+    closing_handle,
+    file_bytes,
+    write_file,
+)
 from kvserver.storage.member_record import MemberRecord, Peer, Repair, read_record, write_record
-from kvserver.storage.wal.end_file import WalEnd, read_end, write_end
+from kvserver.storage.wal.end_file import END_NAME, WalEnd, read_end, write_end
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
-from kvserver.storage.wal.segment import DAMAGED_SUFFIX
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX, NEXT_NAMES
 from kvserver.storage.wal.wal import Wal
 
 DAMAGE = (DamagedDatabase, DamagedLog)
@@ -63,6 +72,7 @@ class SelfRepair:
     clock: Clock
     log: Logger
     segment_bytes: int = WAL_SEGMENT_BYTES
+    read_table: ReadTable = scan_table
 
     async def run(self, damage: FatalError) -> None:
         """Prepare the data directory for a start that gets all data from the leader. Waits until
@@ -76,10 +86,13 @@ class SelfRepair:
         self._refuse_other_wal_directory(record, reason)
         if end.sequence != DISCARDING:
             self._refuse_repeated_damage(record, reason)
+            refuse_unmounted(self.fs, self.layout.member, record, self.layout.wal)
             members = await self._wait_for_majority(record, end.term, damage, reason)
             self.log.error("repairing this member from the others", damage=reason)
             part = "database" if isinstance(damage, DamagedDatabase) else "log"
-            end = self._begin(with_members(record, members), end, part)
+            repairs = (*record.repairs, Repair(self.clock.wall(), part))[-REPAIRS_MAX:]
+            record = with_members(record, members)._replace(repairs=repairs)
+            end = self._begin(record, end)
         self._replace_files(record, end)
 
     def _refuse_other_wal_directory(self, record: MemberRecord, reason: str) -> None:
@@ -114,10 +127,10 @@ class SelfRepair:
         ]
         others = [peer for peer in peers if peer.id != record.member_id]
         voters = sum(not peer.is_learner for peer in peers)
-        attempts = count()
+        attempts, history = count(), KnownHistory.read(self.fs, self.layout, self.read_table)
         while True:
             for url in [url for peer in others for url in peer.peer_urls]:
-                members = await self._confirmed_members(url, record)
+                members = await self._checked_members(url, record, history, reason)
                 if await end_term(self.client, identity, members, term):
                     return members
             if sum(not peer.is_learner for peer in others) <= voters // 2:
@@ -133,41 +146,103 @@ class SelfRepair:
                 )
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _confirmed_members(self, url: str, record: MemberRecord) -> tuple[Member, ...]:
+    async def _checked_members(
+        self, url: str, record: MemberRecord, history: KnownHistory, reason: str
+    ) -> tuple[Member, ...]:
         """Return the current members if the peer at `url` belongs to this cluster and has a quorum.
-        Raises `FatalError` if this member was removed."""
-        found = None
-        with suppress(PeerUnreachable):
-            if await has_quorum(self.client, url):
-                found = members_of(await self.client.request(url, "GET", "/members"))
-        if found is None or found[0] != record.cluster_id:
+        Raises `FatalError` if this member must not discard its data."""
+        try:
+            if not await has_quorum(self.client, url):
+                return ()
+            found = members_of(await self.client.request(url, "GET", "/members"))
+            if found is None or found[0] != record.cluster_id:
+                return ()
+            own = next((member for member in found[1] if member.id == record.member_id), None)
+            if own is None:
+                raise OtherHistory("this member was removed, or never belonged to their cluster")
+            database_bytes = await history.compare(self.client, url, record, own)
+        except PeerUnreachable:
             return ()
-        if record.member_id not in [member.id for member in found[1]]:
+        except OtherHistory as error:
             raise FatalError(
-                f"member {record.member_id:x} is damaged and was removed from its cluster: to add "
-                f"it again, delete {self.layout.member!r} first"
-            )
+                f"{reason}. This member isn't repaired, because it may have data that the others "
+                f"lack: {error}. Nothing was changed. If they have started with empty or old data "
+                "directories, stop them, and restore those or use `kvutl salvage` here. If their "
+                "data is right, remove this member and add it again with an empty data directory"
+            ) from None
+        self._check_disks(database_bytes, reason)
         return found[1]
 
     # -- the files
 
-    def _begin(self, record: MemberRecord, end: WalEnd, part: str) -> WalEnd:
-        """Delete the files that the previous repair has kept, and record this repair durably."""
-        for path in data_files(self.fs, self.layout):
+    def _check_disks(self, database_bytes: int, reason: str) -> None:
+        """Raise `FatalError` unless all files of a repair can be written. `database_bytes` is the
+        size of the others' database, or 0 if it is unknown."""
+        fs, layout = self.fs, self.layout
+        wal = layout.wal if fs.is_dir(layout.wal) else os.path.dirname(os.path.abspath(layout.wal))
+        try:
+            can_shrink = [self._try_writing(path) for path in (layout.member, wal, layout.snap)][-1]
+            sizes = {path: self._size_bytes(path) for path in data_files(fs, layout)}
+        except OSError as error:
+            raise FatalError(
+                f"{reason}. This member can't repair itself: {error}. Nothing was changed"
+            ) from error
+        # The received image shrinks while it is converted, if the file system supports that.
+        database_bytes = (database_bytes or sizes.get(layout.database, 0)) * (
+            1 if can_shrink else 2
+        )
+        log_bytes = self.segment_bytes
+        if not any(path.endswith(".snap") for path in sizes):  # the leader may send its whole log
+            log_bytes = max(log_bytes, sum(n for path, n in sizes.items() if path.endswith(".wal")))
+        needed = Counter({fs.volume(wal): log_bytes + self.segment_bytes})
+        needed[fs.volume(layout.snap)] += database_bytes * 9 // 8 + SNAPSHOT_DISK_RESERVE_BYTES
+        for path, size in sizes.items():
+            if path.endswith(DAMAGED_SUFFIX):  # `_begin` deletes it
+                needed[fs.volume(os.path.dirname(path))] -= size
+        for directory in (layout.snap, wal):
+            if (need := needed[fs.volume(directory)]) > (free := fs.free_bytes(directory)):
+                raise FatalError(
+                    f"{reason}. A repair needs {need} bytes of free space in {directory!r}, but "
+                    f"there are {free}. Nothing was changed. Make room and start again, or remove "
+                    "this member and add it again with an empty data directory"
+                )
+
+    def _try_writing(self, directory: str) -> bool:
+        """Create and delete a file. Return whether parts of a file can be deallocated there."""
+        fs, path = self.fs, os.path.join(directory, NEXT_NAMES[0])
+        write_file(fs, path, b"")
+        with closing_handle(fs, fs.open(path)) as handle:
+            can_shrink = fs.deallocate(handle, 0, 1)
+        fs.unlink(path)
+        return can_shrink
+
+    def _size_bytes(self, path: str) -> int:
+        try:
+            return file_bytes(self.fs, path)
+        except OSError as error:
+            if error.errno not in BAD_SECTOR:
+                raise
+            return 0
+
+    def _begin(self, record: MemberRecord, end: WalEnd) -> WalEnd:
+        """Delete the files that the previous repair has kept, and record this repair durably. Until
+        the marker is written, the member can still start on its files."""
+        fs, directory = self.fs, self.layout.member
+        for path in data_files(fs, self.layout):
             if path.endswith(DAMAGED_SUFFIX):
-                self.fs.unlink(path)
+                fs.unlink(path)
         self._sync_directories()
-        repairs = (*record.repairs, Repair(self.clock.wall(), part))[-REPAIRS_MAX:]
-        record = record._replace(lost_term=end.term, repairs=repairs)
-        write_record(self.fs, self.layout.member, record)
+        write_file(fs, os.path.join(directory, END_NAME + DAMAGED_SUFFIX), end.encode())
+        write_record(fs, directory, record)
         marker = WalEnd(DISCARDING, 0, end.term, lost_term=end.term)
-        write_end(self.fs, self.layout.member, marker)
+        write_end(fs, directory, marker)
         return marker
 
     def _replace_files(self, record: MemberRecord, marker: WalEnd) -> None:
         """Set the log and the database aside, and create an empty log. Can be repeated."""
         fs = self.fs
-        for path in data_files(self.fs, self.layout):
+        write_record(fs, self.layout.member, record._replace(lost_term=marker.lost_term))
+        for path in data_files(fs, self.layout):
             if fs.exists(path + DAMAGED_SUFFIX):
                 fs.unlink(path)  # an interrupted attempt has created it
             elif not path.endswith(DAMAGED_SUFFIX):

@@ -179,7 +179,15 @@ class Services:
             ),
         )
         raft = RaftHttp(network, self._snapshot_receiver, clock)
-        peers = PeerApp(member, network.identity, self._changes, self._leases, raft, app)
+        peers = PeerApp(
+            member,
+            network.identity,
+            self._changes,
+            self._leases,
+            raft,
+            app,
+            lambda: core.recovered.record.history_id,
+        )
         self.peers = Transport(
             (),
             peers,

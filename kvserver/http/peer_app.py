@@ -22,7 +22,12 @@ from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.server import RaftHttp
 from kvserver.rpc.peers.member_changes import MemberChanges
-from kvserver.rpc.peers.peer_hashes import local_store_hash
+from kvserver.rpc.peers.peer_hashes import (
+    APPLIED_HEADER,
+    HISTORY_HEADER,
+    SIZE_HEADER,
+    local_store_hash,
+)
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, text_response
@@ -49,7 +54,9 @@ class PeerApp:
         leases: LeaseService,
         raft: RaftHttp,
         version: Handler,
+        history_id: Callable[[], int],
     ) -> None:
+        self._history_id = history_id
         self._member = member
         self._identity = identity
         self._changes = changes
@@ -191,7 +198,13 @@ class PeerApp:
             "compact_revision": found.compact_revision,
             "hash_revision": found.revision,
         }
-        return HttpResponse(200, JSON_HEADERS, json.dumps(fields, separators=(",", ":")).encode())
+        headers = {
+            **JSON_HEADERS,
+            APPLIED_HEADER: str(self._member.applied_index),
+            SIZE_HEADER: str(self._member.store.backend.size_in_use_bytes),
+            HISTORY_HEADER: str(self._history_id()),
+        }
+        return HttpResponse(200, headers, json.dumps(fields, separators=(",", ":")).encode())
 
     # -- downgrades
 

@@ -42,6 +42,8 @@ class MemberRecord(NamedTuple):
     volumes: tuple[str, ...] = ()
     """The directories, relative like `wal_dir`, that may be on a separate volume. If one of them is
     empty, it may only be unmounted."""
+    history_id: int = 0
+    """Differs between clusters that were founded with the same IDs; 0 if it is unknown."""
 
 
 class Peer(NamedTuple):

@@ -18,6 +18,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record, write_record
+from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.certificates import Authority
 from tests.support.clusters import SECONDS_MAX, Cluster, ClusterMember, cluster_of, running_cluster
 from tests.support.damage import ZEROED_END, damage_file
@@ -81,7 +82,9 @@ def forget_repairs(member: ClusterMember) -> None:
 
 
 @pytest.mark.parametrize("peers", kinds())
-def test_damaged_member_repairs_itself(tmp_path: Path, peers: str) -> None:
+def test_damaged_member_repairs_itself(
+    tmp_path: Path, peers: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with cluster_with_data(tmp_path, peers) as cluster:
         member = cluster[0]
         member_id = member.status().header.member_id
@@ -97,6 +100,20 @@ def test_damaged_member_repairs_itself(tmp_path: Path, peers: str) -> None:
         assert member.status().header.member_id == member_id
         assert (member.process.data_dir / "member/snap/db.damaged").exists()
         cluster.lead(member)
+        assert member.process.terminate() == STOPPED
+        salvage_set_aside_files(member.process.data_dir, tmp_path, capsys)
+
+
+def salvage_set_aside_files(data_dir: Path, base: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Follow the guide. The last repair has set aside a WAL that has lost its end."""
+    assert kvutl(["salvage", str(data_dir), f"--output={base / 'current'}"]) == 0
+    out = capsys.readouterr().out
+    assert "*.damaged" in out and "Nothing is lost" not in out
+    for path in data_dir.rglob("*.damaged"):
+        os.renames(path, base / "old" / path.relative_to(data_dir).with_suffix(""))
+    assert kvutl(["salvage", str(base / "old"), f"--output={base / 'salvaged'}"]) == 0
+    assert "may be lost" in capsys.readouterr().out
+    assert VALUE in (base / "salvaged/member/snap/db").read_bytes()
 
 
 def test_repair_from_a_log_above_the_quota_leaves_room_for_writes(tmp_path: Path) -> None:
@@ -197,6 +214,29 @@ def test_damaged_member_changes_nothing_with_repair_off_or_without_a_majority(
         cluster.start()
         assert member.get(KEY, serializable=True) == VALUE
         assert repairs(member) == 1
+
+
+@pytest.mark.parametrize("peers", kinds())
+def test_member_with_the_only_copy_is_not_repaired_from_a_cluster_that_was_founded_again(
+    tmp_path: Path, peers: str
+) -> None:
+    with cluster_with_data(tmp_path, peers) as cluster:
+        stop_and_damage(cluster[0], "bit in the WAL")
+        process, kept = cluster[0].process, tmp_path / "kept"
+        process.data_dir.rename(kept)
+        for member in cluster.members[1:]:
+            member.process.kill()
+            shutil.rmtree(member.process.data_dir)
+        cluster.start()
+        for _ in range(60):
+            cluster[1].put(b"newer", b"")
+        process.kill()
+        shutil.rmtree(process.data_dir)
+        kept.rename(process.data_dir)
+        process.spawn()
+        assert process.wait_exit(SECONDS_MAX) == 1
+        assert ("founded again" if peers == "keydeck" else "keys differ") in process.log()
+        assert not list(process.data_dir.rglob("*.damaged"))
 
 
 @pytest.mark.system("old-etcd")

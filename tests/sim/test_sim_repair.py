@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
+import os
 from collections.abc import Iterator
 from contextlib import closing, suppress
 
@@ -11,9 +13,11 @@ import pytest
 from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.repair import REPAIRS_DAYS, REPAIRS_MAX, SelfRepair
 from kvserver.errors import FatalError
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import write_file
 from kvserver.storage.member_record import read_record
 from tests.sim import schedules
 from tests.sim.schedules import READ, add_member, begin_repair, put
@@ -24,7 +28,7 @@ from tests.support.sim.faults import DAMAGE_SEED_MIN, profile_of
 from tests.support.sim.machine import Machine
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.world import Violation
-from tests.support.sim_fs import Crash
+from tests.support.sim_fs import Crash, SimFs
 
 SEEDS = 6
 
@@ -144,6 +148,7 @@ def test_repair_interrupted_at_any_step_is_completed(monkeypatch: pytest.MonkeyP
             forget_log(scripted, machine)
             start_and_expect_data(scripted, machine)
             kept = {path: data for path, data in contents(machine).items() if path in damaged}
+            assert kept.pop(f"{machine.disk.root}/data/member/keydeck.wal-end.damaged")
             assert kept == {p: data for p, data in damaged.items() if "keydeck." not in p}, step
         if not crashes[0]:
             break
@@ -304,3 +309,68 @@ def test_repeated_damage_stops_the_member_and_keeps_one_set_of_files(scripted: S
     machine.start()
     with pytest.raises(Violation, match="replace its disk"):
         scripted.run(10.0)
+
+
+def expect_refusal(scripted: Scripted, machine: Machine, message: str) -> None:
+    before = contents(machine)
+    machine.start()
+    with pytest.raises(Violation, match=f"{message}.* Nothing was changed"):
+        scripted.run(10.0)
+    assert contents(machine) == before
+
+
+def test_repair_needs_room_and_counts_the_files_of_the_previous_one(scripted: Scripted) -> None:
+    machine = scripted.followers[0].machine
+    old = f"{machine.disk.root}/data/member/snap/db.damaged"
+    write_file(machine.disk.fs, old, bytes(100_000))
+    crash_and_damage(machine)
+    machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
+    expect_refusal(scripted, machine, r"needs \d+ bytes of free space")
+    machine.crash()
+    machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES + 100_000
+    machine.is_removed = False
+    start_and_expect_data(scripted, machine)
+
+
+@pytest.mark.parametrize("directory", ["member", "snap", "wal"])
+def test_member_with_a_read_only_directory_changes_nothing(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch, directory: str
+) -> None:
+    def create(path: str) -> int:
+        if path.split("/")[-2] == directory and not path.endswith(".lock"):
+            raise OSError(errno.EROFS, "Read-only file system")
+        return SimFs.create(fs, path)
+
+    machine = scripted.followers[0].machine
+    crash_and_damage(machine, "/db")
+    machine.start()
+    fs = machine.disk.fs
+    monkeypatch.setattr(fs, "create", create)
+    before = contents(machine)
+    with pytest.raises(Violation, match=r"Read-only file system\. Nothing was changed"):
+        scripted.run(10.0)
+    assert contents(machine) == before
+
+
+@pytest.mark.parametrize(
+    ("ending", "number"),
+    [
+        (".wal", errno.EACCES),
+        (".snap", errno.EMFILE),
+        (".member", errno.ENOMEM),
+        (".wal-end", errno.EPERM),
+    ],
+)
+def test_file_that_cannot_be_read_for_another_reason_is_not_damaged(
+    scripted: Scripted, ending: str, number: int
+) -> None:
+    machine = scripted.followers[0].machine
+    machine.crash()
+    disk, layout = machine.disk, DataDir.at(f"{machine.disk.root}/data")
+    names = data_files(disk)
+    directory, name = os.path.split([path for path in names if path.endswith(ending)][-1])
+    disk.fs.directories[directory].live[name].read_errno = number
+    cluster = NewCluster(machine.name, (machine.url,), "")
+    with pytest.raises(OSError, match=os.strerror(number)):
+        recover(disk.fs, layout.snap, layout.wal, cluster, 0, NULL_LOGGER, disk.open_backend)
+    assert data_files(disk) == names

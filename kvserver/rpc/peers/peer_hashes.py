@@ -15,9 +15,15 @@ from kvserver.membership.ids import format_id
 from kvserver.membership.member import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.json_object import JsonObject
+from kvserver.rafthttp.http_client import HttpClient, PeerResponse
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
+
+APPLIED_HEADER = "x-keydeck-applied-index"
+HISTORY_HEADER = "x-keydeck-history-id"
+SIZE_HEADER = "x-keydeck-database-bytes"
+"""Keydeck adds these headers to a hash, for a member that is about to repair itself."""
 
 
 async def local_store_hash(member: MemberLoop, revision: int) -> KVHash:
@@ -51,20 +57,8 @@ class PeerHashes:
         reason = "the member has no peer URL"
         for url in member.peer_urls:
             try:
-                answer = await self._network.client.request(
-                    url,
-                    "GET",
-                    "/members/hashkv",
-                    {
-                        "Content-Type": "application/json",
-                        "X-Etcd-Cluster-ID": format_id(self._network.identity.cluster_id),
-                    },
-                    b'{"revision":%d}' % revision,
-                    PEER_HASH_SECONDS,
-                )
-                if answer.status == 200:
-                    return _decode(answer.body)
-                reason = answer.text
+                client, cluster_id = self._network.client, self._network.identity.cluster_id
+                return decode_hash(await request_hash(client, url, cluster_id, revision))
             except (KeydeckError, ValueError) as error:
                 reason = str(error)
         self._log.warn(
@@ -76,8 +70,20 @@ class PeerHashes:
         return None
 
 
-def _decode(body: bytes) -> PeerHash:
-    fields = JsonObject.parse(body)
+async def request_hash(
+    client: HttpClient, url: str, cluster_id: int, revision: int, seconds: float = PEER_HASH_SECONDS
+) -> PeerResponse:
+    """Request the KV hash of the member at `url`. Raises `PeerUnreachable`."""
+    headers = {"Content-Type": "application/json", "X-Etcd-Cluster-ID": format_id(cluster_id)}
+    body = b'{"revision":%d}' % revision
+    return await client.request(url, "GET", "/members/hashkv", headers, body, seconds)
+
+
+def decode_hash(answer: PeerResponse) -> PeerHash:
+    """Raises ValueError if the member has rejected the request, or its response is malformed."""
+    if answer.status != 200:
+        raise ValueError(answer.text)
+    fields = JsonObject.parse(answer.body)
     if "header" not in fields:
         raise ValueError("the response has no header")
     revision = fields.inner("header").number("revision")

@@ -29,14 +29,14 @@ class Catalog(NamedTuple):
 
 
 @contextmanager
-def open_pages(path: str) -> Iterator[Pages]:
+def open_pages(path: str, *, skips_damage: bool = False) -> Iterator[Pages]:
     """Open a file at its last transaction. Raises `DamagedDatabase` or `OSError`."""
     try:
         file = open(path, "rb", buffering=0)  # noqa: SIM115  # errors of the caller aren't converted
     except OSError as error:
         raise damaged(str(error)) if error.errno in BAD_SECTOR else error from None
     with file:
-        yield Pages(file.fileno(), newest_meta(file.fileno()))
+        yield Pages(file.fileno(), newest_meta(file.fileno()), skips_damage=skips_damage)
 
 
 def read_catalog(pages: Pages) -> Catalog:

@@ -8,7 +8,7 @@ from itertools import chain
 
 from kvserver.errors import DamagedDatabase
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.backend.check import read_catalog
+from kvserver.storage.backend.check import open_pages, read_catalog
 from kvserver.storage.backend.checksums import (
     CHECKSUMS,
     TRAILER_BYTES,
@@ -76,6 +76,26 @@ class IntactRows:
             if found > number + 1:
                 yield before, key, found - number - 1
             before, number = key, max(number, found)
+
+
+def scan_table(path: str, table: str) -> Iterator[Pair | None]:
+    """Yield the intact rows of a table in order, and None where rows may be damaged or missing.
+    Needs little memory. Raises `OSError` if the file may be intact, but can't be read."""
+    with suppress(DamagedDatabase, FileNotFoundError), open_pages(path, skips_damage=True) as pages:
+        trees, totals = read_catalog(pages)
+        found, number = Tally(), totals.removed
+        for leaf in pages.leaves(trees[table]) if trees else ():
+            found.add_rows([row for row in leaf if len(row[1]) >= TRAILER_BYTES])
+            for key, stored in leaf:
+                is_intact = CHECKSUMS[table].is_intact(key, stored)
+                if not is_intact or pages.problems or number_of(stored) > number + 1:
+                    yield None
+                if is_intact:
+                    number = max(number, number_of(stored))
+                    yield key, stored[:-TRAILER_BYTES]
+        if found == totals.tables[table]:
+            return
+    yield None
 
 
 def read_intact_rows(path: str) -> IntactRows | None:

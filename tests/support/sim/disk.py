@@ -6,12 +6,12 @@ from __future__ import annotations
 import os
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
 from kvserver.errors import DamagedDatabase, FatalError
-from kvserver.storage.backend.api import NO_PAUSE, Job
+from kvserver.storage.backend.api import NO_PAUSE, Job, Pair
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from tests.support.memory_backend import Contents, MemoryBackend
 from tests.support.sim.loop import SimLoop
@@ -102,6 +102,13 @@ class Disk:
                 ).applied_position
                 return position.consistent_index, position.term
         return None
+
+    def read_table(self, path: str, table: str) -> Iterator[Pair | None]:
+        """Replaces `scan_table`. Nothing of a damaged database can be read."""
+        try:
+            yield from sorted(self.contents_of(path)[table].items())
+        except (DamagedDatabase, FileNotFoundError, KeyError):
+            yield None
 
     def contents_of(self, path: str) -> Contents:
         if self.fs.read_file(path) == DAMAGED_NUMBER:

@@ -258,7 +258,16 @@ class Process:
         machine, client = self.machine, SimHttpClient(self)
         layout, size = DataDir.at(f"{machine.disk.root}/data"), machine.settings.segment_bytes
         log: Any = self.log
-        repair = SelfRepair(self._config(), machine.disk.fs, layout, client, self.clock, log, size)
+        repair = SelfRepair(
+            self._config(),
+            machine.disk.fs,
+            layout,
+            client,
+            self.clock,
+            log,
+            size,
+            machine.disk.read_table,
+        )
         try:
             await repair.run(damage)
         except FatalError as error:
@@ -423,7 +432,13 @@ class Process:
         hashes = PeerHashes(self.network, self.log)  # type: ignore[arg-type]
         self.corruption = CorruptionChecks(member, hashes, self.log)  # type: ignore[arg-type]
         self._peer_app = PeerApp(
-            member, self.network.identity, changes, leases, self.transfers.http, _version
+            member,
+            self.network.identity,
+            changes,
+            leases,
+            self.transfers.http,
+            _version,
+            lambda: self.core.recovered.record.history_id,
         )
 
     # -- incoming requests

@@ -1,0 +1,142 @@
+"""Checks that the other members have the history that a damaged member knows to be committed.
+
+The cluster ID doesn't prove that: members that lost their directories, or were restored from a
+backup, found a cluster with the same IDs. So a peer that has just made a linearizable read must
+
+- list this member with client URLs, which only the member itself publishes;
+- have at least its revision;
+- if it is Keydeck, have the same `history_id` and at least the member's commit index;
+- have the same HashKV at the last revision before the damage, unless it has compacted that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+from google_crc32c import extend as extend_crc
+
+from kvserver.errors import DamagedLog
+from kvserver.member.loop import MemberLoop
+from kvserver.membership import Member
+from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
+from kvserver.rpc.peers.peer_hashes import (
+    APPLIED_HEADER,
+    HISTORY_HEADER,
+    SIZE_HEADER,
+    decode_hash,
+    request_hash,
+)
+from kvserver.storage.backend.api import Pair
+from kvserver.storage.backend.tables import CONSISTENT_INDEX, KEY, META
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.member_record import MemberRecord
+from kvserver.storage.mvcc.hash_scan import SEED
+from kvserver.storage.mvcc.revision import is_tombstone, main_of
+from kvserver.storage.wal.reader import LogReader
+from kvserver.wire.key_value import key_of
+
+HASH_SECONDS = 600.0
+ReadTable = Callable[[str, str], Iterator[Pair | None]]
+"""Works like `storage.backend.intact_rows.scan_table`."""
+
+
+class OtherHistory(Exception):
+    """The other members lack something that this one knows. The message says what."""
+
+
+def history_id(member: MemberLoop) -> int:
+    """Return the CRC of the cluster's first request, whose ID contains the time, or 0 if the log
+    doesn't have it. The entries and the snapshot that found a cluster have term 1."""
+    log = member.node.storage
+    if (member.node.term_at(log.first_index - 1) or 0) > 1:
+        return 0
+    requests = (e for e in log.slice(log.first_index, log.last_index) if e.term > 1 and e.data)
+    first = next(requests, None)
+    return extend_crc(0, first.data) if first and first.index <= member.applied_index else 0
+
+
+@dataclass(frozen=True, slots=True)
+class KnownHistory:
+    """What the intact parts of a member's files prove."""
+
+    records: Callable[[], Iterable[Pair | None]]
+    commit_index: int
+    revision: int
+    intact_revision: int
+    """The revision up to which no record is damaged or missing."""
+
+    @classmethod
+    def read(cls, fs: FileSystem, layout: DataDir, read_table: ReadTable) -> KnownHistory:
+        """Raises `OSError` if a file may be intact, but can't be read."""
+        log = LogReader((2**64, None))  # only the last segment, and none of its entries
+        with suppress(DamagedLog, FileNotFoundError):
+            log.read_files(fs, layout.wal, None)
+        meta = dict(filter(None, read_table(layout.database, META)))
+        applied = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
+        revision, intact = 0, None
+        for record in read_table(layout.database, KEY):
+            if record is not None:
+                revision = max(revision, main_of(record[0]))
+            elif intact is None:
+                intact = revision - 1  # the damage may be in the same transaction
+        return cls(
+            lambda: read_table(layout.database, KEY),
+            max(applied, log.contents.hard_state.commit),
+            revision,
+            revision if intact is None else intact,
+        )
+
+    async def compare(self, client: HttpClient, url: str, record: MemberRecord, own: Member) -> int:
+        """Compare with the peer at `url`, which lists this member as `own`. Return the size of its
+        database in bytes, or 0 for etcd. Raises `OtherHistory` or `PeerUnreachable`."""
+        if not own.client_urls:
+            raise OtherHistory("this member has never run in their cluster")
+        cluster_id = record.cluster_id
+        answer = await request_hash(client, url, cluster_id, -1)  # hashes nothing
+        try:
+            peer = decode_hash(answer)
+            applied = int(answer.headers.get(APPLIED_HEADER, self.commit_index))
+            size_bytes = int(answer.headers.get(SIZE_HEADER, 0))
+            history = int(answer.headers.get(HISTORY_HEADER, 0))
+            if history and record.history_id not in (0, history):
+                raise OtherHistory("their cluster was founded again")
+            if peer.current_revision < self.revision:
+                raise OtherHistory(
+                    f"their revision is {peer.current_revision}, not {self.revision}"
+                )
+            if applied < self.commit_index:
+                raise OtherHistory(f"their raft index is {applied}, not {self.commit_index}")
+            if max(peer.compact_revision, 1) < (revision := self.intact_revision):
+                peer = decode_hash(
+                    await request_hash(client, url, cluster_id, revision, HASH_SECONDS)
+                )
+                if self.hash(peer.compact_revision) not in (None, peer.hash):
+                    raise OtherHistory(f"their keys differ at revision {revision}")
+        except ValueError as error:  # e.g. after a compaction between the two requests
+            raise PeerUnreachable(f"{url}: {error}") from None
+        return size_bytes
+
+    def hash(self, compact_revision: int) -> int | None:
+        """Return HashKV at `intact_revision` as it is after a compaction at `compact_revision`, or
+        None in the cases in which releases of etcd may differ."""
+        newest: dict[bytes, bytes] = {}
+        for revision_key, record in self._intact_records():
+            if not record:  # left by a restore with --bump-revision
+                return None
+            newest[key_of(record)] = revision_key
+        live = {key for key in newest.values() if not is_tombstone(key)}
+        if compact_revision >= self.intact_revision or (compact_revision > 0 and not live):
+            return None
+        value: int = SEED
+        for revision_key, record in self._intact_records():
+            if revision_key in live or main_of(revision_key) > compact_revision:
+                value = extend_crc(value, revision_key + record)
+        return value
+
+    def _intact_records(self) -> Iterator[Pair]:
+        for record in self.records():
+            if record is None or main_of(record[0]) > self.intact_revision:
+                return
+            yield record

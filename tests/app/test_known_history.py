@@ -1,0 +1,109 @@
+"""A damaged member tells its own history from another one with the same IDs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from kvserver.app.known_history import KnownHistory, OtherHistory
+from kvserver.membership import Member as Listed
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rafthttp.http_client import HttpClient
+from kvserver.storage.backend.intact_rows import scan_table
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.member_record import MemberRecord, read_record
+from tests.support.database_files import flip_bit, zero_page
+from tests.support.in_process import Member, running
+
+PUBLISHED = Listed(1, ("http://m:2380",), "m", ("http://m:2379",))
+DAMAGE: dict[str, Callable[[Path], None]] = {
+    "none": lambda path: None,
+    "bit": lambda path: flip_bit(path, b"value 20"),
+    "page": lambda path: zero_page(path, b"value 20"),
+}
+
+
+async def write(member: Member, count: int, first: bytes = b"first") -> None:
+    await member.kv.Put(rpc.PutRequest(key=b"stays", value=first))
+    for number in range(count):
+        value = b"value %d" % number + bytes(500)
+        await member.kv.Put(rpc.PutRequest(key=b"k%d" % (number % 4), value=value))
+        if number % 5 == 0:
+            await member.kv.DeleteRange(rpc.DeleteRangeRequest(key=b"k0", range_end=b"k2"))
+
+
+@asynccontextmanager
+async def peer_and_history(
+    base: Path, damage: Callable[[Path], None]
+) -> AsyncIterator[tuple[Member, KnownHistory]]:
+    """Yield an empty member, and what another one knows after `write(25)` and the damage."""
+    async with running(base / "damaged") as member:
+        await write(member, 25)
+        await member.kv.Compact(rpc.CompactionRequest(revision=5))
+    layout = DataDir.at(str(base / "damaged"))
+    damage(Path(layout.database))
+    async with running(base / "peer") as peer:
+        yield peer, KnownHistory.read(RealFileSystem(), layout, scan_table)
+
+
+async def compare(
+    history: KnownHistory, peer: Member, own: Listed = PUBLISHED, history_id: int = 0
+) -> int:
+    client = HttpClient(asyncio.get_running_loop())
+    cluster_id = (await peer.maintenance.Status(rpc.StatusRequest())).header.cluster_id
+    try:
+        address = peer.log.find("serving peer traffic")[0]["address"]
+        record = MemberRecord(1, cluster_id, history_id=history_id)
+        return await history.compare(client, f"http://{address}", record, own)
+    finally:
+        client.stop()
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+async def test_same_history_is_accepted_after_every_compaction(tmp_path: Path, damage: str) -> None:
+    async with peer_and_history(tmp_path, DAMAGE[damage]) as (peer, history):
+        await write(peer, 40)
+        for revision in range(5, 45):
+            await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
+            assert await compare(history, peer) > 0
+        with pytest.raises(OtherHistory, match="has never run"):
+            await compare(history, peer, Listed(1, ("http://m:2380",)))
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+async def test_other_history_is_refused_even_if_it_is_longer(tmp_path: Path, damage: str) -> None:
+    async with peer_and_history(tmp_path, DAMAGE[damage]) as (peer, history):
+        with pytest.raises(OtherHistory, match="their revision is 1,"):
+            await compare(history, peer)
+        await write(peer, 40, first=b"other")
+        for revision in (6, 12):
+            with pytest.raises(OtherHistory, match="their keys differ"):
+                await compare(history, peer)
+            await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
+
+
+async def test_member_without_a_database_knows_the_commit_index_of_its_log(tmp_path: Path) -> None:
+    async with peer_and_history(tmp_path, os.unlink) as (peer, history):
+        await write(peer, 10)
+        with pytest.raises(OtherHistory, match="their raft index is"):
+            await compare(history, peer)
+
+
+async def test_cluster_that_was_founded_again_is_refused_even_with_equal_keys(
+    tmp_path: Path,
+) -> None:
+    async with peer_and_history(tmp_path, os.unlink) as (peer, history):
+        await write(peer, 40)
+        old, new = (
+            read_record(RealFileSystem(), f"{tmp_path}/{n}/member") for n in ("damaged", "peer")
+        )
+        assert old and new
+        await compare(history, peer, history_id=new.history_id)
+        with pytest.raises(OtherHistory, match="founded again"):
+            await compare(history, peer, history_id=old.history_id)
