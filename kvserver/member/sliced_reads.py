@@ -20,6 +20,11 @@ from kvserver.storage.backend.api import Upcoming
 from kvserver.storage.mvcc import range_cursor
 
 LONG_READS_MAX: Final = 8
+HELD_BYTES_MAX = 128 * 1024 * 1024  # not Final: tests change it
+"""The limit for the records that unfinished reads hold, apart from the read with the most. A read
+that exceeds it frees its records, and starts again when another one has ended."""
+FEW_BYTES: Final = 16 * 1024
+"""A read that holds no more than this isn't counted."""
 
 
 class Cursor(Protocol):
@@ -42,7 +47,7 @@ class Caller(Waiter, Protocol):
         """End the call as if its handler had raised `error`."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Read:
     """A read in progress, and the RPC that waits for its result. This object must not be part of a
     reference cycle, because compactions wait until it is freed (storage/mvcc/compaction.py)."""
@@ -73,6 +78,9 @@ class SlicedReads:
         self._queue = queue
         self._long_reads = 0
         self._waiting: deque[Callable[[], None]] = deque()
+        self._held: dict[_Read, int] = {}
+        """The bytes that each running read holds."""
+        self._restarted: deque[_Read] = deque()
         self._admission = Job(queue, self._admit_next)
         self._is_admitting = False
 
@@ -89,8 +97,8 @@ class SlicedReads:
         Nothing is sent if `reply()` returns None. If the read is abandoned, `close` is called.
 
         With `is_long`, the read counts towards the limit on concurrent long reads."""
-        self._long_reads += is_long
-        self._resume(_Read(cursor, call, reply, close, is_long, False, self.store_generation))
+        read = _Read(cursor, call, reply, close, False, False, self.store_generation)
+        self._continue(read, is_long)
 
     def start(
         self,
@@ -107,13 +115,30 @@ class SlicedReads:
         if self.is_full and is_long():
             cursor.hold()
             self.when_free(partial(self._continue, read, True))
-        elif self._step(read):
+        elif self._try_step(read, may_wait=False):
             self._continue(read, is_long())
 
     def _continue(self, read: _Read, is_long: bool) -> None:
         read.is_long = is_long
         self._long_reads += is_long
-        self._resume(read)
+        if self._has_room(read):
+            self._resume(read)
+
+    def _has_room(self, read: _Read) -> bool:
+        """Count the memory of an unfinished read. Return False if the read had to be restarted."""
+        cursor, held = read.cursor, self._held
+        if not isinstance(cursor, range_cursor.Cursor) or cursor.answer.held_bytes <= FEW_BYTES:
+            return True
+        held[read] = size = cursor.answer.held_bytes
+        largest = max(held.values())
+        if sum(held.values()) - largest <= HELD_BYTES_MAX:
+            return True
+        if size == largest and list(held.values()).count(size) == 1:
+            return True
+        del held[read]
+        cursor.restart()
+        self._restarted.append(read)
+        return False
 
     @property
     def is_full(self) -> bool:
@@ -137,8 +162,13 @@ class SlicedReads:
         Job(self._queue, partial(self._step, read)).wake()
 
     def _step(self, read: _Read) -> bool:
+        return self._try_step(read, may_wait=True) and self._has_room(read)
+
+    def _try_step(self, read: _Read, *, may_wait: bool) -> bool:
+        """Execute one step of `read`, and end its call if need be. Return whether the caller
+        must schedule the next step."""
         try:
-            if self._waits_for_disk(read):
+            if may_wait and self._waits_for_disk(read):
                 return False
             if not self._advance(read):
                 return True
@@ -150,6 +180,10 @@ class SlicedReads:
         self._long_reads -= read.is_long
         if self._waiting:
             self._admission.wake()
+        if self._held.pop(read, None) is not None and self._restarted:
+            following = self._restarted.popleft()
+            self._held[following] = 0  # so that its end resumes the next one
+            self._resume(following)
         return False
 
     def _waits_for_disk(self, read: _Read) -> bool:

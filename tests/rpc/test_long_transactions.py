@@ -13,6 +13,7 @@ import pytest
 from kvserver.errors import RequestTooLarge, ResponseTooLarge, TooManyOps
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc import txn_cost
+from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.txn import Choice
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
 from tests.rpc.test_read_errors import put, until, watch
@@ -43,6 +44,28 @@ async def test_response_may_have_all_data_but_not_repeat_much_of_it(
     with pytest.raises(grpc.RpcError, match=ResponseTooLarge.message):
         await member.kv.Txn(txn(*halves, *halves, Put(key=b"b")))
     assert (await member.kv.Range(Range(key=b"b"))).count == 1
+
+
+async def test_reads_that_hold_too_much_together_start_again_at_their_revision(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.member.sliced_reads.HELD_BYTES_MAX", 0)
+    restart, restarted = Cursor.restart, set[type]()
+    monkeypatch.setattr(Cursor, "restart", lambda c: (restarted.add(type(c)), restart(c)))
+    for first in range(0, 200, 20):
+        await member.kv.Txn(txn(*[Put(key=k, value=bytes(50_000)) for k in KEYS[first:][:20]]))
+    calls = []
+    for key in KEYS[:4]:
+        calls.append(member.kv.Range(Range(**ALL_KEYS)))
+        calls.append(member.kv.Txn(txn(Range(**ALL_KEYS), Delete(key=key))))
+    for response in await asyncio.gather(*calls):
+        read = (
+            response
+            if isinstance(response, rpc.RangeResponse)
+            else response.responses[0].response_range
+        )
+        assert len(read.kvs) == read.count == 200 - (read.header.revision - 11)
+    assert restarted
 
 
 async def test_writes_wait_for_the_compares_before_them_and_reads_do_not(

@@ -16,7 +16,14 @@ from kvserver.limits import WATCH_QUEUE_RESPONSES_MAX
 from kvserver.member.loop import MemberLoop
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
-from kvserver.rpc.local_call import AnyCall, AnyStream, Handler, LocalCall, LocalStream
+from kvserver.rpc.local_call import (
+    HIGH_WATER_BYTES,
+    AnyCall,
+    AnyStream,
+    Handler,
+    LocalCall,
+    LocalStream,
+)
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.watch.stream import WatchStream
@@ -84,6 +91,7 @@ class LocalWatch:
         self._responses: deque[bytes] = deque()
         self._arrived = asyncio.Event()
         self._is_full = False
+        self._bytes = 0
         self._watches = WatchStream(member.hub, self)
         self._watches.request(rpc_pb2.WatchRequest(create_request=request))
         self._run_hub()
@@ -92,7 +100,7 @@ class LocalWatch:
 
     @property
     def writable(self) -> bool:
-        return len(self._responses) < WATCH_QUEUE_RESPONSES_MAX
+        return len(self._responses) < WATCH_QUEUE_RESPONSES_MAX and self._bytes < HIGH_WATER_BYTES
 
     def send_parts(self, parts: list[bytes]) -> None:
         self.send(b"".join(parts))
@@ -103,6 +111,7 @@ class LocalWatch:
 
     def send(self, body: bytes) -> None:
         self._responses.append(body)
+        self._bytes += len(body)
         self._is_full |= not self.writable
         self._arrived.set()
 
@@ -116,6 +125,7 @@ class LocalWatch:
             while not self._responses:
                 self._arrived.clear()
                 await self._arrived.wait()
+            self._bytes -= len(self._responses[0])
             response = rpc_pb2.WatchResponse.FromString(self._responses.popleft())
             if self._is_full and not self._responses:
                 self._is_full = False

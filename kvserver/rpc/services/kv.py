@@ -5,6 +5,7 @@ keeps the call and answers it when the Raft entry is applied."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -40,6 +41,8 @@ from kvserver.transport.turns import Turns
 from kvserver.wire.plain_requests import PlainTxn, plain_get, plain_put, plain_txn
 
 PREFIX: Final = "/etcdserverpb.KV/"
+SORTED_STREAMS_MAX: Final = 2
+"""The number of concurrent RangeStreams that aren't in key order. Each holds its whole range."""
 
 
 class KVService:
@@ -66,6 +69,7 @@ class KVService:
         self._request_times = times.times
         self._quick_seconds = times.quick_seconds
         self._turns = turns
+        self._sorted_streams = asyncio.Semaphore(SORTED_STREAMS_MAX)
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
@@ -278,14 +282,23 @@ class KVService:
             await self._access.wait_for_token(stream)
             self._access.permit(stream, request)
             auth_revision = self._auth.revision
-            for chunk in range_stream(self._member.store, request, self._member.header):
-                self._check_revision(auth_revision)
-                await failpoints.wait("beforeRangeStreamChunk")
-                if isinstance(chunk, list):
-                    await self._read_ahead.wait(chunk)
-                elif chunk:
-                    stream.send(chunk)
-                    await stream.drain()
-                # A client that reads fast never makes `drain` wait.
-                await self._member.scheduler.requests.next_turn()
+            if request.sort_target == rpc_pb2.RangeRequest.KEY:
+                await self._send_chunks(stream, request, auth_revision)
+            else:
+                async with self._sorted_streams:
+                    await self._send_chunks(stream, request, auth_revision)
             return
+
+    async def _send_chunks(
+        self, stream: AnyStream, request: rpc_pb2.RangeRequest, auth_revision: int
+    ) -> None:
+        for chunk in range_stream(self._member.store, request, self._member.header):
+            self._check_revision(auth_revision)
+            await failpoints.wait("beforeRangeStreamChunk")
+            if isinstance(chunk, list):
+                await self._read_ahead.wait(chunk)
+            elif chunk:
+                stream.send(chunk)
+                await stream.drain()
+            # A client that reads fast never makes `drain` wait.
+            await self._member.scheduler.requests.next_turn()

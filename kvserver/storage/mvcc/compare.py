@@ -33,13 +33,13 @@ Stored = TypeVar("Stored", int, bytes)
 
 
 class Comparer:
-    """Evaluates compares at the revision that the store has when this object is created."""
+    """Evaluates compares at one revision. `answer` gets the records to preload from disk."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, revision: int, answer: Answer) -> None:
         self.holds = True
-        self.answer = Answer()
+        self._answer = answer
         self._store = store
-        self._revision = store.revision
+        self._revision = revision
 
     def evaluate(self, compares: list[rpc_pb2.Compare]) -> Iterator[int]:
         """Set `holds` to whether all `compares` are true. Yield the estimated microseconds of each
@@ -70,7 +70,7 @@ class Comparer:
                 result, given = compare.result, compare.mod_revision
                 self.holds = all(_relates(result, main_of(found), given) for found in page)
             else:
-                for records in fetch(self._store, page, self.answer):
+                for records in fetch(self._store, page, self._answer):
                     if not all(_holds(compare, decode_kv(record)) for record in records):
                         self.holds = False
                     yield 2 * cost_of(records)

@@ -7,6 +7,7 @@ doesn't, and a compaction waits for cursors below it. So the steps give one cons
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from kvserver.platform.scheduler import STEP_SECONDS
@@ -24,26 +25,35 @@ STEP_COST: Final = int(STEP_SECONDS * 1_000_000)
 LARGE_BYTES: Final = 512 * 1024
 """A Range response of at least this size is sent in parts instead of being joined."""
 
+Work = Callable[[Answer], Iterator[int]]
+"""A read that fills an `Answer`, and yields the estimated microseconds of each piece."""
+
 
 class Cursor:
     """A read of the store in progress. Call `step` until it returns True."""
 
-    def __init__(self, store: Store, revision: int, work: Iterator[int], answer: Answer) -> None:
-        # `work` yields the estimated microseconds of each piece. It reads nothing below `revision`,
-        # and must not refer to this object: compactions wait until an abandoned cursor is freed.
+    def __init__(self, store: Store, revision: int, work: Work) -> None:
+        # `work` reads nothing below `revision`. It must not refer to this object, because
+        # compactions wait until an abandoned cursor is freed.
+        self.answer = Answer()
         self._oldest_revision = revision
         self._open_reads = store.compactions.open_reads
         self._open_read: OpenRead | None = None
-        self._answer = answer
         self._work = work
+        self._slices = work(self.answer)
+
+    def restart(self) -> None:
+        """Free what an incomplete read has collected. Its steps will give the same result."""
+        self.answer = Answer()
+        self._slices = self._work(self.answer)
 
     def step(self) -> bool:
         """Read the next part. Return True when the read is complete. Unless `hold` is called, the
         first call must be in the event loop iteration that created the cursor."""
         spent = 0
-        answer = self._answer
+        answer = self.answer
         answer.upcoming = []
-        for cost in self._work:
+        for cost in self._slices:
             spent += cost
             if spent >= STEP_COST or answer.upcoming:
                 self.hold()
@@ -63,7 +73,7 @@ class Cursor:
 
     def upcoming(self) -> list[RevisionKey]:
         """Return the revision keys of the records to preload from disk before the next `step`."""
-        return self._answer.upcoming
+        return self.answer.upcoming
 
 
 class RangeCursor(Cursor):
@@ -72,12 +82,11 @@ class RangeCursor(Cursor):
     def __init__(self, store: Store, query: RangeQuery) -> None:
         store.counters.ranges += 1
         self._header_revision = store.revision
-        answer = Answer()
-        super().__init__(store, query.revision, slices(store, query, answer), answer)
+        super().__init__(store, query.revision, partial(slices, store, query))
 
     @property
     def kv_count(self) -> int:
-        return self._answer.kv_count
+        return self.answer.kv_count
 
     def result(self) -> Result:
         """Finish the Range. Return the revision for the response header (H2), and the encoded
@@ -89,12 +98,12 @@ class RangeCursor(Cursor):
         """Return the encoded response, in parts if it is large. `header(revision)` encodes its
         header."""
         parts = self._parts(header(self._header_revision))
-        if self._answer.final_parts or sum(map(len, parts)) >= LARGE_BYTES:
+        if self.answer.final_parts or sum(map(len, parts)) >= LARGE_BYTES:
             return parts
         return [b"".join(parts)]
 
     def _parts(self, header: bytes) -> list[bytes]:
-        answer = self._answer
+        answer = self.answer
         return [header, *answer.parts, range_summary(answer.more, answer.count)]
 
 

@@ -62,6 +62,8 @@ class Answer:
     """The partial result of a Range."""
 
     def __init__(self) -> None:
+        self.held_bytes = 0
+        """The size of all records that are kept so far, also of those before a `reset`."""
         self.reset(is_deleted=False)
 
     def reset(self, *, is_deleted: bool) -> None:
@@ -87,8 +89,15 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     revisions: list[RevisionKey] = []
     yield from select(store, query, revisions, answer)
     for records in fetch(store, revisions, answer):
-        _encode(query, records, answer)
-        yield cost_of(records)
+        size = sum(map(len, records))
+        cost = len(records) + size // BYTES_PER_MICROSECOND
+        if query.keys_only:
+            keeps_lease = query.target == _VALUE  # R11
+            records = [without_value(record, keeps_lease) for record in records]
+            size = sum(map(len, records))
+        answer.held_bytes += size
+        _encode(records, answer)
+        yield cost
 
 
 def select(
@@ -255,13 +264,12 @@ def _rows(
                     rows.append((field(record), revision))
                 else:
                     rows.append((main_of(revision) if by_mod else 0, revision))
+            if query.target == _VALUE:
+                answer.held_bytes += sum(map(len, records))
             yield rows, 2 * cost_of(records)
 
 
-def _encode(query: RangeQuery, records: list[bytes], answer: Answer) -> None:
-    if query.keys_only:
-        keeps_lease = query.target == _VALUE  # R11
-        records = [without_value(record, keeps_lease) for record in records]
+def _encode(records: list[bytes], answer: Answer) -> None:
     answer.kv_count += len(records)
     parts = answer.parts
     parts += [prev_kvs(records)] if answer.is_deleted else range_kvs_parts(records)

@@ -8,12 +8,14 @@ from the store's history, only if a client waits for it."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.compare import Comparer
 from kvserver.storage.mvcc.range_cursor import Cursor
+from kvserver.storage.mvcc.range_slices import Answer
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.plain_requests import PlainTxn
 from kvserver.wire.responses import DELETE_OP, PUT_OP, RANGE_OP, TXN_SUCCEEDED, op_response
@@ -56,12 +58,14 @@ class Choice(Cursor):
         """The number of changes before each element of `path`. `execute` fills it."""
         self.revision = store.revision
         self.compact_revision = store.compact_revision
-        comparer = Comparer(store)
-        slices = _choose(comparer, request, self.path)
-        super().__init__(store, store.compact_revision, slices, comparer.answer)
+        work = partial(_choose, store, store.revision, request, self.path)
+        super().__init__(store, store.compact_revision, work)
 
 
-def _choose(comparer: Comparer, request: rpc_pb2.TxnRequest, path: Path) -> Iterator[int]:
+def _choose(
+    store: Store, revision: int, request: rpc_pb2.TxnRequest, path: Path, answer: Answer
+) -> Iterator[int]:
+    comparer = Comparer(store, revision, answer)
     pending: Path = [(TXN, request)]  # the next one is the last
     while pending:
         kind, operation = pending.pop()

@@ -6,6 +6,7 @@ the size of a response never affects what is applied, or a member at which no cl
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 from kvserver.errors import ResponseTooLarge
@@ -45,10 +46,7 @@ class TxnResponse(Cursor):
         self._store = store
         self._path = path
         self._changes = changes
-        self._parts: list[bytes] = []
-        answer = Answer()
-        work = _respond(store, path, changes, before, answer, self._parts)
-        super().__init__(store, oldest, work, answer)
+        super().__init__(store, oldest, partial(_respond, store, path, changes, before))
 
     def is_long(self) -> bool:
         """Whether the response may be as large as that of a long Range."""
@@ -60,7 +58,7 @@ class TxnResponse(Cursor):
 
     def response(self, header: bytes) -> list[bytes]:
         """Return the encoded response after `header`, in parts if it is large."""
-        parts = [header + self._parts[0], *self._parts[1:], b""]
+        parts = [header + self.answer.parts[0], *self.answer.parts[1:], b""]
         return parts if sum(map(len, parts)) >= LARGE_BYTES else [b"".join(parts)]
 
 
@@ -80,8 +78,9 @@ def write_response(store: Store, request: Any, body: bytes) -> TxnResponse:
 
 
 def _respond(
-    store: Store, path: Path, changes: list[int], before: int, answer: Answer, parts: list[bytes]
+    store: Store, path: Path, changes: list[int], before: int, answer: Answer
 ) -> Iterator[int]:
+    parts: list[bytes] = []
     repeats = _Repeats()
     size = 0
     open_txns: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
@@ -128,6 +127,7 @@ def _respond(
         parts.extend(answer.parts)
         parts.append(tail)
         size += len(head) + read_bytes + len(tail)
+    answer.parts = parts
 
 
 def _read_of(kind: str, request: Any) -> rpc_pb2.RangeRequest | None:

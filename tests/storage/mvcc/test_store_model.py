@@ -252,6 +252,8 @@ class StoreMachine(RuleBasedStateMachine):
     def step_response(self, steps: int) -> None:
         cursor, expected = self.responses[0]
         if not any(cursor.step() for _ in range(steps)):
+            if steps == 3 and isinstance(cursor, TxnResponse):
+                cursor.restart()
             return
         if isinstance(cursor, Choice):
             self.responses[0] = self._execute(cursor), expected
