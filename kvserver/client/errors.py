@@ -26,6 +26,8 @@ DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster", NOT_FOR_LEARNER}
 (spec/cluster.md §3.6)."""
 RESPONSE_DROPPED = "Received message larger"
 """gRPC's error for a response above the size limit. Servers write theirs in lower case."""
+RESPONSE_REFUSED = "keydeck: the transaction was executed"
+"""The beginning of Keydeck's error for a response that would be too large."""
 SIGN_IN_FAILURES = ("user name is empty", "invalid user ID or password")
 """The errors for a missing or wrong user, which etcd reports as INVALID_ARGUMENT."""
 TOKEN_FAILURES = (
@@ -117,7 +119,8 @@ def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
         return CallFailed
     if code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or message.endswith(DENIALS):
         return Denied
-    if is_sent_write and (code in TRANSIENT_CODES or RESPONSE_DROPPED in message):
+    is_dropped = RESPONSE_DROPPED in message or message.startswith(RESPONSE_REFUSED)
+    if is_sent_write and (code in TRANSIENT_CODES or is_dropped):
         return OutcomeUnknown
     if code in FAILOVER_CODES:
         return Unavailable

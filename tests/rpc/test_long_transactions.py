@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from kvserver.client import CallFailed
 from kvserver.errors import RequestTooLarge, ResponseTooLarge, TooManyOps
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc import txn_cost
@@ -41,9 +42,10 @@ async def test_response_may_have_all_data_but_not_repeat_much_of_it(
     nested = response.responses[1].response_txn.responses
     assert [kv.key for op in nested for kv in op.response_range.kvs] == KEYS[:6]
 
-    with pytest.raises(grpc.RpcError, match=ResponseTooLarge.message):
+    with pytest.raises(grpc.RpcError, match=ResponseTooLarge.message) as failure:
         await member.kv.Txn(txn(*halves, *halves, Put(key=b"b")))
     assert (await member.kv.Range(Range(key=b"b"))).count == 1
+    assert CallFailed.from_rpc(failure.value, "", is_write=True).is_outcome_unknown
 
 
 async def test_reads_that_hold_too_much_together_start_again_at_their_revision(

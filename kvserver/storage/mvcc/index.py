@@ -215,10 +215,9 @@ class Index:
         while first is not None and first != end:
             stop = self.live.skip(first, end, SKIPPED_KEYS)
             if self.count(first, stop):
-                keys += self.live.keys(first, stop)
+                found, pending = self.live.keys(first, stop), self._pending(first, stop)
+                keys += [live for live in found if live not in pending] if pending else found
             first = stop
-        for deletion in self.deletions:
-            keys = deletion.without_pending(keys)
         return keys
 
     def page(self, key: bytes, end: bytes | None, limit: int) -> Page:

@@ -244,7 +244,8 @@ class Store:
 
     def _write_deletes(self, keys: list[bytes], main: int, sub: int, *, is_revoke: bool) -> None:
         """Write the deletion of live keys, given in ascending order."""
-        if len(keys) <= LONG_KEYS:
+        # A transaction can have hundreds of deletes.
+        if len(keys) <= (LONG_KEYS if sub <= LONG_KEYS else LONG_KEYS // 5):
             for position, key in enumerate(keys):
                 self._write_delete(key, main, sub + position)
             return

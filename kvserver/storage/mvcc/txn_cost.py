@@ -14,13 +14,14 @@ from kvserver.storage.mvcc.range_query import interval_end
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.validation import KeyRanges
 
-COMPARES_PER_KEY_MAX: Final = 4
+VISITS_PER_KEY_MAX: Final = 4
 FREE_COMPARED_KEYS: Final = 2048
-"""Compares of ranges may read each of their keys `COMPARES_PER_KEY_MAX` times, and this many keys
-in addition."""
+FREE_DELETED_KEYS: Final = 5_000_000
+"""The ranges of compares may contain each of their keys `VISITS_PER_KEY_MAX` times, and so many
+keys in addition. So may those of deletes, which quickly pass over keys that are already deleted."""
 NESTED_DELETED_KEYS_MAX: Final = 50_000
 """The maximum number of keys in the ranges of more deletes than one level can have. Each delete
-removes up to `LONG_KEYS` keys at once."""
+removes up to a hundred keys at once."""
 
 
 def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> None:
@@ -39,9 +40,10 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
                 copied.add(op.request_put.key)
             elif kind == "request_delete_range" and op.request_delete_range.range_end:
                 deleted.append((op.request_delete_range.key, op.request_delete_range.range_end))
-    if len(compared) > COMPARES_PER_KEY_MAX:
-        allowed = COMPARES_PER_KEY_MAX * _distinct_keys(store, compared) + FREE_COMPARED_KEYS
-        if _keys(store, compared) > allowed:
+    for ranges, free in ((compared, FREE_COMPARED_KEYS), (deleted, FREE_DELETED_KEYS)):
+        if len(ranges) <= VISITS_PER_KEY_MAX:
+            continue
+        if _keys(store, ranges) > VISITS_PER_KEY_MAX * _distinct_keys(store, ranges) + free:
             raise TooManyOps
     if len(deleted) > 2 * ops_max and _keys(store, deleted) > NESTED_DELETED_KEYS_MAX:
         raise TooManyOps
