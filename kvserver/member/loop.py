@@ -466,6 +466,7 @@ class MemberLoop:
 
     def start(self) -> None:
         """Apply the committed entries, and campaign at once if this member is the only voter."""
+        self.quota.resume()
         self.run_ready()
         self._campaign_alone()
 

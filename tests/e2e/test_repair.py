@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -20,7 +21,14 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record, write_record
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.certificates import Authority
-from tests.support.clusters import SECONDS_MAX, Cluster, ClusterMember, cluster_of, running_cluster
+from tests.support.clusters import (
+    CALM,
+    SECONDS_MAX,
+    Cluster,
+    ClusterMember,
+    cluster_of,
+    running_cluster,
+)
 from tests.support.damage import ZEROED_END, damage_file
 from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
 from tests.support.servers import (
@@ -116,21 +124,30 @@ def salvage_set_aside_files(data_dir: Path, base: Path, capsys: pytest.CaptureFi
     assert VALUE in (base / "salvaged/member/snap/db").read_bytes()
 
 
-def test_repair_from_a_log_above_the_quota_leaves_room_for_writes(tmp_path: Path) -> None:
-    quota = 4 << 20
-    flags = (f"--quota-backend-bytes={quota}",)
+@pytest.mark.parametrize("absence", ["repair", "pause"])
+def test_replay_of_a_log_above_the_quota_leaves_room_for_writes(
+    tmp_path: Path, absence: str
+) -> None:
+    quota = 2 << 20
+    flags = (f"--quota-backend-bytes={quota}", *CALM)
     with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 3, flags=flags) as cluster:
-        member = cluster[0]
+        leader, (member, _) = cluster.roles()
         member.put(KEY, VALUE)
-        for _ in range(40):
-            revision = cluster[1].put(b"large", bytes(300_000))
+        if absence == "pause":
+            member.process.send(signal.SIGSTOP)
+        for _ in range(30):
+            revision = leader.put(b"large", bytes(150_000))
             compaction = rpc.CompactionRequest(revision=revision, physical=True)
-            cluster[1].kv.Compact(compaction, timeout=SECONDS_MAX)
-        stop_and_damage(member, "bit of a value")
-        member.process.start()
+            leader.kv.Compact(compaction, timeout=SECONDS_MAX)
+        if absence == "pause":
+            member.process.send(signal.SIGCONT)
+        else:
+            stop_and_damage(member, "bit of a value")
+            member.process.start()
+        member.get(KEY)
         wait_until(lambda: member.status().dbSize < quota, SECONDS_MAX, "the file fits the quota")
-        cluster.wait_equal(member.put(b"large", bytes(300_000)))
-        assert repairs(member) == 1 and not member.status().errors
+        cluster.wait_equal(member.put(b"large", bytes(150_000)))
+        assert not member.status().errors
 
 
 def test_repair_leaves_the_operators_files_alone(tmp_path: Path) -> None:

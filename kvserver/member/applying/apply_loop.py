@@ -169,11 +169,11 @@ class ApplyLoop:
         self._storage.note_applied(self.applied_index, self.applied_term)
         applier = self._applier
         applier.refresh_quota()
-        if applier.is_quota_suspended and self.applied_index >= history_index:
+        if self._quota.is_replaying and self.applied_index >= history_index:
             self._quota.resume()
         if applier.is_over_quota:
             applier.is_over_quota = False
-            self._quota.activate()
+            self._quota.exceeded(is_leader=self._node.is_leader)
         return boundary
 
     def _flushed(self) -> None:

@@ -21,6 +21,8 @@ RECLAIM_SIZE_SHARE = 0.8
 RECLAIM_FREE_SHARE = 0.1
 """After a replay, a file is defragmented if its size and its free space exceed these shares of the
 quota."""
+RECLAIM_FREE_BYTES_MIN = 128 * 1024
+"""More than the free pages of a file that was just defragmented."""
 
 
 class QuotaAlarm:
@@ -45,8 +47,9 @@ class QuotaAlarm:
         self._storage = storage
         self._compactions = compactions
         self._is_proposed = False
-        self._is_replaying = False
+        self.is_replaying = False
         self._is_reclaiming = False
+        self._is_exceeded = False
 
     def check(self, cost_bytes: int) -> None:
         """Raise `NoSpace` and activate the NOSPACE alarm if `cost_bytes` more would exceed the
@@ -72,33 +75,49 @@ class QuotaAlarm:
 
     def suspend(self) -> None:
         """Ignore the quota, because the member applies history."""
-        self._is_replaying = self._applier.is_quota_suspended = True
+        self.is_replaying = self._applier.is_quota_suspended = True
 
     def resume(self) -> None:
-        """Enforce the quota again, as soon as the file is no larger than its data needs."""
-        self._is_replaying = False
-        if self._is_reclaiming:
-            return
-        if self._is_bloated():
-            self._is_reclaiming = True
-            self._compactions.when_finished(self._defragment)
-        else:
-            self._applier.is_quota_suspended = False
+        """Enforce the quota again, as soon as the file is no larger than its data needs. Also
+        called at the start, because the member may have been stopped before it got that far."""
+        self.is_replaying = False
+        if not self._is_reclaiming:
+            self._reclaim()
 
-    def _is_bloated(self) -> bool:
-        backend, quota = self._storage.backend, self._applier.quota_bytes
+    def exceeded(self, *, is_leader: bool) -> None:
+        """Handle an applied write that didn't fit. A follower may have been paused, and then gets
+        many entries at once that aren't history. So it first tries to make room."""
+        if is_leader or not self._may_be_bloated():
+            self.activate()
+        elif not self._is_reclaiming:
+            self._is_exceeded = True
+            self._reclaim()
+
+    def _may_be_bloated(self) -> bool:
+        backend, applier = self._storage.backend, self._applier
         size = backend.size_bytes + backend.pending_bytes
-        return 0 < RECLAIM_SIZE_SHARE * quota < size and (
-            size - backend.size_in_use_bytes > RECLAIM_FREE_SHARE * quota
-            or bool(self._applier.store.compactions.jobs)
-        )
+        is_compacted = applier.store.compact_revision > 0
+        return is_compacted and 0 < RECLAIM_SIZE_SHARE * applier.quota_bytes < size
+
+    def _reclaim(self, failure: str = "") -> None:
+        """Finish the compactions and defragment, again and again while that can help."""
+        if failure or not self._may_be_bloated():
+            self._reclaimed()
+            return
+        self._is_reclaiming = self._applier.is_quota_suspended = True
+        # The first wait can end with a flush that began before the last deletions.
+        self._compactions.when_finished(lambda: self._storage.when_durable(self._defragment))
 
     def _defragment(self) -> None:
-        if self._is_bloated():
-            self._storage.defragment(self._reclaimed)
+        backend = self._storage.backend
+        free = backend.size_bytes - backend.size_in_use_bytes
+        if free > max(RECLAIM_FREE_SHARE * self._applier.quota_bytes, RECLAIM_FREE_BYTES_MIN):
+            self._storage.defragment(self._reclaim)
         else:
-            self._reclaimed("")
+            self._reclaimed()
 
-    def _reclaimed(self, failure: str) -> None:
-        self._is_reclaiming = False
-        self._applier.is_quota_suspended = self._is_replaying
+    def _reclaimed(self) -> None:
+        is_exceeded, self._is_exceeded, self._is_reclaiming = self._is_exceeded, False, False
+        self._applier.is_quota_suspended = self.is_replaying
+        if is_exceeded and not self._applier.has_room_for(1):
+            self.activate()

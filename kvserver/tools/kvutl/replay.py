@@ -50,7 +50,8 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
     reader, end, problem = LogReader((after, None)), read_end(fs, layout.member), ""
     try:
         read = reader.read_files(fs, layout.wal, end)
-        last_term = max([term, *(e.term for e in read.entries), *(s.term for s in read.snapshots)])
+        committed = [entry for entry in read.entries if entry.index <= read.hard_state.commit]
+        last_term = max([term, *(e.term for e in committed), *(s.term for s in read.snapshots)])
         if end is not None and end.lost_term and last_term <= end.lost_term:
             problem = "the member hasn't finished its repair"
     except (WalDamaged, FileNotFoundError) as error:

@@ -69,6 +69,7 @@ def discards_in_the_leaders_term(monkeypatch: pytest.MonkeyPatch) -> None:
 def applies_the_quota_to_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a member that replays old entries raises NOSPACE for them."""
     monkeypatch.setattr(QuotaAlarm, "suspend", lambda self: None)
+    monkeypatch.setattr(QuotaAlarm, "_may_be_bloated", lambda self: False)
 
 
 MUTANTS = by_name(
