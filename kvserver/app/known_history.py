@@ -10,6 +10,7 @@ backup, found a cluster with the same IDs. So a peer that has just made a linear
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -59,7 +60,8 @@ def history_id(member: MemberLoop) -> int:
 
 @dataclass(frozen=True, slots=True)
 class KnownHistory:
-    """What the intact parts of a member's files prove."""
+    """What the intact parts of a member's files prove. `read` and `hash` read the whole database,
+    so they run in a thread while the event loop answers health checks."""
 
     records: Callable[[], Iterable[Pair | None]]
     commit_index: int
@@ -112,7 +114,8 @@ class KnownHistory:
                 peer = decode_hash(
                     await request_hash(client, url, cluster_id, revision, HASH_SECONDS)
                 )
-                if self.hash(peer.compact_revision) not in (None, peer.hash):
+                own_hash = await asyncio.to_thread(self.hash, peer.compact_revision)
+                if own_hash not in (None, peer.hash):
                     raise OtherHistory(f"their keys differ at revision {revision}")
         except ValueError as error:  # e.g. after a compaction between the two requests
             raise PeerUnreachable(f"{url}: {error}") from None

@@ -127,7 +127,8 @@ class SelfRepair:
         ]
         others = [peer for peer in peers if peer.id != record.member_id]
         voters = sum(not peer.is_learner for peer in peers)
-        attempts, history = count(), KnownHistory.read(self.fs, self.layout, self.read_table)
+        history = await asyncio.to_thread(KnownHistory.read, self.fs, self.layout, self.read_table)
+        attempts = count()
         while True:
             for url in [url for peer in others for url in peer.peer_urls]:
                 members = await self._checked_members(url, record, history, reason)

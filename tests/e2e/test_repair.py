@@ -68,6 +68,13 @@ def cluster_with_data(directory: Path, peers: str = "keydeck") -> Iterator[Clust
         cluster[1].put(KEY, VALUE)
         for number in range(50):
             cluster[1].put(b"k%d" % number, b"x" * 500)
+        for key in (b"k1", b"k2"):  # the members compare their hashes across a compaction
+            deleted = cluster[1].kv.DeleteRange(
+                rpc.DeleteRangeRequest(key=key), timeout=SECONDS_MAX
+            )
+        request = rpc.CompactionRequest(revision=deleted.header.revision)
+        cluster[1].kv.Compact(request, timeout=SECONDS_MAX)
+        cluster[1].put(b"k3", b"changed")
         yield cluster
 
 

@@ -114,8 +114,12 @@ class SimLoop(asyncio.AbstractEventLoop):
         return await self.dial(protocol_factory, host)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
-        """Not supported: the simulator has its own executors (transfer.py)."""
-        return executor.run(func, *args)
+        """Use an executor of the simulator (transfer.py), or without one call `func` at once."""
+        if executor is not None:
+            return executor.run(func, *args)
+        future = self.create_future()
+        future.set_result(func(*args))
+        return future
 
     def get_debug(self) -> bool:
         return False
