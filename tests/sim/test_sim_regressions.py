@@ -15,7 +15,7 @@ from kvserver.auth.identity import NOBODY
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Message, MessageType
-from tests.sim.schedules import ask_with_only_an_early_commit_hint
+from tests.sim.schedules import READ, ask_with_only_an_early_commit_hint, put
 from tests.support.sim.scripted import Scripted
 
 Make = Callable[..., Scripted]
@@ -329,3 +329,20 @@ def test_flush_in_the_middle_of_an_apply_batch_keeps_data_and_applied_index_cons
     leader.machine.start()  # the invariants compare the state with the applied index
     scripted.until(lambda: bool(scripted.cluster.processes()[0].is_serving))
     assert scripted.ask(leader.name, rpc.RangeRequest(key=b"k")).kvs[0].version == 2
+
+
+def test_only_voter_with_an_unapplied_promotion_reads_what_the_new_voter_acknowledged(
+    make: Make,
+) -> None:
+    scripted = make(size=1)
+    first, second = scripted.leader, scripted.add_learner()
+    scripted.ask(first.name, put(b"old"))
+    first.stall_applying(3.0)
+    scripted.begin(first.name, rpc.PutRequest(key=b"slow"))
+    scripted.run(0.1)
+    scripted.begin(first.name, rpc.MemberPromoteRequest(ID=second.member_id))
+    scripted.until(lambda: not second.core.member.is_learner)
+    assert isinstance(scripted.ask(second.name, put(b"new")), rpc.PutResponse)
+    assert first.core.member.node.conf_state.voters == (first.member_id,)
+    scripted.client.timeout_seconds = 5.0
+    assert scripted.ask(first.name, READ).kvs[0].value == b"new"

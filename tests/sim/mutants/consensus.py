@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.member.reads import ReadIndexQueue, ReadRound
+from kvserver.raft.rawnode import RawNode
 from tests.sim import schedules
 from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support import raft_mutants
@@ -21,7 +22,33 @@ def forgets_earlier_attempts_of_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReadIndexQueue, "_request", forgetful)
 
 
+def repeats_a_read_with_its_context(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bug: all attempts of a read have one context, which only our own leader tolerates."""
+    request = ReadIndexQueue._request
+
+    def repeated(self: ReadIndexQueue, found: ReadRound, now: float) -> None:
+        if found.contexts:
+            found.requested_at = now
+            self._node.read_index(found.contexts[0])
+        else:
+            request(self, found, now)
+
+    monkeypatch.setattr(ReadIndexQueue, "_request", repeated)
+
+
+def only_voter_reads_before_applying(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bug: an only voter assumes that it has applied everything that was acknowledged."""
+
+    def is_read_index_applied(self: RawNode) -> bool:
+        is_only_voter = self.is_leader and self.conf_state.voters == (self.id,)
+        return is_only_voter and self.term_at(self.committed) == self.term
+
+    monkeypatch.setattr(RawNode, "is_read_index_applied", is_read_index_applied)
+
+
 MUTANTS = by_name(
+    Mutant(repeats_a_read_with_its_context, 2_000_006, "began after it"),
+    Mutant(only_voter_reads_before_applying, 2_000_018, "had been seen"),
     Mutant(raft_mutants.votes_twice_in_a_term, 2, "InvariantViolation"),
     Mutant(raft_mutants.commits_an_entry_of_an_old_term, 40, "leader of term"),
     Mutant(raft_mutants.acknowledges_entries_that_are_not_on_disk, 1, "on disk"),

@@ -10,6 +10,8 @@
     calls      unary and streaming calls of clients
     clients, leases, watching, admin    clients, and what each of them checks
     locks      clients of the Lock and Election services
+    shapes     grows and shrinks the cluster, and forces a new one
+    old_reads  makes leaders confirm reads as etcd 3.6 does
     backup     the backup from which some runs are restored
     thresholds          sizes above which the server splits work into steps, lowered by some seeds
     users, hashing      clients that log in while permissions change; a cheap password hasher

@@ -9,6 +9,7 @@ import gc
 from typing import Any
 
 from kvserver.platform import failpoints
+from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Role
 from tests.support.linearizability import Operation, Start, check
@@ -24,6 +25,7 @@ from tests.support.sim.locks import Contender, queue_faults
 from tests.support.sim.loop import SimClock, SimLoop
 from tests.support.sim.machine import Machine, Process, name_of
 from tests.support.sim.network import Fabric
+from tests.support.sim.shapes import Builder, DeadEnd
 from tests.support.sim.users import USERS, Accounts, Operator, User
 from tests.support.sim.watching import ResumingWatch
 from tests.support.sim.world import Violation, World
@@ -97,6 +99,7 @@ class Cluster:
             for number in range(1, 4)
         ]
         self.admins = [Admin(context, f"adm{number}", self) for number in (1, 2)]
+        self.builder = Builder(context, "adm", self)
         self.accounts = Accounts()
         self.users: list[User] = []
         self.operators: list[Operator] = []
@@ -109,6 +112,7 @@ class Cluster:
         ]
         self.nemesis = Nemesis(self, self.profile)
         self.damage = Damage(self)
+        self.is_dead_end = False
         self._healed = 0.0
 
     def _restore(self, bump: int) -> Start:
@@ -181,6 +185,10 @@ class Cluster:
         try:
             with thresholds.applied(self.profile.thresholds):
                 self._run()
+        except DeadEnd:
+            self.is_dead_end = True
+            self._wait_until_idle()
+            self._check_history(self.invariants.truth())
         finally:
             self.close()
             if was_enabled:
@@ -205,12 +213,15 @@ class Cluster:
         for watch in self.watches:
             world.call_soon(self.loop, watch.open)
         self.nemesis.start()
+        if self.profile.goals:
+            world.call_soon(self.loop, self.loop.create_task, self.builder.run())
         if self.profile.settings.has_damage:
             self.damage.start()
         end_of_faults = max(self.seconds - LIVENESS_SECONDS - QUIET_SECONDS, FIRST_SECONDS + 1)
         world.run_until(end_of_faults)
         self.nemesis.stop()
         self.damage.stop()
+        self.builder.is_stopped = True
         for seconds in (0.5, 2.0):
             world.call_later(seconds, self.fabric, self.start_missing)
         for watch in self.watches:
@@ -221,6 +232,8 @@ class Cluster:
 
     def _check_progress(self) -> None:
         """Check liveness: every client's requests must eventually succeed (Raft thesis §3.9)."""
+        if self.profile.distance_seconds:  # a vote takes half a timeout, so votes are often split
+            self.world.run_until(self.world.now + 3 * LIVENESS_SECONDS, lambda: bool(self.leader()))
         healed = self._healed = self.world.now
 
         def has_progress(name: str) -> bool:
@@ -277,6 +290,9 @@ class Cluster:
         faults += queue_faults(self.contenders, self.history, self.start, truth)
         if faults:
             raise Violation("\n".join(faults[:5]))
+        self._check_history(truth)
+
+    def _check_history(self, truth: dict[int, list[kv_pb2.Event]]) -> None:
         report = check(self._operations(), start=self.start, events=truth)
         if not report.is_linearizable:
             raise Violation(str(report)[:4000])

@@ -16,7 +16,8 @@ from kvserver.errors import DamagedDatabase
 from kvserver.storage.wal.end_file import END_NAME
 from tests.support.damage import DELETION, KINDS, TRUNCATION, change
 from tests.support.sim.disk import DAMAGED_NUMBER, Disk
-from tests.support.sim.machine import Machine
+from tests.support.sim.machine import Machine, Process, name_of
+from tests.support.sim.world import Death
 from tests.support.sim_fs import SECTOR
 
 if TYPE_CHECKING:
@@ -51,28 +52,62 @@ class Damage:
         if self._is_over:
             return
         self.start()
-        machine, rng = self._choose_machine(), self._rng
-        if machine is None:
+        if fit := self._fit_machines():
+            self.inject(self._rng.choice(fit))
+
+    def inject(self, machine: Machine) -> None:
+        """Damage one file of `machine`, unless the cluster can't afford that."""
+        if self._is_over or machine not in self._fit_machines():
             return
+        rng = self._rng
+        if self._cluster.profile.tears_repairs:
+            machine.after_start = self._tear_a_write
         path, kind = self._choose_file(machine), rng.choice(SIM_KINDS)
         if path is not None:
             damage(machine, path, kind, rng)
             seconds = rng.choice((0.0, 0.0, 0.05, 1.0, 3.0))
             self._world.call_later(seconds, self._cluster.fabric, self._notice, machine, path)
 
-    def _choose_machine(self) -> Machine | None:
-        """Choose a member so that a majority stays intact. A member that is still receiving its
-        data may be damaged again."""
+    def _fit_machines(self) -> list[Machine]:
+        """Return the machines without which a majority stays intact. A member that is still
+        receiving its data may be damaged again."""
         cluster = self._cluster
         machines = [m for m in cluster.machines.values() if not m.is_removed]
         damaged = [machine for machine in machines if machine.is_damaged]
-        minority = 1 if "membership" in cluster.profile.faults else (len(cluster.founders) - 1) // 2
-        fit = [
+        is_changing = "membership" in cluster.profile.faults or cluster.profile.goals
+        minority = 1 if is_changing else (len(cluster.founders) - 1) // 2
+        voters = [name_of(m.peer_urls) for m in cluster.invariants.members if not m.is_learner]
+        return [
             machine
             for machine in (machines if len(damaged) < minority else damaged)
-            if machine.has_served and not machine.has_damaged_file and machine.repairs < REPAIRS_MAX
+            if machine.has_served
+            and not (machine.has_damaged_file or machine.is_forced)
+            and machine.repairs < REPAIRS_MAX
+            and (len(voters) > 2 or machine.name not in voters)
         ]
-        return self._rng.choice(fit) if fit else None
+
+    def _tear_a_write(self, process: Process) -> None:
+        """Kill a member during one of the first large writes of its repair. The write ends at a
+        sector's boundary, often the last one: its entries are stored, but not the hard state."""
+        machine, rng = process.machine, self._rng
+        if not machine.is_damaged or rng.random() < 0.3:
+            return
+        write, writes_left = machine.disk.fs.write, rng.choice((1, 2, 2, 2, 3, 5))
+
+        def torn(handle: int, data: bytes, offset: int, *, sync: bool) -> None:
+            nonlocal writes_left
+            ends = range(SECTOR - offset % SECTOR, len(data), SECTOR)
+            writes_left -= len(data) > SECTOR
+            if writes_left or self._is_over or machine.process is not process:
+                write(handle, data, offset, sync=sync)
+                return
+            write(handle, data[: rng.choice((ends[-1], rng.choice(ends)))], offset, sync=True)
+            process.on_death("torn write")
+            cluster = self._cluster
+            self._world.call_later(rng.uniform(0.01, 1.0), cluster.fabric, cluster.restart, machine)
+            raise Death("torn write")
+
+        machine.disk.fs.write = torn  # type: ignore[method-assign]
 
     def _choose_file(self, machine: Machine) -> str | None:
         """Choose a file, preferring those that the next start reads."""

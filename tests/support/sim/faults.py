@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from kvserver.app.core import RaftLimits
 from kvserver.platform import failpoints
-from tests.support.sim.machine import Machine, Settings
+from tests.support.sim.machine import Machine, Process, Settings
 from tests.support.sim.network import LinkConditions, split
+from tests.support.sim.shapes import SHAPES
 from tests.support.sim.thresholds import Thresholds, low_thresholds
 from tests.support.sim.transfer import LIMITS
 from tests.support.sim.transfer_faults import SHARE, TransferFaults
@@ -71,6 +72,10 @@ RESTORED_SHARE = 0.25
 DAMAGE_SHARE = 0.5
 DAMAGE_SEED_MIN = 1_000_000
 """Files are damaged only from this seed on, because tests rely on what lower seeds do."""
+SHAPES_SEED_MIN = 2_000_000
+"""The same for the choices of `_with_shape`."""
+SHAPES_SHARE = 0.6
+SLOW_APPLY = "slow apply"
 
 
 @dataclass(frozen=True)
@@ -94,6 +99,9 @@ class Profile:
     """The number of clients of the Lock and Election services."""
     bump: int | None = None
     """If not None, the cluster is restored from a backup, with revisions bumped by this amount."""
+    goals: tuple[int, ...] = ()
+    """The numbers of voters that the cluster is brought to, in turn (shapes.py)."""
+    tears_repairs: bool = False
 
 
 def focused(seed: int, *faults: str, **changes: Any) -> Profile:
@@ -134,7 +142,7 @@ def profile_of(seed: int) -> Profile:
         settings = replace(settings, has_damage=True)
         sudden = [fault for fault in sudden if fault != "bit rot"]
     features = random.Random(f"{seed}/features")
-    return Profile(
+    profile = Profile(
         size=rng.choice((3, 3, 5)),
         faults=tuple(steady + sudden),
         settings=settings,
@@ -148,6 +156,32 @@ def profile_of(seed: int) -> Profile:
         contenders=3 if features.random() < CONTENDERS_SHARE else 0,
         bump=features.choice((0, 1, 1000)) if features.random() < RESTORED_SHARE else None,
     )
+    if seed >= SHAPES_SEED_MIN:
+        return _with_shape(profile, random.Random(f"{seed}/shape"))
+    return profile
+
+
+def _with_shape(profile: Profile, rng: random.Random) -> Profile:
+    """Choose how the cluster is built, and the conditions that matter most while it changes."""
+    settings = replace(profile.settings, has_old_reads=rng.random() < 0.3)
+    faults = (*profile.faults, *[SLOW_APPLY] * rng.choice((0, 1, 2)))
+    if rng.random() < SHAPES_SHARE:
+        size, goals = rng.choice(SHAPES)
+        faults = tuple(fault for fault in faults if fault not in ("bit rot", "membership"))
+        profile = replace(profile, size=size, goals=goals)
+        settings = replace(settings, may_need_damaged=True)
+    if settings.has_damage and rng.random() < 0.6:
+        # A repair replays the whole log, in several writes. That is more than the quota holds.
+        settings = replace(
+            settings,
+            snapshot_entries=10_000,
+            catch_up_entries=5000,
+            raft_limits=RaftLimits(append_bytes_max=rng.choice((600, 1500))),
+            quota_bytes=rng.choice((0, 10_000, 16_000)),
+        )
+        faults = tuple(fault for fault in faults if fault != DATABASE)
+        profile = replace(profile, bump=None)
+    return replace(profile, settings=settings, faults=faults, tears_repairs=rng.random() < 0.7)
 
 
 class Nemesis:
@@ -177,6 +211,7 @@ class Nemesis:
             "membership": self._membership,
             "defragment": self._defragment,
             DATABASE: self._break_databases,
+            SLOW_APPLY: self._slow_apply,
         }
         self._sudden = [fault for fault in profile.faults if fault in self._acts]
 
@@ -231,7 +266,7 @@ class Nemesis:
     def _partition(self) -> None:
         fabric, rng = self._cluster.fabric, self._rng
         names = sorted(self._cluster.machines)
-        cut = split(rng, names)
+        cut = split(rng, names) if len(names) > 1 else set()
         if rng.random() < 0.3:  # clients are partitioned as well
             for client in self._cluster.client_names:
                 for name in rng.sample(names, len(names) // 2):
@@ -312,6 +347,16 @@ class Nemesis:
         self._world.trace(process.name, f"is paused for {seconds} s")
         process.loop.pause()
         self._later(seconds, process.loop.resume)
+
+    def _slow_apply(self) -> None:
+        machine = self._leader_or_some()
+        if machine is not None and machine.process is not None:
+            self.stall_applying(machine.process)
+
+    def stall_applying(self, process: Process) -> None:
+        if not self._is_over:
+            seconds = self._rng.choice((0.05, 0.5, 2.0, 4.0))
+            process.stall_applying(seconds)
 
     # -- clocks
 

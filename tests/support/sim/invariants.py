@@ -13,7 +13,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvserver.app.bootstrap import Recovered
+from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import FatalError
+from kvserver.membership import Member
 from kvserver.proto import kv_pb2
 from kvserver.raft import plan
 from kvserver.raft.rawnode import RawNode
@@ -152,6 +154,11 @@ class Invariants:
         self.revoked: dict[int, float] = {}
         """The time when any member first deleted each lease."""
         self.compacted = 0
+        self.members: Sequence[Member] = ()
+        """The members after the newest entry that any member has applied."""
+        self._members_index = 0
+        self._discarded: dict[str, int] = {}
+        """For each machine, the newest applied entry of the cluster when it discarded its log."""
         self.auth = AuthInvariants(world)
         self.transfers = TransferInvariants(world)
 
@@ -198,6 +205,13 @@ class Invariants:
         """Expect a member to start with an empty log, in a term in which it hasn't voted."""
         term = self.durable[process.name].hard_state.term
         self.durable[process.name] = Durable(HardState(term + 1, 0, 0), 0, 0)
+        self._discarded[process.name] = self.raft.applied_max
+
+    def new_cluster_forced(self, survivor: str, committed: int) -> None:
+        """Forget what only the destroyed members knew: entries after `committed`, later terms."""
+        raft, term = self.raft, self.durable.pop(survivor).hard_state.term
+        raft.entries = {key: entry for key, entry in raft.entries.items() if key[0] <= committed}
+        raft.leaders = {known: member for known, member in raft.leaders.items() if known <= term}
 
     def started(self, process: Process) -> None:
         """Check the state that a process has read from its disk."""
@@ -297,11 +311,20 @@ class Invariants:
     def sent(self, process: Process, message: Message) -> None:
         if message.type is MessageType.SNAPSHOT:
             self.transfers.sent(process, message)
+        elif message.type is MessageType.PROPOSE:
+            self._check_proposed(process, message.entries)
         durable = process.durable
         try:
             self.raft.sent(process.member_id, message, durable.hard_state, durable.last_index)
         except SafetyViolation as violation:
             raise Violation(str(violation)) from None
+
+    def _check_proposed(self, process: Process, entries: Sequence[Entry]) -> None:
+        """Check that a repaired member raises no alarm on the strength of old entries."""
+        if process.core.member.applied_index < self._discarded.get(process.name, 0):
+            normal = [entry for entry in entries if entry.type is EntryType.NORMAL]
+            if any(decode_command(entry.data, 0)[0] is Kind.ALARM for entry in normal):
+                raise Violation(f"{process.name} raises an alarm before it has caught up")
 
     # -- the state machines
 
@@ -327,6 +350,8 @@ class Invariants:
         known = self.digests.setdefault(index, digest)
         if known != digest:
             raise Violation(f"{process.name} is {digest} after entry {index}, others {known}")
+        if index > self._members_index:
+            self.members, self._members_index = state.membership.members(), index
         self.auth.applied(process, index)
         self.compacted = max(self.compacted, store.compact_revision)
         if self.world.lines is not None:

@@ -23,9 +23,11 @@ from kvserver.config.complete import complete
 from kvserver.errors import FatalError
 from kvserver.http.peer_app import PeerApp
 from kvserver.limits import GRPC_OVERHEAD_BYTES
+from kvserver.member.applying.apply_loop import BEFORE_NORMAL
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.membership import Membership
+from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import plan
 from kvserver.raft.ready import Ready
@@ -58,6 +60,7 @@ from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
 from kvserver.version import SERVER_VERSION
+from tests.support.sim import old_reads
 from tests.support.sim.disk import Disk, SimAppendThread, SimFlushThread
 from tests.support.sim.hashing import SimPasswordHasher
 from tests.support.sim.invariants import Invariants, WatchedBackend
@@ -92,6 +95,10 @@ class Settings:
     transfer_limits: TransferLimits = LIMITS
     has_damage: bool = False
     """Whether files are damaged, which the members must repair themselves (damage.py)."""
+    may_need_damaged: bool = False
+    """Whether a change of members can leave the others without a majority (shapes.py)."""
+    has_old_reads: bool = False
+    """Whether leaders confirm reads as etcd 3.6 does (old_reads.py)."""
 
 
 class Log:
@@ -156,6 +163,12 @@ class Machine:
         self.repairing: Process | None = None
         """The process that has found damage and waits for a healthy majority."""
         self.repairs = 0
+        self.needs_majority = False
+        """Whether the member has found damage and has kept its files so far."""
+        self.failed_joins = 0
+        self.is_forced = False
+        """Whether the member is started with `--force-new-cluster`, until a start succeeds."""
+        self.after_start: Callable[[Process], None] = lambda process: None
         fabric.urls[self.url] = name
 
     @property
@@ -171,6 +184,8 @@ class Machine:
         process = Process(self)
         try:
             process.run()
+            self.is_forced = False
+            self.after_start(process)
         except Death as death:
             process.on_death(str(death))
         except FatalError as error:
@@ -178,6 +193,7 @@ class Machine:
                 process.on_failure(error)
                 return
             self.is_lost = self.is_removed = self.has_bit_rot
+            self.failed_joins += isinstance(error, NoMemberToJoin)
             is_expected = self.has_bit_rot or isinstance(error, NoMemberToJoin)
             process.exit(f"cannot start: {error}", is_expected=is_expected)
 
@@ -268,14 +284,16 @@ class Process:
             size,
             machine.disk.read_table,
         )
+        machine.needs_majority = True
         try:
             await repair.run(damage)
         except FatalError as error:
-            machine.is_removed = True
-            self.loop.call_soon(
-                lambda text=str(error): self.exit(text, is_expected="was removed" in text)
-            )
+            machine.is_removed = "was removed" in str(error)
+            is_needed = machine.settings.may_need_damaged and "no majority without" in str(error)
+            is_expected = machine.is_removed or is_needed
+            self.loop.call_soon(functools.partial(self.exit, str(error), is_expected=is_expected))
             return
+        machine.needs_majority = False
         machine.repairs += 1
         self.invariants.log_discarded(self)
         self.loop.call_soon(self._start_again)
@@ -362,7 +380,8 @@ class Process:
         cluster = {name: (peer_url(name),) for name in machine.founders}
         joins = machine.name not in machine.founders
         urls = (machine.url,)
-        return NewCluster(machine.name, urls, TOKEN, cluster, join=self._join if joins else None)
+        join = self._join if joins else None
+        return NewCluster(machine.name, urls, TOKEN, cluster, join, is_forced=machine.is_forced)
 
     def _join(self) -> JoinedCluster:
         """Fetch the cluster's data for a new member from the first member that responds
@@ -450,6 +469,8 @@ class Process:
 
     def receive(self, sender: int, messages: Iterable[Message]) -> None:
         self.network.add_remote(sender)
+        if self.machine.settings.has_old_reads:
+            messages = old_reads.incoming(self.core.member.node, messages)
         self.core.member.inbox.receive(list(messages))
 
     def serve_http(self, request: HttpRequest, reply: Callable[[HttpResponse], None]) -> None:
@@ -457,6 +478,20 @@ class Process:
             reply(await self._peer_app(request))
 
         self.loop.create_task(work())
+
+    def stall_applying(self, seconds: float) -> None:
+        """Apply no normal entry for `seconds`, as if one took that long. Raft continues."""
+        self.world.trace(self.name, f"applies nothing for {seconds} s")
+        member = self.core.member
+        if not failpoints.is_armed(BEFORE_NORMAL):  # which is shared by all members
+            failpoints.arm_call(BEFORE_NORMAL, lambda: None)
+        member.apply_loop.delay.is_active = True
+
+        def resume() -> None:
+            member.apply_loop.delay.is_active = False
+            member.wake()
+
+        self.loop.call_later(seconds, resume)
 
     # -- plans, step by step
 

@@ -22,10 +22,12 @@ from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.network import without_stale_acknowledgements
 from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls
+from kvserver.rafthttp.pipeline import AT_MOST_ONCE
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.remote import Remote
+from tests.support.sim import old_reads
 from tests.support.sim.world import World
 
 if TYPE_CHECKING:
@@ -131,9 +133,8 @@ class Fabric:
             arrives = self._last[link] = max(self._last.get(link, 0.0), arrives)
         self.world.call_at(arrives, self, self._arrive_raft, link, source, to, messages)
         if conditions.duplicate and rng.random() < conditions.duplicate:
-            # TCP never duplicates data, and a duplicated proposal would be applied twice. Other
-            # raft messages may be duplicated.
-            messages = [m for m in messages if m.type is not MessageType.PROPOSE]
+            once = AT_MOST_ONCE if source.machine.settings.has_old_reads else (MessageType.PROPOSE,)
+            messages = [m for m in messages if m.type not in once]
             later = arrives + rng.uniform(0, 0.5)
             self.world.call_at(later, self, self._arrive_raft, link, source, to, messages)
 
@@ -291,6 +292,8 @@ class SimNetwork:
             messages = without_stale_acknowledgements(messages)
         process = self._process
         packets: dict[int, list[Message]] = {}
+        if process.machine.settings.has_old_reads:
+            messages = [old_reads.outgoing(process.core.member.node, m) for m in messages]
         for message in messages:
             process.invariants.sent(process, message)
             if message.type is MessageType.SNAPSHOT:

@@ -11,7 +11,7 @@ from tests.support.sim.clients import Caller, ClientContext
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import Profile
 from tests.support.sim.leases import KEEP_ALIVE
-from tests.support.sim.machine import Machine, Process, Settings
+from tests.support.sim.machine import Machine, Process, Settings, peer_url
 from tests.support.sim.network import Link
 from tests.support.sim.world import Violation
 
@@ -91,6 +91,16 @@ class Scripted:
         )
         pipe.send(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
         return answers
+
+    def add_learner(self) -> Process:
+        """Add a learner, start it, and wait until it serves clients."""
+        name = self.cluster.new_name()
+        self.ask(self.leader.name, rpc.MemberAddRequest(peerURLs=[peer_url(name)], isLearner=True))
+        machine = self.cluster.add_machine(name)
+        machine.start()
+        self.until(lambda: machine.has_served)
+        assert machine.process is not None
+        return machine.process
 
     def isolate(self, name: str) -> None:
         """Cut all links between this machine and the others."""

@@ -34,6 +34,9 @@ class _Environment:
     is_dead = False
     paused = None
 
+    def on_failure(self, error: BaseException) -> None:
+        raise error
+
 
 ENVIRONMENT = _Environment()
 
@@ -101,6 +104,10 @@ class World:
             raise Violation(what)
 
         self.call_soon(ENVIRONMENT, fail)
+
+    def end(self, reason: Exception) -> None:
+        """Make `run_until` raise `reason`."""
+        self.call_soon(ENVIRONMENT, ENVIRONMENT.on_failure, reason)
 
     def release(self, handles: list[Handle]) -> None:
         """Run the callbacks that a paused process has missed, in their order."""
