@@ -309,7 +309,7 @@ def _scale(state: ClusterState) -> Step | None:
 
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     """Return a step that removes `member`, unless the others would then lack a quorum."""
-    others = [other for other in state.voters if other is not member and other.is_healthy]
+    others = [m for m in state.voters if m is not member and m.is_healthy and m.has_caught_up]
     if len(others) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
         return Wait(text, True)

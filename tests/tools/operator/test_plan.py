@@ -235,3 +235,16 @@ def test_recovery_from_an_unknown_member_or_a_learner_is_refused() -> None:
     state = replace(world.observe(), recovery=Recovery(kept, world.status.outage))
     assert not recovery_refusal(state)
     assert recovery_refusal(replace(state, known_voters=frozenset()))
+
+
+@pytest.mark.parametrize("condition", [{"is_healthy": False}, {"has_caught_up": False}])
+def test_no_other_member_is_taken_down_while_one_repairs_itself_or_is_behind(
+    condition: dict[str, bool],
+) -> None:
+    state = settled().observe()
+    first, second, third = state.voters
+    behind = replace(second, **condition)
+    state = replace(state, members=(first, behind, third), leader=first.id)
+    assert isinstance(plan(replace(state, revision="another")), Wait)
+    step = plan(replace(state, replicas=2))
+    assert isinstance(step, Wait) or step.name == behind.name
