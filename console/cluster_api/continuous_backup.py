@@ -1,7 +1,8 @@
 """Records and reads a connection's continuous backup with `kvserver.backup`.
 
-Each cluster ID has a target, `<connection's directory>/continuous/<ID>`, because a connection can
-lead to a restored cluster later. Functions that read raise `BackupError` or `OSError`.
+A connection can lead to another cluster later, for example to a restored one. Each gets the next
+target, `<connection's directory>/continuous/<number>`. Functions that read raise `BackupError` or
+`OSError`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ from datetime import datetime
 from pathlib import Path
 
 from django.conf import settings
-from django.utils.timezone import now
 
 from console.cluster_api import conversion
 from console.cluster_api.client_pool import clients
@@ -25,8 +25,12 @@ def directory_of(cluster: Cluster) -> Path:
     return Path(settings.SNAPSHOT_DIR, cluster.snapshot_directory, "continuous")
 
 
-def _target(directory: Path, cluster_id: int) -> backup.Target:
-    return backup.open_target(str(directory / f"{cluster_id:x}"))
+def _numbers(directory: Path) -> list[int]:
+    return sorted(int(path.name) for path in directory.glob("*/") if path.name.isdecimal())
+
+
+def _target(directory: Path, number: int) -> backup.Target:
+    return backup.open_target(str(directory / str(number)))
 
 
 class ConnectionRunner(backup.Runner):
@@ -35,34 +39,26 @@ class ConnectionRunner(backup.Runner):
     def __init__(self, cluster: Cluster, keep_days: int) -> None:
         self._directory = directory_of(cluster)
         policy = backup.Policy(retention=backup.Retention(seconds=keep_days * 86400.0))
-        client = clients.of(with_stored_user(cluster))
-        super().__init__(client, backup.open_target(str(self._directory)), policy)
+        target = _target(self._directory, max(_numbers(self._directory), default=1))
+        super().__init__(clients.of(with_stored_user(cluster)), target, policy)
 
-    def target_for(self, cluster_id: int) -> backup.Target:
-        return _target(self._directory, cluster_id)
+    def next_target(self, refusal: backup.ForeignBackup) -> backup.Target:
+        return _target(self._directory, max(_numbers(self._directory)) + 1)
 
 
 def periods(cluster: Cluster) -> list[backup.Period]:
-    """Return the restorable periods of all cluster IDs. The most recent one is last."""
-    targets = (backup.open_target(str(path)) for path in directory_of(cluster).glob("*/"))
-    found = (period for target in targets for period in backup.read_catalog(target).periods)
-    return sorted(found, key=lambda period: period.end)
+    """Return the restorable periods of all targets. The newest one is last."""
+    targets = (_target(directory_of(cluster), n) for n in _numbers(directory_of(cluster)))
+    return [period for target in targets for period in backup.read_catalog(target).periods]
 
 
 def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Moment:
-    """Return the moment at a time, or else at a revision (0: newest) of the most recent cluster."""
+    """Return the moment at a time, or else at a revision (0: the newest)."""
     known = periods(cluster)
     if not known:
         raise backup.NotRestorable("the continuous backup has stored nothing yet")
-    if time is None:
-        target = _target(directory_of(cluster), known[-1].cluster_id)
-        backup.Catalog(target, tuple(known)).check_order(now().timestamp())
-        return backup.read_catalog(target).find(revision=revision)
-    at = time.timestamp()
-    period = next((p for p in reversed(known) if p.start <= at <= p.end), known[-1])
-    # With all periods, the error for a time outside them names the right gap.
-    target = _target(directory_of(cluster), period.cluster_id)
-    return backup.Catalog(target, tuple(known)).find(time=at)
+    catalog = backup.Catalog(known[-1].target, tuple(known), {})
+    return catalog.find(time=time.timestamp() if time else None, revision=revision)
 
 
 def keys_at(moment: backup.Moment, prefix: bytes) -> list[Key]:

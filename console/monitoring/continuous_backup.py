@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 from django.utils.timezone import now
 
 from console.cluster_api import continuous_backup
 from console.domain.alerts import LAG_MAX
 from console.models import Cluster, ContinuousBackup
-from kvserver.backup import CLOCK_SKEW_SECONDS_MAX, Period
+from kvserver.backup import Period
 from kvserver.errors import BackupError
 
 
@@ -33,19 +32,19 @@ class BackupState:
 
     @property
     def restorable_until(self) -> datetime | None:
-        """A period that ends in the future is ignored, because it would hide the lag."""
-        return _latest_past(span.end for span in self.spans)
+        return self.spans[0].end if self.spans else None
 
     @property
     def lag_seconds(self) -> float | None:
+        """An end in the future counts too, so that a wrong clock doesn't hide a lag."""
         until = self.restorable_until
-        return max(0.0, (now() - until).total_seconds()) if until else None
+        return abs(now() - until).total_seconds() if until else None
 
     @property
     def is_lagging(self) -> bool:
         """A backup that has just been turned on gets time for its first snapshot."""
-        since = _latest_past((self.setting.changed_at, self.restorable_until))
-        return self.setting.is_on and (since is None or now() - since > LAG_MAX)
+        times = filter(None, (self.setting.changed_at, self.restorable_until))
+        return self.setting.is_on and all(abs(now() - time) > LAG_MAX for time in times)
 
 
 def backup_state(cluster: Cluster) -> BackupState:
@@ -56,17 +55,13 @@ def backup_state(cluster: Cluster) -> BackupState:
         return BackupState(setting, [], str(error))
 
 
-def _latest_past(times: Iterable[datetime | None]) -> datetime | None:
-    limit = now() + timedelta(seconds=CLOCK_SKEW_SECONDS_MAX)
-    return max((time for time in times if time and time <= limit), default=None)
-
-
 def _spans(periods: list[Period]) -> list[Span]:
     spans: list[Span] = []
-    for period in sorted(periods, key=lambda period: period.start):
-        start, end = (datetime.fromtimestamp(time, UTC) for time in (period.start, period.end))
-        covered_until = max((span.end for span in spans), default=start)
-        if covered_until < start:
-            spans.append(Span(covered_until, start))
-        spans.append(Span(start, end, period))
+    for period in periods:
+        edges = [period.start, *(edge for gap in period.gaps for edge in gap), period.end]
+        times = [datetime.fromtimestamp(edge, UTC) for edge in edges]
+        for start, end in zip(times[::2], times[1::2], strict=True):
+            if spans and spans[-1].end < start:
+                spans.append(Span(spans[-1].end, start))
+            spans.append(Span(start, end, period))
     return spans[::-1]

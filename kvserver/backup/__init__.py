@@ -13,22 +13,22 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
     apply_retention(target, Retention(snapshots=7), now)
 
 Times are Unix seconds. Errors are `BackupError`s with one sentence for the user; `CallFailed` comes
-from the cluster, and `OSError` from temporary files. `format.py` describes the stored objects, and
-docs/guides/continuous-backup.md what is guaranteed.
+from the cluster. `format.py` describes the stored objects, and docs/guides/continuous-backup.md
+what is guaranteed.
 """
 
-from kvserver.backup.catalog import CLOCK_SKEW_SECONDS_MAX, Catalog, Moment, Period, read_catalog
+from kvserver.backup.catalog import Catalog, Moment, Period, read_catalog
 from kvserver.backup.errors import Damaged, ForeignBackup, NotRestorable, TargetError
 from kvserver.backup.format import StoredSnapshot, time_text
-from kvserver.backup.restore import read_keys, snapshot_file, write_snapshot
-from kvserver.backup.retention import Retention, apply_retention
-from kvserver.backup.runner import Policy, Runner
-from kvserver.backup.source import save_snapshot, store_snapshot
+from kvserver.backup.restore import Restored, read_keys, snapshot_file, write_snapshot
+from kvserver.backup.retention import Retention, apply_retention, delete_history
+from kvserver.backup.runner import Runner
+from kvserver.backup.series_writer import Policy
+from kvserver.backup.single import save_snapshot, store_snapshot
 from kvserver.backup.target import Target, open_target
 from kvserver.backup.verification import find_problems, verify
 
 __all__ = [
-    "CLOCK_SKEW_SECONDS_MAX",
     "Catalog",
     "Damaged",
     "ForeignBackup",
@@ -36,12 +36,14 @@ __all__ = [
     "NotRestorable",
     "Period",
     "Policy",
+    "Restored",
     "Retention",
     "Runner",
     "StoredSnapshot",
     "Target",
     "TargetError",
     "apply_retention",
+    "delete_history",
     "find_problems",
     "open_target",
     "read_catalog",

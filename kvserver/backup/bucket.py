@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -15,8 +16,14 @@ from kvserver.backup.errors import Damaged, TargetError
 
 RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
 """obstore would retry for three minutes. A command must fail sooner, and the runner retries."""
-TIMEOUTS = {"timeout": "1h", "read_timeout": "30s"}
+ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+TIMEOUTS = {"timeout": "24h", "read_timeout": "30s"}
 """A snapshot's download may take long, but must not stall."""
+UPLOAD_TIMEOUTS = {"read_timeout": "15m"}
+"""obstore's read timeout also runs while a request is sent. With two parts of 5 MB at a time, this
+is enough for 12 kB/s."""
+PARALLEL_PARTS = 2
+SMALL_BYTES_MAX = 128 * 1024
 
 
 class Bucket:
@@ -25,34 +32,40 @@ class Bucket:
         config: Any = dict(options)
         client: Any = dict(TIMEOUTS)
         endpoint = config.get("endpoint")
+        if endpoint is None and url.startswith("s3:"):
+            endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), None)
         if endpoint is not None and not re.fullmatch(r"https?://[^\s/]+\S*", endpoint):
             raise TargetError("a backup URL's endpoint must begin with https:// or http://")
         if endpoint and endpoint.startswith("http://"):
             client["allow_http"] = True
         with self._explained("open"):
-            self._store = from_url(url, config=config, client_options=client, retry_config=RETRIES)
+            if bundle := os.environ.get("AWS_CA_BUNDLE"):
+                client["root_certificate"] = _read_certificates(bundle)
+            self._store, self._slow_store = (
+                from_url(url, config=config, client_options=client | more, retry_config=RETRIES)
+                for more in ({}, UPLOAD_TIMEOUTS)
+            )
 
-    def list(self, folder: str) -> dict[str, int]:
+    def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"):
-            objects = self._store.list_with_delimiter(folder)["objects"]
-        return {found["path"]: found["size"] for found in objects}
-
-    def names_after(self, folder: str, start: str) -> Iterator[str]:
-        with self._explained("read"):
-            for page in self._store.list(folder, offset=start):
-                yield from (found["path"] for found in page)
+            for page in self._store.list(folder, offset=after or None):
+                yield from ((found["path"], found["size"]) for found in page)
 
     def read(self, name: str, file: BinaryIO) -> None:
+        file.writelines(self._chunks(name))
+
+    def _chunks(self, name: str) -> Iterator[Any]:
         with self._explained("read"):
             try:
-                for chunk in self._store.get(name).stream():
-                    file.write(chunk)
+                yield from self._store.get(name).stream()
             except FileNotFoundError:
                 raise Damaged(f"{name} is missing in {self.url}") from None
 
     def write(self, name: str, file: BinaryIO) -> None:
+        store = self._store if file.seek(0, os.SEEK_END) <= SMALL_BYTES_MAX else self._slow_store
+        file.seek(0)
         with self._explained("write to"):
-            self._store.put(name, file)
+            store.put(name, file, max_concurrency=PARALLEL_PARTS)
 
     def delete(self, name: str) -> None:
         with self._explained("delete from"), suppress(FileNotFoundError):
@@ -71,6 +84,17 @@ class Bucket:
             raise TargetError(f"can't {action} {self.url}: {text}") from None
 
 
+def _read_certificates(path: str) -> bytes:
+    try:
+        with open(path, "rb") as file:
+            certificates = file.read()
+    except OSError as error:
+        raise TargetError(f"can't read AWS_CA_BUNDLE, {path}: {error.strerror}") from None
+    if b"BEGIN CERTIFICATE" not in certificates:
+        raise TargetError(f"AWS_CA_BUNDLE, {path}, has no certificate in PEM format")
+    return certificates
+
+
 def _reason(error: Exception) -> str:
     """Shorten an error of obstore. Its text has the request's URL and the response, which can both
     contain credentials."""
@@ -83,6 +107,16 @@ def _reason(error: Exception) -> str:
         return f"the server answers {status[1]}"
     if re.search(r"169\.254\.169\.254|metadata\.google\.internal", text):
         return "no credentials were found"
+    if "UnknownIssuer" in text or "CaUsedAsEndEntity" in text:
+        return "its certificate has an unknown issuer: name the CA's file in AWS_CA_BUNDLE"
+    if certificate := re.search(r"InvalidCertificate\(\s*(\w+)", text):
+        return f"its certificate is invalid ({certificate[1].removesuffix('Context')})"
+    if "InvalidMessage" in text:
+        return "the server doesn't speak TLS"
+    if "dns error" in text:
+        return "the server's name is unknown"
+    if "ConnectionRefused" in text:
+        return "the connection is refused"
     if "error sending request" in text:
         return "the server doesn't respond"
     return re.sub(r"\?\S+", "", text.partition("\n")[0])

@@ -2,44 +2,119 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from itertools import takewhile
+from dataclasses import dataclass, replace
+from itertools import pairwise, takewhile
 
 from kvserver.backup import format
 from kvserver.backup.errors import Damaged, NotRestorable
-from kvserver.backup.format import ChangesFile, Head, StoredSnapshot, time_text
+from kvserver.backup.format import (
+    ChangesFile,
+    Head,
+    Origin,
+    Point,
+    StoredSnapshot,
+    UsersFile,
+    time_text,
+)
 from kvserver.backup.target import Target
 
 PARALLEL_READS = 8
-CLOCK_SKEW_SECONDS_MAX = 60.0
-"""A period that ends further in the future than this was recorded or is read with a wrong clock."""
+UNOBSERVED_SECONDS_MAX = 60.0
+"""If the cluster has changed while it wasn't observed for longer, that time is a gap."""
+
+
+@dataclass(frozen=True, slots=True)
+class Series:
+    name: str
+    origin: Origin | None
+    """None if it has no head."""
+    head: Head
+    snapshots: tuple[StoredSnapshot, ...]
+    """Those with their full size, oldest first."""
+    problems: tuple[str, ...] = ()
+
+    @property
+    def start(self) -> float:
+        return self.origin.start.time if self.origin else self.snapshots[0].time
+
+    @property
+    def end(self) -> Point:
+        newest = [(self.head.revision, self.head.time)]
+        newest += [(found.revision, found.time) for found in self.snapshots[-1:]]
+        return Point.at(max(revision for revision, _ in newest), max(time for _, time in newest))
+
+
+@dataclass(frozen=True, slots=True)
+class Moment:
+    """A state that can be restored: a snapshot and the changes that lead to `revision`."""
+
+    period: Period
+    snapshot: StoredSnapshot
+    revision: int
+    time: float
+    """A Unix time at which the cluster had this state."""
+    changes: tuple[ChangesFile, ...] = ()
+    compact_revision: int = 0
+    series: Series | None = None
+    """The series that has recorded the users, if any, and the `point` in it."""
+    point: Point = format.BEGINNING
+    notes: tuple[str, ...] = ()
+    """Sentences on why this may not be the state that was asked for."""
+
+    @property
+    def target(self) -> Target:
+        return self.period.target
+
+    def users_file(self) -> UsersFile | None:
+        """Return None if the users are the snapshot's. Raises `Damaged` or `TargetError`."""
+        if self.series is None or not self.series.head.users_files:
+            return None
+        files = {file.index: file for file in format.list_users(self.target, self.series.name)}
+        index = max((i for i in files if files[i].since <= self.point), default=-1)
+        if index < 0 or (index + 1 not in files and index + 1 < self.series.head.users_files):
+            raise Damaged(f"a file is missing in {self.target.url}/users/{self.series.name}")
+        return files[index]
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """The restorable part of a series: every time from `start` to `end` (Unix seconds), and every
-    revision from `first_revision` to `last_revision`. The time between two periods is a gap."""
+    """Series that continue each other, from the first with a snapshot. Every time from `start` to
+    `end` (Unix seconds) except its `gaps` can be restored, and every revision from `first_revision`
+    to `last_revision`, unless changes are missing."""
 
-    series: str
-    snapshots: tuple[StoredSnapshot, ...]
-    """Oldest first; there is at least one."""
-    head: Head
-    problem: str = ""
-    """Why the head is unreadable. Revisions can still be restored then, but times can't."""
+    target: Target
+    series: tuple[Series, ...]
+    """Oldest first. Each but the last ends where the next one begins."""
+
+    @property
+    def history(self) -> int:
+        return format.history_of(self.series[-1].name)
 
     @property
     def cluster_id(self) -> int:
-        return format.cluster_of(self.series)
+        return format.cluster_of(self.series[-1].name)
+
+    @property
+    def snapshots(self) -> list[StoredSnapshot]:
+        """Oldest first; there is at least one."""
+        return [snapshot for series in self.series for snapshot in series.snapshots]
+
+    @property
+    def problem(self) -> str:
+        return "; ".join(problem for series in self.series for problem in series.problems)
 
     @property
     def start(self) -> float:
-        return self.snapshots[0].time
+        starts = [self.snapshots[0].time, *(series.start for series in self.series[1:])]
+        return next((start for start in starts if start <= self.end), self.end)
 
     @property
     def end(self) -> float:
-        return self.start if self.problem else max(self.start, self.head.time)
+        return self.series[-1].end.time
 
     @property
     def first_revision(self) -> int:
@@ -47,17 +122,105 @@ class Period:
 
     @property
     def last_revision(self) -> int:
-        return max(self.snapshots[-1].revision, self.head.revision)
+        return self.series[-1].end.revision
+
+    @property
+    def gaps(self) -> list[tuple[float, float]]:
+        """The long times in which the cluster has changed without being observed."""
+        return [
+            (earlier.end.time, later.start)
+            for earlier, later in pairwise(self.series)
+            if _has_unseen_changes(later)
+            and later.start - earlier.end.time > UNOBSERVED_SECONDS_MAX
+        ]
+
+    def changes_after(self, revision: int) -> Iterator[ChangesFile]:
+        """Yield the files that follow a revision, until one is missing."""
+        for series in self.series:
+            if series.head.revision > revision:
+                for file in format.list_changes(self.target, series.name, revision):
+                    if file.first > min(revision + 1, series.head.revision):
+                        break
+                    yield file
+                    revision = max(revision, file.last)
+
+    def restorable_parts(self) -> Iterator[tuple[StoredSnapshot, Point]]:
+        """List all changes, and yield the first snapshot and the end of each part that has all."""
+        reached = 0
+        for snapshot in self.snapshots:
+            if snapshot.revision > reached:
+                end = Point.at(snapshot.revision, snapshot.time)
+                for file in self.changes_after(snapshot.revision):
+                    end = Point(file.last, max(end.time_ms, file.first_time_ms - 1))
+                reached = end.revision
+                yield snapshot, self.series[-1].end if reached >= self.last_revision else end
+
+    def at_revision(self, revision: int, snapshot: StoredSnapshot | None = None) -> Moment:
+        """Return the last moment with a revision; by default, from the last snapshot before it."""
+        snapshot = snapshot or [s for s in self.snapshots if s.revision <= revision][-1]
+        series = [s for s in self.series if s is self.series[0] or _base(s) <= revision][-1]
+        moment = self._moment(snapshot, series, Point(revision, 2**63))
+        if revision == self.last_revision:
+            return replace(moment, time=self.end)
+        if moment.changes:
+            times_ms = format.read_changes(self.target, file := moment.changes[-1]).times_ms
+            return replace(moment, time=times_ms[revision - file.first] / 1000)
+        return moment
+
+    def at_time(self, time: float, position: int) -> Moment:
+        """Return the moment at a time in or directly after `series[position]`."""
+        series, path = self.series[position], self.series[: position + 1]
+        snapshot = [s for p in path for s in p.snapshots if p is not series or s.time <= time][-1]
+
+        def is_earlier(file: ChangesFile) -> bool:
+            is_in_time = file.series == series.name and file.first_time_ms <= time * 1000
+            return file.series < series.name or is_in_time
+
+        revision = max(snapshot.revision, _base(series))
+        if earlier := list(takewhile(is_earlier, self.changes_after(revision))):
+            times_ms = format.read_changes(self.target, earlier[-1]).times_ms
+            revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
+        # Only the next revision proves that it came later.
+        if revision < series.head.revision and not any(self.changes_after(revision)):
+            raise self._missing(revision + 1)
+        known_until, series = series.end.time, self.series[position + (time > series.end.time)]
+        moment = self._moment(snapshot, series, Point(revision, math.floor(time * 1000)))
+        if time <= known_until or not _has_unseen_changes(series):
+            return replace(moment, time=time)
+        note = (
+            f"The cluster wasn't observed from {time_text(known_until)} to "
+            f"{time_text(series.start)}. This is the state before that; choose a revision for the "
+            "changes in between."
+        )
+        return replace(moment, time=known_until, notes=(note,))
+
+    def _moment(self, snapshot: StoredSnapshot, series: Series, point: Point) -> Moment:
+        revision = point.revision
+        files: tuple[ChangesFile, ...] = ()
+        if revision > snapshot.revision:
+            changes = self.changes_after(snapshot.revision)
+            files = tuple(takewhile(lambda file: file.first <= revision, changes))
+            if (reached := files[-1].last if files else snapshot.revision) < revision:
+                raise self._missing(reached + 1)
+        compactions = [file.compact_revision for file in files]
+        if revision == series.head.revision:
+            compactions.append(series.head.compact_revision)
+        compacted = max((found for found in compactions if found <= revision), default=0)
+        return Moment(self, snapshot, revision, snapshot.time, files, compacted, series, point)
+
+    def _missing(self, revision: int) -> Damaged:
+        return Damaged(
+            f"the changes of revision {revision} are missing in {self.target.url}; revision "
+            f"{revision - 1} is the last before them"
+        )
 
 
-@dataclass(frozen=True, slots=True)
-class Moment:
-    """A state that can be restored: a snapshot and the changes that lead to `revision`."""
+def _base(series: Series) -> int:
+    return series.origin.parent_end.revision if series.origin else 0
 
-    target: Target
-    snapshot: StoredSnapshot
-    revision: int
-    changes: tuple[ChangesFile, ...] = ()
+
+def _has_unseen_changes(series: Series) -> bool:
+    return series.origin is not None and series.origin.start.revision > _base(series)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,88 +229,105 @@ class Catalog:
 
     target: Target
     periods: tuple[Period, ...]
-    """The most recent one is last. Periods overlap if two runners have used the target."""
+    """The newest one is last. Periods overlap if two runners have used the target."""
+    series: Mapping[str, Series]
+    """All series in the order of their numbers, also those that can't be restored."""
 
     @property
     def snapshots(self) -> list[StoredSnapshot]:
         """All snapshots, oldest first."""
-        found = [snapshot for period in self.periods for snapshot in period.snapshots]
-        return sorted(found, key=lambda snapshot: (snapshot.time, snapshot.series))
+        return [snapshot for series in self.series.values() for snapshot in series.snapshots]
+
+    @property
+    def next_number(self) -> int:
+        return max(map(format.number_of, self.series), default=0) + 1
+
+    def newest(self) -> Period:
+        """Raises `NotRestorable` if there is none."""
+        if not self.periods:
+            problems = [problem for series in self.series.values() for problem in series.problems]
+            raise NotRestorable("; ".join([f"there is no backup in {self.target.url}", *problems]))
+        return self.periods[-1]
 
     def lag_seconds(self, now: float) -> float | None:
-        """The age of the newest restorable time, or None if there is no backup. A period in the
-        future doesn't hide the age of the others."""
-        ends = [p.end for p in self.periods if p.end <= now + CLOCK_SKEW_SECONDS_MAX]
-        return max(0.0, now - max(ends, default=now)) if self.periods else None
-
-    def check_order(self, now: float) -> None:
-        """Raise `NotRestorable` if a wrong clock makes it unknown which period is the newest."""
-        if len(self.periods) > 1 and (end := self.periods[-1].end) > now + CLOCK_SKEW_SECONDS_MAX:
-            raise NotRestorable(
-                f"the backup's end, {time_text(end)}, is in the future, so its newest state is "
-                "unknown: choose a time"
-            )
+        """The age of the newest restorable time, or None if there is no backup. An end in the
+        future counts like one in the past, so that a wrong clock doesn't hide a lag."""
+        return abs(now - self.periods[-1].end) if self.periods else None
 
     def find(self, *, time: float | None = None, revision: int = 0) -> Moment:
         """Return the moment at a Unix time or a revision; by default, the newest one. Raises
-        `NotRestorable`, `Damaged` or `TargetError`.
-
-        A restored cluster repeats revisions. The most recent period that has `revision` is used."""
-        if not self.periods:
-            raise NotRestorable(f"there is no backup in {self.target.url}")
+        `NotRestorable`, `Damaged` or `TargetError`."""
+        newest = self.newest()
         if time is not None:
-            return self._at_time(time)
-        revision = revision or self.periods[-1].last_revision
-        for period in reversed(self.periods):
-            if snapshot := _snapshot_for(period, revision):
-                return self.moment(snapshot, revision)
+            moment = self._at_time(time)
+        else:
+            moment = self._at_revision(revision or newest.last_revision)
+            moment = replace(moment, notes=(*moment.notes, *self._other_histories(moment.period)))
+        problems = [f"{problem}." for problem in moment.period.series[-1].problems]
+        return replace(moment, notes=(*moment.notes, *problems))
+
+    def _at_revision(self, revision: int) -> Moment:
+        """Revisions repeat in a restored cluster. The newest history that has this one is used."""
+        for history in dict.fromkeys((p.target, p.history) for p in reversed(self.periods)):
+            periods = [p for p in reversed(self.periods) if (p.target, p.history) == history]
+            for period in periods:
+                if period.snapshots[0].revision <= revision <= period.last_revision:
+                    return period.at_revision(revision)
+            for period in reversed(periods):
+                if period.first_revision <= revision <= period.last_revision:
+                    later = period.snapshots[0]
+                    note = (
+                        f"Revision {revision} comes from the history in a later snapshot. The "
+                        "time, the users and the leases are that snapshot's."
+                    )
+                    return Moment(period, later, revision, later.time, notes=(note,))
         raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
 
-    def moment(self, snapshot: StoredSnapshot, revision: int | None = None) -> Moment:
-        """Return the moment of a snapshot, or that of `revision` in its series. Raises `Damaged` if
-        changes are missing."""
-        revision = revision or snapshot.revision
-        files = format.list_changes(self.target, snapshot.series, snapshot.revision)
-        needed, reached = [], snapshot.revision
-        while reached < revision:
-            file = next(files, None)
-            if file is None or file.first > reached + 1:
-                raise self._missing(reached + 1)
-            needed.append(file)
-            reached = file.last
-        return Moment(self.target, snapshot, revision, tuple(needed))
+    def _other_histories(self, period: Period) -> Iterator[str]:
+        ends = {(found.target, found.history): found for found in self.periods}
+        del ends[period.target, period.history]
+        for other in list(ends.values())[-1:]:
+            yield (
+                f"This is history {period.history}. The backup also has history {other.history}, "
+                f"with other data up to {time_text(other.end)}; choose a time to restore that."
+            )
 
     def _at_time(self, time: float) -> Moment:
-        period = next((p for p in reversed(self.periods) if p.start <= time <= p.end), None)
-        if period is None:
+        """A time occurs twice if the clock was set back. The later series then has the corrected
+        clock, and nothing is known about times after the newest end."""
+        inside, between = [], []
+        for period in self.periods if time <= self.periods[-1].end else ():
+            for position, series in enumerate(period.series):
+                start = series.start if position else series.snapshots[0].time
+                later = period.series[position + 1 : position + 2]
+                if start <= time <= series.end.time:
+                    inside.append((period, position))
+                elif later and max(period.start, series.end.time) <= time < later[0].start:
+                    is_gap = any(start < time < end for start, end in period.gaps)
+                    between += [] if is_gap else [(period, position)]
+        if not (inside or between):
             raise NotRestorable(self._outside(time))
-        snapshot = [found for found in period.snapshots if found.time <= time][-1]
-        files = format.list_changes(self.target, period.series, snapshot.revision)
-        earlier = list(takewhile(lambda file: file.first_time_ms <= time * 1000, files))
-        revision = snapshot.revision
-        if earlier:
-            times_ms = format.read_changes(self.target, earlier[-1]).times_ms
-            revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
-        if revision < period.head.revision:  # only the next revision proves that it came later
-            later = next(format.list_changes(self.target, period.series, revision), None)
-            if later is None or later.first > revision + 1:
-                raise self._missing(revision + 1)
-        return self.moment(snapshot, revision)
-
-    def _missing(self, revision: int) -> Damaged:
-        return Damaged(f"the changes of revision {revision} are missing in {self.target.url}")
+        period, position = (inside or between)[-1]
+        moment = period.at_time(time, position)
+        if (
+            len(inside) > 1
+            and inside[-2][0].at_time(time, inside[-2][1]).revision != moment.revision
+        ):
+            note = "This time was recorded twice, as after a clock was set back. This is the later."
+            return replace(moment, notes=(*moment.notes, note))
+        return moment
 
     def _outside(self, time: float) -> str:
-        before = max((p.end for p in self.periods if p.end < time), default=None)
-        after = min((p.start for p in self.periods if p.start > time), default=None)
-        for period in self.periods:
-            if period.problem and period.end == before:
-                return period.problem
         text = f"{time_text(time)} is not in the backup, which"
+        if time > (end := self.periods[-1].end):
+            return f"{text} ends at {time_text(end)}"
+        edges = [
+            edge for p in self.periods for span in [(p.start, p.end), *p.gaps] for edge in span
+        ]
+        before = max((edge for edge in edges if edge < time), default=None)
+        after = min(edge for edge in edges if edge >= time)
         if before is None:
-            return f"{text} begins at {time_text(after or 0)}"
-        if after is None:
-            return f"{text} ends at {time_text(before)}"
+            return f"{text} begins at {time_text(after)}"
         return f"{text} has a gap from {time_text(before)} to {time_text(after)}"
 
     def _near(self, revision: int) -> str:
@@ -159,39 +339,61 @@ class Catalog:
         return f"which {'begins' if after else 'ends'} at revision {after or before}"
 
 
-def _snapshot_for(period: Period, revision: int) -> StoredSnapshot | None:
-    """Prefer the last snapshot before `revision`. A later one has it too unless it is compacted."""
-    earlier = [found for found in period.snapshots if found.revision <= revision]
-    if earlier and revision <= max(period.head.revision, earlier[-1].revision):
-        return earlier[-1]
-    later = (s for s in period.snapshots if max(s.compact_revision, 1) <= revision <= s.revision)
-    return next(later, None)
-
-
 def read_catalog(target: Target) -> Catalog:
-    """List a target's periods. That takes two listings, and one small request per period, however
+    """List a target's periods. That takes two listings, and one small request per series, however
     many changes there are. Raises `TargetError`."""
-    by_series: dict[str, list[StoredSnapshot]] = {}
-    for snapshot in format.list_snapshots(target):
-        by_series.setdefault(snapshot.series, []).append(snapshot)
-    heads = set(format.list_heads(target))
+    snapshots: dict[str, dict[StoredSnapshot, bool]] = {}
+    for snapshot, is_whole in format.list_snapshots(target).items():
+        snapshots.setdefault(snapshot.series, {})[snapshot] = is_whole
+    origins = {origin.series: origin for origin in format.list_origins(target)}
 
-    def period(series: str) -> Period:
-        return _period(target, tuple(by_series[series]), has_head=series in heads)
+    def read(name: str) -> Series:
+        return _read_series(target, name, origins.get(name), snapshots.get(name, {}))
 
     with ThreadPoolExecutor(PARALLEL_READS) as pool:
-        periods = list(pool.map(period, by_series))
-    periods.sort(key=lambda found: (max(found.head.time, found.snapshots[-1].time), found.series))
-    return Catalog(target, tuple(periods))
+        series = {found.name: found for found in pool.map(read, sorted({*snapshots, *origins}))}
+    continued = {
+        origin.parent
+        for origin in origins.values()
+        if origin.parent in series and series[origin.parent].end <= origin.parent_end
+    }
+    found = (period_up_to(target, series, name) for name in series if name not in continued)
+    periods = sorted(filter(None, found), key=lambda period: (period.history, period.last_revision))
+    return Catalog(target, tuple(periods), series)
 
 
-def _period(target: Target, snapshots: tuple[StoredSnapshot, ...], *, has_head: bool) -> Period:
-    series = snapshots[0].series
-    if not has_head and not any(format.list_changes(target, series)):
-        return Period(series, snapshots, Head(0, 0.0))
+def period_up_to(target: Target, series: Mapping[str, Series], name: str) -> Period | None:
+    """Return the period that ends with the series `name`, or None if it has no snapshot."""
+    path = [series[name]] if name in series else []
+    while path and (origin := path[-1].origin) and (parent := series.get(origin.parent)):
+        end = origin.parent_end
+        if parent.end != end:  # another runner has recorded more of it
+            head = replace(parent.head, revision=end.revision, time=end.time)
+            kept = (
+                s for s in parent.snapshots if s.revision <= end.revision and s.time <= end.time
+            )
+            parent = replace(parent, head=head, snapshots=tuple(kept))
+        path.append(parent)
+    while path and not path[-1].snapshots:
+        path.pop()
+    return Period(target, tuple(reversed(path))) if path else None
+
+
+def _read_series(
+    target: Target, name: str, origin: Origin | None, snapshots: Mapping[StoredSnapshot, bool]
+) -> Series:
+    whole = tuple(snapshot for snapshot, is_whole in snapshots.items() if is_whole)
+    problems = [f"{s.name} is damaged: its size is wrong" for s in snapshots if s not in whole]
     try:
-        return Period(series, snapshots, format.read_head(target, series))
+        if origin:
+            return Series(name, origin, format.read_head(target, origin), whole, tuple(problems))
+        lost = f"{format.HEADS}/{name} is missing in {target.url}"
     except Damaged as error:
-        heads = (Head(f.last, f.first_time_ms / 1000) for f in format.list_changes(target, series))
-        head = max(heads, key=lambda found: found.revision, default=Head(0, 0.0))
-        return Period(series, snapshots, head, str(error))
+        lost = str(error)
+    end = origin.parent_end if origin else format.BEGINNING
+    for file in format.list_changes(target, name):
+        end = Point(file.last, file.first_time_ms)
+    users_files = len(format.list_users(target, name)) if origin or end.revision else 0
+    problems += [lost] if origin or end.revision else []
+    head = Head(end.revision, end.time, users_files=users_files)
+    return Series(name, origin, head, whole, tuple(problems))

@@ -1,12 +1,17 @@
 """The objects of a backup, format 1.
 
-    snapshots/<series>-<time>-<compact revision>-<revision>-<digest>.db
-    changes/<series>/<last revision>-<first revision>-<time of the first, in ms>
-    heads/<series>
+    snapshots/<series>-<index>-<time>-<compact revision>-<revision>-<bytes>-<digest>.db
+    changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
+    users/<series>/<index>-<since: revision>-<time>-<until: revision>-<time>
+    heads/<series>-<start: revision>-<time>[-<parent series>-<its end: revision>-<time>]
 
-A *series* is one uninterrupted recording, named `<start in ms>-<cluster ID>-<random>`. Only the
-process that started a series writes to it. Its *head* says how far it is complete, and is the only
-object that is ever overwritten. A snapshot that was saved alone is a series without a head.
+A *series* is one uninterrupted recording, named `<number>-<history>-<cluster ID>-<random>`. Numbers
+and indexes give the order; times never do. Series whose revisions mean the same have the same
+*history*, which is the number of the first of them. A series begins with a snapshot, or continues a
+*parent*. A snapshot that was saved alone is a series without a head.
+
+Only the process that started a series writes to it. Its *head* says how far it is complete, and is
+the only object that is ever overwritten. Times in names are Unix milliseconds, except a snapshot's.
 
 A snapshot is etcd's file, unchanged; its name has the start of the SHA-256 that ends it. The other
 objects are `MAGIC`, the format number, a newline, the SHA-256 of the object's name and the rest,
@@ -21,159 +26,291 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import math
 import re
 import secrets
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvserver.backup.errors import Damaged
 from kvserver.backup.target import Target
+from kvserver.backup.users import AuthVersion, Users
 from kvserver.platform.clock import utc
 from kvserver.proto import kv_pb2, rpc_pb2
 
 MAGIC = b"keydeck-backup "
 FORMAT = b"1"
-SNAPSHOTS, CHANGES, HEADS = "snapshots", "changes", "heads"
+SNAPSHOTS, CHANGES, USERS, HEADS = "snapshots", "changes", "users", "heads"
 NAME_DIGEST_BYTES = 8
 DIGEST_BYTES = hashlib.sha256().digest_size
 
-_SERIES = r"\d{13}-[0-9a-f]{16}-[0-9a-f]{8}"
-_TIME = r"\d{4}(?:0[1-9]|1[0-2])[0-3]\dT\d{6}Z"
-_SNAPSHOT = re.compile(rf"{SNAPSHOTS}/({_SERIES})-({_TIME})-(\d+)-(\d+)-([0-9a-f]{{16}})\.db")
-_CHANGES = re.compile(rf"{CHANGES}/({_SERIES})/(\d{{19}})-(\d{{19}})-(\d{{13}})")
-_HEAD = re.compile(rf"{HEADS}/({_SERIES})")
+_SERIES = r"(\d{8}-\d{8}-[0-9a-f]{16}-[0-9a-f]{8})"
+_TIME = r"(\d{4}(?:0[1-9]|1[0-2])[0-3]\dT\d{6}Z)"
+_TWO = r"(\d+)-(\d+)"
+_SNAPSHOT = re.compile(rf"{SNAPSHOTS}/{_SERIES}-(\d+)-{_TIME}-{_TWO}-(\d+)-([0-9a-f]{{16}})\.db")
+_CHANGES = re.compile(rf"{CHANGES}/{_SERIES}/(\d{{19}})-(\d{{19}})-{_TWO}-(\d+)")
+_USERS = re.compile(rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO}-{_TWO}")
+_HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO}(?:-{_SERIES}-{_TWO})?")
 
 
-def new_series(cluster_id: int, time: float) -> str:
-    return f"{int(time * 1000):013}-{cluster_id:016x}-{secrets.token_hex(4)}"
+def new_series(number: int, history: int, cluster_id: int) -> str:
+    return f"{number:08}-{history:08}-{cluster_id:016x}-{secrets.token_hex(4)}"
+
+
+def number_of(series: str) -> int:
+    return int(series.split("-")[0])
+
+
+def history_of(series: str) -> int:
+    return int(series.split("-")[1])
 
 
 def cluster_of(series: str) -> int:
-    return int(series.split("-")[1], 16)
+    return int(series.split("-")[2], 16)
 
 
 def time_text(time: float) -> str:
     return f"{utc(time):%Y-%m-%d %H:%M:%S} UTC"
 
 
-@dataclass(frozen=True, slots=True)
+class Point(NamedTuple):
+    """A position in a series. Points of one series compare in the order in which they happened."""
+
+    revision: int
+    time_ms: int
+
+    @classmethod
+    def at(cls, revision: int, time: float) -> Point:
+        return cls(revision, math.ceil(time * 1000))
+
+    @property
+    def time(self) -> float:
+        return self.time_ms / 1000
+
+    def __str__(self) -> str:
+        return f"{self.revision}-{self.time_ms}"
+
+
+BEGINNING = Point(0, 0)
+
+
+# Snapshots
+
+
+@dataclass(frozen=True, slots=True, order=True)
 class StoredSnapshot:
     """A stored snapshot. It holds all revisions from `compact_revision` to `revision`."""
 
     series: str
+    index: int
     time: int
     """Unix time in seconds, rounded up."""
     compact_revision: int
     revision: int
-    digest: str
     size_bytes: int
+    digest: str
 
     @property
     def name(self) -> str:
-        revisions = f"{self.compact_revision}-{self.revision}"
-        time = f"{utc(self.time):%Y%m%dT%H%M%SZ}"
-        return f"{SNAPSHOTS}/{self.series}-{time}-{revisions}-{self.digest}.db"
+        when = f"{self.index}-{utc(self.time):%Y%m%dT%H%M%SZ}"
+        what = f"{self.compact_revision}-{self.revision}-{self.size_bytes}-{self.digest}"
+        return f"{SNAPSHOTS}/{self.series}-{when}-{what}.db"
 
 
-def list_snapshots(target: Target) -> list[StoredSnapshot]:
-    """Return all snapshots, oldest first."""
-    found = []
-    for name, size in target.list(SNAPSHOTS).items():
+def list_snapshots(target: Target) -> dict[StoredSnapshot, bool]:
+    """Return all snapshots, oldest first, and whether each has its full size."""
+    found = {}
+    for name, stored_bytes in target.list(SNAPSHOTS):
         if parts := _SNAPSHOT.fullmatch(name):
-            series, text, compacted, revision, digest = parts.groups()
+            series, index, text, *numbers, digest = parts.groups()
             try:
                 time = int(datetime.fromisoformat(text).timestamp())
             except ValueError:
                 continue
-            found.append(StoredSnapshot(series, time, int(compacted), int(revision), digest, size))
-    return sorted(found, key=lambda snapshot: (snapshot.time, snapshot.series, snapshot.revision))
+            compacted, revision, size = map(int, numbers)
+            snapshot = StoredSnapshot(series, int(index), time, compacted, revision, size, digest)
+            found[snapshot] = size == stored_bytes
+    return dict(sorted(found.items()))
+
+
+# Heads
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The beginning of a series. It is the name of the head, so it outlives damage to that."""
+
+    series: str
+    start: Point
+    """The first sample. The times of revisions up to this one are unknown."""
+    parent: str = ""
+    parent_end: Point = BEGINNING
+    """The end of the parent when this series began. Its changes follow that revision."""
+
+    @property
+    def name(self) -> str:
+        link = f"-{self.parent}-{self.parent_end}" if self.parent else ""
+        return f"{HEADS}/{self.series}-{self.start}{link}"
 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The end of a series. It has all changes up to `revision`, which include all that the cluster
-    made before `time`."""
+    """The end of a series. It has all changes up to `revision`."""
 
-    revision: int
-    time: float
-
-
-def list_heads(target: Target) -> list[str]:
-    """Return the series that have a head."""
-    return [parts[1] for name in target.list(HEADS) if (parts := _HEAD.fullmatch(name))]
-
-
-def write_head(target: Target, series: str, head: Head) -> None:
-    _write(target, f"{HEADS}/{series}", asdict(head), b"")
-
-
-def read_head(target: Target, series: str) -> Head:
-    return Head(**_read(target, f"{HEADS}/{series}")[0])
+    revision: int = 0
+    time: float = 0.0
+    """All changes of keys and users that the cluster made before this Unix time are stored."""
+    sampled_revision: int = 0
+    """The cluster's revision at `time`."""
+    compact_revision: int = 0
+    digest: str = ""
+    """The SHA-256 of the events of `revision`, if a watch has sent them."""
+    users_files: int = 0
+    source: str = ""
+    """A digest of the recording machine's name and of the endpoints."""
 
 
-@dataclass(frozen=True, slots=True)
-class Revision:
-    """A revision that is ready to be stored. `events` is an encoded `WatchResponse`."""
+def list_origins(target: Target) -> list[Origin]:
+    found = []
+    for name, _ in target.list(HEADS):
+        if parts := _HEAD.fullmatch(name):
+            series, revision, time_ms, parent, *end = parts.groups()
+            start = Point(int(revision), int(time_ms))
+            found.append(Origin(series, start, parent or "", Point(*(int(n or 0) for n in end))))
+    return found
 
-    number: int
-    time_ms: int
-    events: bytes
-    leases: frozenset[int]
+
+def write_head(target: Target, origin: Origin, head: Head) -> None:
+    _write(target, origin.name, _compressed(asdict(head)))
+
+
+def read_head(target: Target, origin: Origin) -> Head:
+    return Head(**_read(target, origin.name)[0])
+
+
+# Changes
 
 
 @dataclass(frozen=True, slots=True)
 class ChangesFile:
-    """A stored object with the changes of the revisions `first` to `last`."""
+    """A stored object with the changes of the revisions `first` to `last`. It is stored a second
+    time if the TTLs of its leases were read later."""
 
     series: str
-    first: int
     last: int
+    first: int
     first_time_ms: int
+    compact_revision: int
+    """The cluster's, within a second of `last`."""
+    size_bytes: int = 0
 
     @property
     def name(self) -> str:
-        return f"{CHANGES}/{self.series}/{self.last:019}-{self.first:019}-{self.first_time_ms:013}"
+        details = f"{self.first_time_ms}-{self.compact_revision}-{self.size_bytes}"
+        return f"{CHANGES}/{self.series}/{self.last:019}-{self.first:019}-{details}"
 
 
 @dataclass(frozen=True, slots=True)
 class Changes:
     """The content of a `ChangesFile`."""
 
-    events: Sequence[kv_pb2.Event]
+    body: bytes
+    """An encoded `WatchResponse`."""
     times_ms: Sequence[int]
     """The time of each revision."""
     ttl_seconds: Mapping[int, int]
-    """The granted TTL of the leases that the events use, as far as it is known."""
+    """The granted TTL of the events' leases, as far as known; 0 if one ended within seconds."""
+
+    @property
+    def events(self) -> Iterable[kv_pb2.Event]:
+        return rpc_pb2.WatchResponse.FromString(self.body).events
 
 
-def list_changes(target: Target, series: str, after: int = 0) -> Iterator[ChangesFile]:
-    """Yield the files of a series that have revisions above `after`, oldest first. A week can have
-    300,000 files, so callers stop as early as they can."""
+def list_changes(
+    target: Target, series: str, after: int = 0, *, also_damaged: bool = False
+) -> Iterator[ChangesFile]:
+    """Yield the files of a series that have revisions above `after` and their full size, oldest
+    first. A week can have 300,000 files, so callers stop as early as they can."""
     folder = f"{CHANGES}/{series}"
-    for name in target.names_after(folder, f"{folder}/{after + 1:019}"):
+    for name, size in target.list(folder, after=f"{folder}/{after + 1:019}"):
         if parts := _CHANGES.fullmatch(name):
-            yield ChangesFile(parts[1], int(parts[3]), int(parts[2]), int(parts[4]))
+            file = ChangesFile(series, *map(int, parts.groups()[1:]))
+            if also_damaged or file.size_bytes == size:
+                yield file
 
 
 def write_changes(
-    target: Target, series: str, revisions: Sequence[Revision], ttl_seconds: Mapping[int, int]
-) -> None:
-    file = ChangesFile(series, revisions[0].number, revisions[-1].number, revisions[0].time_ms)
-    header = {"times_ms": [r.time_ms for r in revisions], "leases": list(ttl_seconds.items())}
-    _write(target, file.name, header, b"".join(revision.events for revision in revisions))
+    target: Target, series: str, first: int, compact_revision: int, changes: Changes
+) -> ChangesFile:
+    header = {"times_ms": changes.times_ms, "leases": list(changes.ttl_seconds.items())}
+    rest, last = _compressed(header, changes.body), first + len(changes.times_ms) - 1
+    size = len(MAGIC + FORMAT) + 1 + DIGEST_BYTES + len(rest)
+    file = ChangesFile(series, last, first, changes.times_ms[0], compact_revision, size)
+    _write(target, file.name, rest)
+    return file
 
 
 def read_changes(target: Target, file: ChangesFile) -> Changes:
     header, body = _read(target, file.name)
-    events = rpc_pb2.WatchResponse.FromString(body).events
-    return Changes(events, header["times_ms"], dict(header["leases"]))
+    return Changes(body, header["times_ms"], dict(header["leases"]))
 
 
-def _write(target: Target, name: str, header: Mapping[str, Any], body: bytes) -> None:
-    rest = zlib.compress(json.dumps(header).encode() + b"\n" + body, level=1)
+# Users
+
+
+@dataclass(frozen=True, slots=True)
+class UsersFile:
+    """A stored object with all users and roles. They took effect between `since` and `until`, and
+    replace those of lower indexes."""
+
+    series: str
+    index: int
+    since: Point
+    until: Point
+
+    @property
+    def name(self) -> str:
+        return f"{USERS}/{self.series}/{self.index:08}-{self.since}-{self.until}"
+
+
+def list_users(target: Target, series: str) -> list[UsersFile]:
+    found = []
+    for name, _ in target.list(f"{USERS}/{series}"):
+        if parts := _USERS.fullmatch(name):
+            index, *points = map(int, parts.groups()[1:])
+            found.append(UsersFile(series, index, Point(*points[:2]), Point(*points[2:])))
+    return found
+
+
+def write_users(target: Target, file: UsersFile, users: Users) -> None:
+    tables = {
+        table: {key.hex(): value.hex() for key, value in rows.items()}
+        for table, rows in users.tables.items()
+    }
+    header = {"version": users.version, "tables": tables, "is_complete": users.is_complete}
+    _write(target, file.name, _compressed(header))
+
+
+def read_users(target: Target, file: UsersFile) -> Users:
+    header, _ = _read(target, file.name)
+    tables = {
+        table: {bytes.fromhex(key): bytes.fromhex(value) for key, value in rows.items()}
+        for table, rows in header["tables"].items()
+    }
+    return Users(AuthVersion(*header["version"]), tables, header["is_complete"])
+
+
+# The envelope
+
+
+def _compressed(header: Mapping[str, Any], body: bytes = b"") -> bytes:
+    return zlib.compress(json.dumps(header).encode() + b"\n" + body, level=1)
+
+
+def _write(target: Target, name: str, rest: bytes) -> None:
     target.write(name, io.BytesIO(MAGIC + FORMAT + b"\n" + _digest(name, rest) + rest))
 
 

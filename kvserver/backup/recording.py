@@ -4,7 +4,8 @@ A revision's time is when it was first seen: in the watch, or in a *sample*, a l
 the cluster's revision. So the times stay right while the watch is behind, and a time is never
 earlier than its change. Samples also prove up to which time the stored changes are complete.
 
-The series ends as soon as a revision or a time could be wrong. The next one begins with a snapshot.
+The series ends as soon as a revision or a time could be wrong. `lineage.py` decides whether the
+next one continues it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 
-from kvserver.backup.format import Head, Revision
+from kvserver.backup.format import Head
+from kvserver.backup.leases import LeaseReader, Ttls
+from kvserver.backup.users import AuthVersion
 from kvserver.proto import kv_pb2, rpc_pb2
 
 PENDING_BYTES_MAX = 32 * 1024 * 1024
@@ -30,6 +33,7 @@ SAMPLES_MAX = 100_000
 """More than a day of samples, for as long as the target is unavailable."""
 CLOCK_STEP_SECONDS_MAX = 1.0
 
+NO_USERS = AuthVersion(False, 0)
 _REVISION = attrgetter("revision")
 
 
@@ -42,26 +46,64 @@ class Sample:
     revision: int
     asked: float
     answered: float
+    clock_offset: float = 0.0
+    """The wall clock minus the monotonic clock."""
+    compact_revision: int = 0
+    auth: AuthVersion = NO_USERS
+    """It was read after `revision`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Revision:
+    """A revision that is ready to be stored. `events` is an encoded `WatchResponse`."""
+
+    number: int
+    time_ms: int
+    events: bytes
+    ttls: Ttls
+
+
+def encoded(events: Sequence[kv_pb2.Event]) -> bytes:
+    return rpc_pb2.WatchResponse(events=events).SerializeToString()
+
+
+def digest_of(events: bytes) -> str:
+    return hashlib.sha256(events).hexdigest()
 
 
 class Recording:
-    """The changes after the sample `first`. It does no I/O, and is thread-safe.
+    """The changes after the sample `first`, or after the head of a `parent`. It does no I/O, and is
+    thread-safe.
 
     `unobserved_seconds_max` is the longest time between two samples in which the cluster may
     change, and so the largest error of a time."""
 
-    def __init__(self, first: Sample, unobserved_seconds_max: float) -> None:
+    def __init__(
+        self,
+        first: Sample,
+        unobserved_seconds_max: float,
+        leases: LeaseReader,
+        parent: Head | None = None,
+    ) -> None:
         self.ended = threading.Event()
         self.end_reason = ""
-        self.received = first.revision
         self._unobserved_seconds_max = unobserved_seconds_max
+        self._leases = leases
         self._changed = threading.Condition()
         self._samples = [first]
+        if parent and parent.revision < first.revision:
+            earlier = replace(first, revision=parent.revision, asked=parent.time)
+            self._samples.insert(0, replace(earlier, compact_revision=parent.compact_revision))
         self._pending: deque[Revision] = deque()
         self._pending_bytes = 0
-        self._stored = first.revision
-        self._received_digest = b""
+        self.received = self._stored = self._samples[0].revision
+        self._received_digest = self._stored_digest = parent.digest if parent else ""
         self._received_time_ms = 0
+
+    @property
+    def last_sample(self) -> Sample:
+        with self._changed:
+            return self._samples[-1]
 
     def end(self, reason: str) -> None:
         """Accept no more changes. Those received so far can still be stored."""
@@ -74,7 +116,7 @@ class Recording:
         """Add a sample that was asked for after the previous one was answered."""
         with self._changed:
             last = self._samples[-1]
-            if reason := self._discontinuity(last, sample):
+            if reason := self.discontinuity(sample):
                 self.end(reason)
             if self.ended.is_set():
                 return
@@ -83,14 +125,16 @@ class Recording:
             else:
                 self._samples.append(sample)
 
-    def _discontinuity(self, last: Sample, sample: Sample) -> str:
+    def discontinuity(self, sample: Sample) -> str:
+        """Return why a sample would end the series, or ""."""
+        last = self.last_sample
         unobserved = sample.answered - last.asked
         if sample.cluster_id != last.cluster_id:
             return "another cluster answers"
         if sample.revision < last.revision or sample.term < last.term:
             return "the cluster was restored from a backup"
-        if unobserved < -CLOCK_STEP_SECONDS_MAX:
-            return "the clock was set back"
+        if max(-unobserved, abs(sample.clock_offset - last.clock_offset)) > CLOCK_STEP_SECONDS_MAX:
+            return "the clock was set"
         if sample.revision > last.revision and unobserved > self._unobserved_seconds_max:
             return f"the cluster has changed while it wasn't observed for {unobserved:.0f} s"
         if len(self._samples) >= SAMPLES_MAX:
@@ -101,20 +145,23 @@ class Recording:
         """Add all events of the next revision; this waits while too much is pending. A new watch
         repeats the last revision, which shows whether the cluster still has the same history."""
         number = events[0].kv.mod_revision
-        data = rpc_pb2.WatchResponse(events=events).SerializeToString()
-        digest = hashlib.sha256(data).digest()
+        digest = digest_of(data := encoded(events))
         with self._changed:
             self._changed.wait_for(self._has_room)
-            if number == self.received and self._received_digest not in (b"", digest):
+            if number == self.received and self._received_digest not in ("", digest):
                 self.end(f"revision {number} is no longer the one that was recorded")
             elif number not in (self.received, self.received + 1):
                 self.end(f"revision {self.received + 1} is no longer available")
             if self.ended.is_set():
                 return
             if number > self.received:
-                leases = frozenset(event.kv.lease for event in events) - {0}
-                self._pending.append(Revision(number, self._time_ms(number, now), data, leases))
+                leases = {event.kv.lease for event in events} - {0}
+                before = self._samples[bisect_left(self._samples, number, key=_REVISION) - 1]
+                ttls = self._leases.request(leases, before.asked)
+                self._pending.append(Revision(number, self._time_ms(number, now), data, ttls))
                 self._pending_bytes += _size(self._pending[-1])
+            elif number == self._stored:
+                self._stored_digest = digest
             self.received, self._received_digest = number, digest
             self._changed.notify_all()
 
@@ -150,16 +197,25 @@ class Recording:
 
     def mark_stored(self, batch: Sequence[Revision]) -> None:
         with self._changed:
-            for revision in batch:
+            for _ in batch:
                 self._pending_bytes -= _size(self._pending.popleft())
-                self._stored = revision.number
+            if batch:
+                self._stored, self._stored_digest = batch[-1].number, digest_of(batch[-1].events)
             del self._samples[: self._last_stored_sample()]
             self._changed.notify_all()
 
     def head(self) -> Head:
         """Return how far the stored changes are complete."""
         with self._changed:
-            return Head(self._stored, self._samples[self._last_stored_sample()].asked)
+            sample = self._samples[self._last_stored_sample()]
+            known = (sample.asked, sample.revision, sample.compact_revision)
+            return Head(self._stored, *known, self._stored_digest)
+
+    def compact_revision_at(self, revision: int) -> int:
+        """Return the compact revision in the first sample that has `revision`, or in the last."""
+        with self._changed:
+            position = bisect_left(self._samples, revision, key=_REVISION)
+            return self._samples[min(position, len(self._samples) - 1)].compact_revision
 
     def _last_stored_sample(self) -> int:
         return bisect_right(self._samples, self._stored, key=_REVISION) - 1

@@ -1,18 +1,20 @@
 """Rebuilds the state of a moment: as a snapshot file, or as a list of keys.
 
-Changes become the same records that the cluster has stored, so HashKV is the same too. Users,
-roles, alarms and the compact revision are those of the snapshot. A snapshot is downloaded to a
-temporary file, in `TMPDIR`. All functions raise `Damaged`, `TargetError` or `OSError`.
+Changes become the same records that the cluster has stored, and its compaction is repeated, so size
+and HashKV are the same too. What the backup doesn't know is resolved so that keys are kept and
+access is denied, and is named in a note. A snapshot is downloaded to a temporary file without a
+name, in `TMPDIR`. All functions raise `BackupError`, or `OSError` for the file that they write.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-import tempfile
-from collections.abc import Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from typing import BinaryIO
@@ -22,26 +24,47 @@ from google.protobuf.message import DecodeError
 from kvserver.backup import format
 from kvserver.backup.catalog import PARALLEL_READS, Moment
 from kvserver.backup.errors import Damaged
+from kvserver.backup.format import ChangesFile, time_text
+from kvserver.backup.target import temporary_file
+from kvserver.backup.users import Users, users_in
 from kvserver.client.key_ranges import KeyRange
-from kvserver.proto import kv_pb2, lease_pb2
+from kvserver.proto import kv_pb2, lease_pb2, rpc_pb2
+from kvserver.storage.backend import tables
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.backend.tables import KEY, LEASE
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.bbolt.writer import ImageWriter
-from kvserver.storage.mvcc.revision import bound_after, is_tombstone, revision_key, tombstone_key
+from kvserver.storage.mvcc.revision import (
+    bound_after,
+    is_tombstone,
+    main_of,
+    revision_key,
+    tombstone_key,
+)
 
-UNKNOWN_TTL_SECONDS = 60
-"""The TTL of a restored lease whose real TTL wasn't recorded, mostly because it had ended."""
+ENDED_TTL_SECONDS = 60
+"""The TTL of a lease that ended within seconds of the moment, before its own could be read."""
+UNKNOWN_TTL_SECONDS = 365 * 86400
+LEASES_NAMED_MAX = 10
 
 
-def write_snapshot(moment: Moment, file: BinaryIO) -> None:
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The result of a restore."""
+
+    keys: int
+    size_bytes: int
+    notes: Sequence[str]
+    """A sentence for each way in which it may differ from the cluster at that moment."""
+
+
+def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = False) -> Restored:
     """Write the state of a moment in etcd's snapshot format. `file` is empty, and open for reading
     and writing. After an error its content is useless."""
     writer = ImageWriter()
     with _open(moment) as state:
-        for name, slices in state.tables():
+        for name, slices in state.tables(drops_history=drops_history):
             writer.begin(name)
             for pairs in slices:
                 writer.add(pairs)
@@ -57,16 +80,17 @@ def write_snapshot(moment: Moment, file: BinaryIO) -> None:
         digest.update(data)
     file.write(digest.digest())
     file.flush()
+    return Restored(len(state.lease_of), file.tell(), state.notes)
 
 
 @contextmanager
-def snapshot_file(moment: Moment) -> Iterator[str]:
-    """Yield the path of a private temporary snapshot file with the state of a moment."""
-    with tempfile.TemporaryDirectory(prefix="keydeck-restore-") as directory:
-        path = os.path.join(directory, "snapshot.db")
-        with open(path, "w+b") as file:
-            write_snapshot(moment, file)
-        yield path
+def snapshot_file(moment: Moment, *, drops_history: bool = False) -> Iterator[tuple[str, Restored]]:
+    """Yield a path at which this process can read a snapshot of a moment. The file has no name, so
+    not even a kill leaves it behind."""
+    with temporary_file() as file:
+        restored = write_snapshot(moment, file, drops_history=drops_history)
+        file.seek(0)
+        yield f"/dev/fd/{file.fileno()}", restored
 
 
 def read_keys(moment: Moment, keys: KeyRange) -> list[kv_pb2.KeyValue]:
@@ -83,7 +107,7 @@ def read_keys(moment: Moment, keys: KeyRange) -> list[kv_pb2.KeyValue]:
 def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
     """Yield (revision key, record) for the whole history of a moment, oldest first."""
     with _open(moment) as state:
-        for pairs in state.records():
+        for pairs in state.records(moment.changes, moment.revision):
             for position, record in pairs:
                 yield position, kv_pb2.KeyValue.FromString(record)
 
@@ -91,7 +115,7 @@ def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
 @contextmanager
 def _open(moment: Moment) -> Iterator[_State]:
     snapshot = moment.snapshot
-    with tempfile.TemporaryFile() as file:
+    with temporary_file() as file:
         moment.target.read(snapshot.name, file)
         file.flush()
         try:
@@ -114,60 +138,150 @@ def _verified(file: BinaryIO, digest: str) -> Image:
 
 
 class _State:
-    """The tables of a snapshot, moved forwards or backwards to a moment's revision."""
+    """The tables of a snapshot, moved forwards or backwards to a moment."""
 
     def __init__(self, moment: Moment, image: Image) -> None:
+        self.notes = list(moment.notes)
+        self.lease_of: dict[bytes, int] = {}
+        """The lease of each key that exists, or 0."""
         self._moment = moment
         self._image = image
-        self._lease_of: dict[bytes, int] = {}
         self._ttl_seconds: dict[int, int] = {}
 
-    def tables(self) -> Iterator[tuple[bytes, Iterable[list[Pair]]]]:
+    def tables(self, *, drops_history: bool) -> Iterator[tuple[bytes, Iterable[list[Pair]]]]:
         """Yield the buckets in the order of their names, so the keys come before the leases."""
+        moment, users = self._moment, self._users()
+        compacted = moment.revision if drops_history else moment.compact_revision
+        compacted = max(compacted, moment.snapshot.compact_revision)
         for name, slices in self._image.tables():
-            if name == KEY.encode():
-                yield name, map(self._note_leases, self.records())
-            elif name == LEASE.encode():
-                yield name, [self._leases(slices)]
-            else:
-                yield name, slices
+            table = name.decode(errors="replace")
+            if table == tables.KEY:
+                yield name, map(self._note_keys, self._compacted(compacted))
+                continue
+            rows = {key: value for pairs in slices for key, value in pairs}
+            if table == tables.ALARM:
+                rows = self._without_alarms(rows)
+            elif table == tables.LEASE:
+                rows |= self._leases(rows)
+            elif table == tables.META and compacted > 0:
+                marks = (tables.SCHEDULED_COMPACT_REVISION, tables.FINISHED_COMPACT_REVISION)
+                rows |= dict.fromkeys(marks, revision_key(compacted, 0))
+            yield name, [sorted(users.tables.get(table, rows).items())]
 
-    def records(self) -> Iterator[list[Pair]]:
-        moment = self._moment
-        end = bound_after(moment.revision)
-        for pairs in dict(self._image.tables()).get(KEY.encode(), ()):
+    # Keys
+
+    def records(self, files: Sequence[ChangesFile], last: int) -> Iterator[list[Pair]]:
+        """Yield the records of the snapshot and of `files`, up to the revision `last`."""
+        end = bound_after(last)
+        for pairs in dict(self._image.tables()).get(tables.KEY.encode(), ()):
             yield [pair for pair in pairs if pair[0] < end]
-        reached = moment.snapshot.revision
-        for file, changes in zip(moment.changes, self._changes(), strict=True):
-            self._ttl_seconds.update(changes.ttl_seconds)
-            yield list(_records(changes.events, reached + 1, moment.revision))
+        reached = self._moment.snapshot.revision
+        for file, changes in zip(files, self._changes(files), strict=True):
+            for lease, ttl in changes.ttl_seconds.items():
+                self._ttl_seconds[lease] = ttl or self._ttl_seconds.get(lease, 0)
+            yield list(_records(changes.events, reached + 1, last))
             reached = file.last
 
-    def _changes(self) -> Iterator[format.Changes]:
+    def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
         """Read a few files at a time, because most are small and an object store is far away."""
-        files, read = self._moment.changes, partial(format.read_changes, self._moment.target)
+        read = partial(format.read_changes, self._moment.target)
         with ThreadPoolExecutor(PARALLEL_READS) as pool:
             for first in range(0, len(files), PARALLEL_READS):
                 yield from pool.map(read, files[first : first + PARALLEL_READS])
 
-    def _note_leases(self, pairs: list[Pair]) -> list[Pair]:
-        for _, record in pairs:
+    def _compacted(self, revision: int) -> Iterator[list[Pair]]:
+        """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3)."""
+        files, newest = self._moment.changes, {}
+        for pairs in self.records([file for file in files if file.first <= revision], revision):
+            for position, record in pairs:
+                newest[key := kv_pb2.KeyValue.FromString(record).key] = position
+                if is_tombstone(position) and main_of(position) < revision:
+                    del newest[key]
+        kept, end = set(newest.values()), bound_after(revision)
+        mains = [*sorted(map(main_of, kept)), 2**63]
+        files = tuple(
+            file
+            for file in files
+            if file.last > revision or mains[bisect_left(mains, file.first)] <= file.last
+        )
+        for pairs in self.records(files, self._moment.revision):
+            yield [pair for pair in pairs if pair[0] >= end or pair[0] in kept]
+
+    def _note_keys(self, pairs: list[Pair]) -> list[Pair]:
+        for position, record in pairs:
             kv = kv_pb2.KeyValue.FromString(record)
-            if kv.lease:
-                self._lease_of[kv.key] = kv.lease
-            else:
-                self._lease_of.pop(kv.key, None)
+            if is_tombstone(position):
+                self.lease_of.pop(kv.key, None)
+            elif kv.key:  # a bumped revision has an empty record
+                self.lease_of[kv.key] = kv.lease
         return pairs
 
-    def _leases(self, slices: Iterable[list[Pair]]) -> list[Pair]:
-        """Add the leases that keys need. A key whose lease is missing would never expire."""
-        rows = {key: value for pairs in slices for key, value in pairs}
-        for lease in set(self._lease_of.values()):
-            key = lease.to_bytes(8, signed=True)
-            if key not in rows or lease in self._ttl_seconds:
-                ttl = self._ttl_seconds.get(lease, UNKNOWN_TTL_SECONDS)
-                rows[key] = lease_pb2.Lease(ID=lease, TTL=ttl).SerializeToString()
-        return sorted(rows.items())
+    # The other tables
+
+    def _leases(self, stored: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        """Return the leases that keys need. A key whose lease is missing would never expire."""
+        rows = {}
+        ended: list[int] = []
+        unknown: list[int] = []
+        for lease in sorted(set(self.lease_of.values()) - {0}):
+            row, ttl = lease.to_bytes(8, signed=True), self._ttl_seconds.get(lease)
+            if not ttl and row in stored:
+                continue
+            if not ttl:
+                (unknown if ttl is None else ended).append(lease)
+                ttl = UNKNOWN_TTL_SECONDS if ttl is None else ENDED_TTL_SECONDS
+            rows[row] = lease_pb2.Lease(ID=lease, TTL=ttl).SerializeToString()
+        self._note_leases(ended, "ended seconds later, and get a TTL of 60 s")
+        self._note_leases(unknown, "have an unknown TTL, and last a year unless you revoke them")
+        return rows
+
+    def _note_leases(self, leases: list[int], text: str) -> None:
+        if leases:
+            key_of = {lease: key for key, lease in self.lease_of.items()}
+            names = [f"{n:x} of {repr(key_of[n])[1:]}" for n in leases[:LEASES_NAMED_MAX]]
+            more = [f"and {len(leases) - len(names)} more"] if len(leases) > len(names) else []
+            self.notes.append(f"These leases {text}: {', '.join(names + more)}.")
+
+    def _without_alarms(self, rows: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        """Alarms belong to the old members. The new ones raise their own."""
+        for alarm in sorted({rpc_pb2.AlarmMember.FromString(key).alarm for key in rows}):
+            name = rpc_pb2.AlarmType.Name(alarm)
+            self.notes.append(
+                f"The snapshot was taken during a {name} alarm, which isn't restored."
+            )
+        return {}
+
+    def _users(self) -> Users:
+        moment, stored = self._moment, users_in(self._image)
+        try:
+            file = moment.users_file()
+            users = format.read_users(moment.target, file) if file else stored
+        except Damaged as error:
+            file, users = None, stored.enabled()
+            self.notes.append(
+                f"Users are the snapshot's, and authentication is on, because {error}."
+            )
+        if file and moment.point < file.until:
+            self.notes.append("Users or roles changed at about this time; the change is included.")
+        head = moment.series.head if moment.series else None
+        if head and head.sampled_revision < moment.revision <= head.revision:
+            self.notes.append(f"Users and roles were last checked at {time_text(head.time)}.")
+        if users.version.revision < 0:
+            self.notes.append(
+                "etcd 3.4 doesn't report new passwords and permissions; they may be hours old."
+            )
+        if users.is_complete:
+            return users
+        if users.version == stored.version:
+            return stored
+        users, password = users.with_passwords_of(stored).with_usable_root()
+        self.notes.append(
+            "The last change of users wasn't recorded in full: changed passwords are the old ones, "
+            "and new users have none. Check all users."
+        )
+        if password:
+            self.notes.append(f"The password of root wasn't recorded, and is now {password}")
+        return users
 
 
 def _records(events: Iterable[kv_pb2.Event], first: int, last: int) -> Iterator[Pair]:

@@ -1,24 +1,28 @@
-"""Deletes the snapshots and changes that a retention policy no longer needs."""
+"""Deletes what a retention policy no longer needs, and histories that a person names."""
 
 from __future__ import annotations
 
+import logging
 import math
 from dataclasses import dataclass
+from itertools import accumulate
 
 from kvserver.backup import format
-from kvserver.backup.catalog import Catalog, read_catalog
-from kvserver.backup.errors import Damaged
-from kvserver.backup.format import StoredSnapshot
+from kvserver.backup.catalog import Catalog, Series, read_catalog
+from kvserver.backup.errors import NotRestorable
+from kvserver.backup.format import StoredSnapshot, time_text
 from kvserver.backup.target import PARTIAL, Target
 
 ABANDONED_SECONDS = 86400.0
 """The age at which a series without a snapshot is deleted. Until then, its first snapshot may still
 be on its way."""
 
+log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """What to keep; 0 means no limit. The newest restorable moment is always kept."""
+    """What to keep; 0 means no limit. The last state of each history is always kept."""
 
     seconds: float = 0.0
     """Every moment of this recent time stays restorable, unless `snapshots` is exceeded."""
@@ -31,12 +35,12 @@ def expired(catalog: Catalog, retention: Retention, now: float) -> list[StoredSn
     cutoff = now - retention.seconds if retention.seconds else 0.0
     needed = set()
     for period in catalog.periods:
-        # A snapshot is needed for the time until the next one.
-        ends: list[float] = [later.time for later in period.snapshots[1:]]
-        ends.append(max(period.head.time, period.snapshots[-1].time))
-        needed |= {s for s, end in zip(period.snapshots, ends, strict=True) if end >= cutoff}
+        # A snapshot is needed until the next one, which can't be later than any that follows it.
+        times = [period.end, *(later.time for later in period.snapshots[:0:-1])]
+        ends = zip(reversed(period.snapshots), accumulate(times, min), strict=True)
+        needed |= {snapshot for snapshot, end in ends if end >= cutoff}
     needed &= set(catalog.snapshots[-retention.snapshots :])
-    needed |= {period.snapshots[-1] for period in catalog.periods[-1:]}
+    needed.update({period.history: period.snapshots[-1] for period in catalog.periods}.values())
     return [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
 
 
@@ -44,43 +48,80 @@ def apply_retention(target: Target, retention: Retention, now: float) -> list[St
     """Delete what `retention` doesn't keep, and return the deleted snapshots. If it is interrupted,
     all listed periods are still complete. Raises `TargetError`."""
     catalog = read_catalog(target)
+    listed = {series.name for period in catalog.periods for series in period.series}
     old = expired(catalog, retention, now)
     for snapshot in old:
         target.delete(snapshot.name)
+        when = time_text(snapshot.time)
+        log.info("deleted the snapshot of revision %d from %s", snapshot.revision, when)
+    catalog = read_catalog(target) if old else catalog
+    needed_after: dict[str, int] = {}
     for period in catalog.periods:
-        if kept := [snapshot for snapshot in period.snapshots if snapshot not in old]:
-            _delete_changes(target, period.series, up_to=kept[0].revision)
-        else:
-            _delete_series(target, period.series)
-    for series in set(format.list_heads(target)) - {period.series for period in catalog.periods}:
-        if _is_abandoned(target, series, now):
-            _delete_series(target, series)
+        for series in period.series:
+            first = period.snapshots[0].revision
+            needed_after[series.name] = min(first, needed_after.get(series.name, first))
+    for name, series in catalog.series.items():
+        if name in needed_after:
+            _delete_before(target, name, needed_after[name])
+        elif name in listed or _is_abandoned(catalog, series, now):
+            delete_series(target, series)
     for folder in (format.SNAPSHOTS, format.HEADS):
         _delete_partial_files(target, folder, before=now - ABANDONED_SECONDS)
     return old
 
 
-def _is_abandoned(target: Target, series: str, now: float) -> bool:
-    try:
-        return format.read_head(target, series).time < now - ABANDONED_SECONDS
-    except Damaged:
-        return False
+def _is_abandoned(catalog: Catalog, series: Series, now: float) -> bool:
+    """Changes whose snapshot is lost stay while they may be all that is left of their history."""
+    history = format.history_of(series.name)
+    is_replaced = any(
+        period.history == history and period.last_revision >= series.head.revision
+        for period in catalog.periods
+    )
+    return is_replaced and series.head.time < now - ABANDONED_SECONDS
 
 
-def _delete_changes(target: Target, series: str, up_to: float) -> None:
-    for file in format.list_changes(target, series):
-        if file.last > up_to:
-            return
+def delete_history(target: Target, history: int) -> None:
+    """Delete all objects of a history that has ended. Raises `NotRestorable` or `TargetError`."""
+    catalog = read_catalog(target)
+    found = [
+        series for name, series in catalog.series.items() if format.history_of(name) == history
+    ]
+    if not found:
+        raise NotRestorable(f"there is no history {history} in {target.url}")
+    if history == catalog.newest().history:
+        raise NotRestorable(f"history {history} is the newest in {target.url}, and wasn't deleted")
+    for series in found:
+        delete_series(target, series)
+
+
+def delete_series(target: Target, series: Series) -> None:
+    for snapshot in format.list_snapshots(target):
+        if snapshot.series == series.name:
+            target.delete(snapshot.name)
+    _delete_before(target, series.name, math.inf)
+    for file in format.list_users(target, series.name):
         target.delete(file.name)
+    for folder in (format.CHANGES, format.USERS):
+        _delete_partial_files(target, f"{folder}/{series.name}", before=math.inf)
+    if series.origin:
+        target.delete(series.origin.name)
 
 
-def _delete_series(target: Target, series: str) -> None:
-    _delete_changes(target, series, up_to=math.inf)
-    _delete_partial_files(target, f"{format.CHANGES}/{series}", before=math.inf)
-    target.delete(f"{format.HEADS}/{series}")
+def _delete_before(target: Target, series: str, revision: float) -> None:
+    """Delete the changes and users that no moment from `revision` on needs."""
+    deleted = []
+    for file in format.list_changes(target, series, also_damaged=True):
+        if file.last > revision:
+            break
+        target.delete(file.name)
+        deleted.append(file)
+    if deleted:
+        log.info("deleted the changes of revisions %d to %d", deleted[0].first, deleted[-1].last)
+    for users in [f for f in format.list_users(target, series) if f.until.revision < revision][:-1]:
+        target.delete(users.name)
 
 
 def _delete_partial_files(target: Target, folder: str, before: float) -> None:
-    for name in target.list(folder):
+    for name, _ in list(target.list(folder)):
         if (found := PARTIAL.fullmatch(name)) and int(found[1]) < before:
             target.delete(name)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import io
 import os
 import re
 import shutil
@@ -9,10 +11,11 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from kvserver.backup.errors import Damaged, TargetError
+from kvserver.errors import BackupError
 from kvserver.platform.clock import SystemClock
 
 BUCKET_SCHEMES = ("s3", "gs", "az")
@@ -28,15 +31,13 @@ class Target(Protocol):
     url: str
     """The location for messages. It has no credentials."""
 
-    def list(self, folder: str) -> dict[str, int]:
-        """Return the full name and the size in bytes of each object directly in `folder`."""
-
-    def names_after(self, folder: str, start: str) -> Iterator[str]:
-        """Yield the full names in `folder` that sort after the full name `start`, in order. An
-        object store is listed only as far as the names are used."""
+    def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
+        """Yield the full name and the size in bytes of each object in `folder` whose full name
+        sorts after `after`, in order. An object store is listed only as far as that is used."""
 
     def read(self, name: str, file: BinaryIO) -> None:
-        """Copy an object to `file`. Raises `Damaged` if it doesn't exist."""
+        """Copy an object to `file`. Raises `Damaged` if it doesn't exist, and `OSError` if `file`
+        can't be written."""
 
     def write(self, name: str, file: BinaryIO) -> None:
         """Store the content of `file` durably. Readers see all of it or nothing."""
@@ -86,24 +87,22 @@ class Directory:
         self.url = str(root)
         self._root = root.absolute()
 
-    def list(self, folder: str) -> dict[str, int]:
-        found = {}
-        with self._explained("read"), suppress(FileNotFoundError):
-            for path in (self._root / folder).iterdir():
-                with suppress(FileNotFoundError):  # renamed or deleted meanwhile
-                    found[f"{folder}/{path.name}"] = path.stat().st_size
-        return found
-
-    def names_after(self, folder: str, start: str) -> Iterator[str]:
+    def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"), suppress(FileNotFoundError):
             names = (f"{folder}/{name}" for name in os.listdir(self._root / folder))
-            yield from sorted(name for name in names if name > start)
+            for name in sorted(name for name in names if name > after):
+                with suppress(FileNotFoundError):  # renamed or deleted meanwhile
+                    yield name, (self._root / name).stat().st_size
 
     def read(self, name: str, file: BinaryIO) -> None:
+        file.writelines(self._chunks(name))
+
+    def _chunks(self, name: str) -> Iterator[bytes]:
         with self._explained("read"):
             try:
                 with (self._root / name).open("rb") as stored:
-                    shutil.copyfileobj(stored, file)
+                    while chunk := stored.read(1 << 20):
+                        yield chunk
             except FileNotFoundError:
                 raise Damaged(f"{name} is missing in {self.url}") from None
 
@@ -111,7 +110,7 @@ class Directory:
         path = self._root / name
         with self._explained("write to"):
             _make_directory(path.parent)
-            prefix = f".keydeck-partial-{int(SystemClock.wall())}-"
+            prefix = f".keydeck-partial-{int(SystemClock().wall())}-"
             descriptor, partial = tempfile.mkstemp(prefix=prefix, dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as stored:
@@ -139,6 +138,38 @@ class Directory:
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
             raise TargetError(f"can't {action} {self.url}: {reason}") from None
+
+
+@contextmanager
+def temporary_space() -> Iterator[None]:
+    """Turn the error for a full `TMPDIR` into a `BackupError` that names the directory."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+            raise
+        text = f"there is no space for a temporary file in {tempfile.gettempdir()}"
+        raise BackupError(f"{text}: set TMPDIR to a larger directory") from None
+
+
+@contextmanager
+def temporary_file() -> Iterator[BinaryIO]:
+    """Yield a file without a name in `TMPDIR`. Errors of the caller's other files pass."""
+    with temporary_space():
+        raw = _TemporaryFile(_unnamed_descriptor(), "r+b")
+    with io.BufferedRandom(raw) as file:
+        yield file
+
+
+def _unnamed_descriptor() -> int:
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
+class _TemporaryFile(io.FileIO):
+    def write(self, data: Any) -> int:
+        with temporary_space():
+            return super().write(data)
 
 
 def _make_directory(path: Path) -> None:

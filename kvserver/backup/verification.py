@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import os
+import tempfile
 from collections.abc import Iterator
+from dataclasses import replace
 
+from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Moment, Period
 from kvserver.backup.errors import Damaged
-from kvserver.backup.restore import read_records, snapshot_file
-from kvserver.storage.bbolt.digest import open_snapshot_file
+from kvserver.backup.restore import Restored, read_records, snapshot_file
+from kvserver.backup.target import temporary_space
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.restore import NewCluster, restore
-from kvserver.storage.bbolt.status import Status, image_status
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import is_tombstone
@@ -20,34 +22,49 @@ from kvserver.storage.mvcc.revision import is_tombstone
 CLUSTER = NewCluster("default", {"default": ("http://localhost:2380",)}, "verify")
 
 
-def verify(moment: Moment) -> Status:
-    """Restore a moment to a temporary data directory, and return the status of its snapshot. Raises
-    `Damaged`, `TargetError` or `OSError`."""
-    with snapshot_file(moment) as path:
+def verify(moment: Moment) -> Restored:
+    """Restore a moment to a temporary data directory. The result has the size of its database.
+    Raises `BackupError`, also for damage that a restore would work around."""
+    if file := moment.users_file():
+        format.read_users(moment.target, file)
+    with (
+        snapshot_file(moment) as (path, restored),
+        temporary_space(),
+        tempfile.TemporaryDirectory(prefix="keydeck-verify-") as directory,
+    ):
         try:
-            restore(RealFileSystem(), path, DataDir.at(os.path.dirname(path) + "/data"), CLUSTER)
+            restore(RealFileSystem(), path, layout := DataDir.at(directory), CLUSTER)
         except ImageError as error:
             raise Damaged(f"{moment.snapshot.name} can't be restored: {error}") from None
-        with open_snapshot_file(path) as file:
-            return image_status(file.image)
+        return replace(restored, size_bytes=os.path.getsize(layout.database))
 
 
 def find_problems(catalog: Catalog) -> Iterator[str]:
     """Read all objects, and yield a sentence for each problem. Also check that each snapshot and
-    its changes lead to the keys of the next snapshot. Raises `TargetError` or `OSError`."""
-    for period in catalog.periods:
-        if period.problem:
-            yield period.problem
-        yield from dict.fromkeys(_problems(catalog, period))
+    its changes lead to the keys of the next snapshot. Raises `BackupError`."""
+    for series in catalog.series.values():
+        yield from series.problems
+        files = format.list_users(catalog.target, series.name)
+        indexes = {file.index for file in files}
+        if not indexes >= set(range(min(indexes, default=0), series.head.users_files)):
+            yield f"a file is missing in {catalog.target.url}/users/{series.name}"
+        for file in files:
+            try:
+                format.read_users(catalog.target, file)
+            except Damaged as error:
+                yield str(error)
+    yield from dict.fromkeys(text for period in catalog.periods for text in _problems(period))
 
 
-def _problems(catalog: Catalog, period: Period) -> Iterator[str]:
+def _problems(period: Period) -> Iterator[str]:
     for snapshot, later in zip(period.snapshots, [*period.snapshots[1:], None], strict=True):
-        end = min(later.revision, period.head.revision) if later else period.head.revision
+        end = min(
+            later.revision if later else period.last_revision, period.series[-1].head.revision
+        )
         try:
-            keys = _keys(catalog.moment(snapshot, max(end, snapshot.revision)))
+            keys = _keys(period.at_revision(max(end, snapshot.revision), snapshot))
             is_comparable = later is not None and snapshot.revision <= end == later.revision
-            if later and is_comparable and keys != _keys(catalog.moment(later)):
+            if later and is_comparable and keys != _keys(period.at_revision(end, later)):
                 yield f"the changes after {snapshot.name} don't lead to the keys of {later.name}"
         except Damaged as error:
             yield str(error)
@@ -58,6 +75,6 @@ def _keys(moment: Moment) -> dict[bytes, bytes]:
     found = {}
     for position, kv in read_records(moment):
         found[kv.key] = hashlib.sha256(kv.SerializeToString()).digest()
-        if is_tombstone(position):
+        if is_tombstone(position) or not kv.key:
             del found[kv.key]
     return found

@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from kvserver.backup import Policy, Retention, Runner, Target, TargetError, format
-from kvserver.backup.format import Head, Revision, StoredSnapshot
+from kvserver.backup import Policy, Retention, Runner, Target, TargetError, format, read_catalog
+from kvserver.backup.format import Changes, Head, Origin, Point, StoredSnapshot
 from kvserver.backup.target import Directory
 from kvserver.client import Client
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -36,20 +37,30 @@ def backing_up(client: Client, target: Target, **changes: Any) -> Iterator[Runne
     runner = Runner(client, target, replace(QUICK, **changes))
     runner.start()
     try:
-        wait_until(lambda: runner.snapshot_time, SECONDS_MAX, "the first snapshot")
+        wait_until(lambda: runner.progress.has_begun, SECONDS_MAX, "the first snapshot")
         wait_restorable(runner)
         yield runner
     finally:
         runner.stop()
 
 
+def run_briefly(runner: Runner) -> None:
+    """Run a backup that is expected to fail, and stop it if it doesn't."""
+    timer = threading.Timer(SECONDS_MAX, runner.stop)
+    timer.start()
+    try:
+        runner.run()
+    finally:
+        timer.cancel()
+
+
 def wait_restorable(runner: Runner) -> float:
     """Wait until all earlier writes can be restored; return a time that has exactly these."""
 
     def wait_for_now() -> float:
-        now = max(time.time(), runner.snapshot_time)
+        now = max(time.time(), runner.progress.snapshot_time)
         what = f"the backup has reached {now}"
-        wait_until(lambda: runner.restorable_until >= now, SECONDS_MAX, what)
+        wait_until(lambda: runner.progress.restorable_until >= now, SECONDS_MAX, what)
         return now
 
     wait_for_now()  # the backup may see the last write only after the test did
@@ -61,9 +72,9 @@ class Unreliable(Directory):
 
     is_down = is_full = loses_answers = False
 
-    def list(self, folder: str) -> dict[str, int]:
+    def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         self._check(self.is_down)
-        return super().list(folder)
+        return super().list(folder, after)
 
     def write(self, name: str, file: BinaryIO) -> None:
         self._check(self.is_down)
@@ -90,29 +101,42 @@ def put(revision: int, value: str = "v") -> kv_pb2.Event:
 
 
 def write_series(
-    target: Target, start: int, revisions: range, snapshots: Sequence[int], value: str = "v"
+    target: Target,
+    start: int,
+    revisions: range,
+    snapshots: Sequence[int],
+    value: str = "v",
+    *,
+    history: int = 1,
+    continues: bool = False,
 ) -> str:
     """Write a series that begins at the time `start` with the first of `revisions`, and has a
     revision every 10 s, two in each file. The snapshots are compacted. It ends 5 s after the last
-    revision."""
-    series = format.new_series(1, start)
-    times = {number: start + 10 * index for index, number in enumerate(revisions)}
-    for number in snapshots:
-        data = _image(number, value)
-        snapshot = StoredSnapshot(
-            series, times[number], number, number, data[-32:-24].hex(), len(data)
+    revision. If it `continues` the newest series, its first revision may be a new one."""
+    catalog = read_catalog(target)
+    origin = Origin(
+        format.new_series(catalog.next_number, history, 1), Point.at(revisions[0], start)
+    )
+    series, stored = origin.series, revisions[0]
+    if continues:
+        parent = catalog.newest().series[-1]
+        origin, stored = (
+            replace(origin, parent=parent.name, parent_end=parent.end),
+            parent.end.revision,
         )
+    times = {number: start + 10 * index for index, number in enumerate(revisions)}
+    for index, number in enumerate(snapshots):
+        data = _image(number, value)
+        size, digest = len(data), data[-32:-24].hex()
+        snapshot = StoredSnapshot(series, index, times[number], number, number, size, digest)
         target.write(snapshot.name, io.BytesIO(data))
-    for first in revisions[1::2]:
-        batch = [_revision(n, times[n], value) for n in (first, first + 1) if n in times]
-        format.write_changes(target, series, batch, {})
-    format.write_head(target, series, Head(revisions[-1], times[revisions[-1]] + 5))
+    for first in range(stored + 1, revisions[-1] + 1, 2):
+        numbers = [n for n in (first, first + 1) if n in times]
+        body = rpc_pb2.WatchResponse(events=[put(n, value) for n in numbers]).SerializeToString()
+        changes = Changes(body, [times[n] * 1000 for n in numbers], {})
+        format.write_changes(target, series, first, 0, changes)
+    format.write_head(target, origin, Head(revisions[-1], times[revisions[-1]] + 5, revisions[-1]))
     return series
-
-
-def _revision(number: int, seconds: int, value: str) -> Revision:
-    events = rpc_pb2.WatchResponse(events=[put(number, value)]).SerializeToString()
-    return Revision(number, seconds * 1000, events, frozenset())
 
 
 def _image(revision: int, value: str) -> bytes:

@@ -92,7 +92,9 @@ def test_get_diff_and_export_read_compacted_revisions(client: Client, tmp_path: 
             old = client.put(f"app/{key}", value).header.revision
         later = int(wait_restorable(runner)) + 1
         at = f"--at={time_text(later)}"
-        wait_until(lambda: runner.restorable_until > later, SECONDS_MAX, "the second has passed")
+        wait_until(
+            lambda: runner.progress.restorable_until > later, SECONDS_MAX, "the second has passed"
+        )
         client.delete("app/a")
         new = client.put("app/b", "5").header.revision
     commands = [
@@ -131,6 +133,7 @@ def test_download_writes_a_private_snapshot_file(client: Client, tmp_path: Path)
     [
         ("backup list none", "there is no backup in none"),
         ("backup verify none", "there is no backup in none"),
+        ("backup delete backup 1", "history 1 is the newest"),
         ("backup run ftp://host", "a backup URL is a directory, s3://"),
         ("backup run file", "can't read file: not a directory"),
         ("backup run new --snapshot-every=0", "--snapshot-every must be at least 1s"),
@@ -178,9 +181,10 @@ def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp
     def wait_for(count: int, revision: int) -> None:
         def has_it() -> bool:
             periods = read_catalog(target).periods
-            return len(periods) >= count and periods[-1].head.revision >= revision
+            series = periods[-1].series if periods else ()
+            return len(series) >= count and series[-1].head.revision >= revision
 
-        wait_until(has_it, SECONDS_MAX, f"period {count} has revision {revision}", 0.2)
+        wait_until(has_it, SECONDS_MAX, f"series {count} has revision {revision}", 0.2)
 
     for number in range(6):  # the snapshot is uploaded in parts
         client.put(f"large/{number}", os.urandom(1_000_000))
@@ -198,24 +202,27 @@ def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp
             s3.process.send_signal(signal.SIGCONT)
         wait_until(lambda: metric(address, "lag_seconds") < 5, SECONDS_MAX, "a low lag", 0.2)
         assert (
-            metric(address, "snapshot_timestamp_seconds") >= read_catalog(target).periods[1].start
+            metric(address, "snapshot_timestamp_seconds") >= read_catalog(target).periods[0].start
         )
         last = client.put("k", "just before the stop").header.revision
         process.terminate()
         assert process.wait(SECONDS_MAX) == 0, process.stderr.read()
 
     reader = variables(READER)
-    assert " UTC  gap\n" in done("backup", "list", url, **reader)
+    assert "gap" not in done("backup", "list", url, **reader)
     periods = json.loads(done("backup", "list", url, "-w=json", **reader))["periods"]
     assert periods[-1]["lastRevision"] == last
-    assert done("backup", "verify", "--all", url, **reader).startswith(f"Restored revision {last} ")
+    assert done("backup", "verify", "--all", url, **reader).startswith(
+        f"Restored revision {last}\n"
+    )
     data = str(tmp_path / "data")
     done("snapshot", "restore", url, f"--data-dir={data}", program=run_kvutl, **reader)
     assert done("hashkv", data, program=run_kvutl).startswith(
         f"{client.hash_kv(last).hash}, {last}"
     )
+    save_snapshot(client, target)
     apply_retention(target, Retention(snapshots=1), time.time())
-    assert len(read_catalog(target).periods) == len(target.list("heads")) == 1
+    assert len(read_catalog(target).series) == 1 and not any(target.list("changes"))
 
 
 @pytest.mark.integration
@@ -225,7 +232,7 @@ def test_s3_refusals_are_explained_without_credentials(client: Client, s3: S3Ser
     for url, credentials, message in (
         (s3.url("x"), wrong, "s3://backups/x: the server answers SignatureDoesNotMatch"),
         (s3.url("x", "other"), variables(READER), "s3://other/x: the server answers NoSuchBucket"),
-        (closed, wrong, "s3://backups/x: the server doesn't respond"),
+        (closed, wrong, "s3://backups/x: the connection is refused"),
     ):
         assert refusal(call("backup", "list", url, **credentials)) == f"can't read {message}"
     with runner_process(s3.url("x"), **variables(READER)) as process:

@@ -6,6 +6,7 @@ import io
 import os
 import shutil
 import stat
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from kvserver.backup import (
     Target,
     TargetError,
     apply_retention,
+    delete_history,
     find_problems,
     format,
     open_target,
@@ -79,7 +81,7 @@ def test_moment_outside_the_periods_is_refused(target: Target, moment: dict, end
 
 
 def test_repeated_revisions_come_from_the_latest_period_or_by_time(target: Target) -> None:
-    write_series(target, T + 300, range(5, 8), snapshots=[5], value="restored")
+    write_series(target, T + 300, range(5, 8), snapshots=[5], value="restored", history=3)
     assert value(target) == "restored7"
     assert value(target, revision=6) == "restored6"
     assert value(target, time=T + 40) == "v6"
@@ -104,7 +106,7 @@ def test_backup_of_format_1_is_read() -> None:
     moment = catalog.find(time=catalog.periods[0].end)
     found = [(kv.key, kv.value, kv.version) for kv in read_keys(moment, prefix_range(b""))]
     assert found == [(b"a", b"2", 2), (b"leased", b"x", 1)]
-    assert (verify(moment).revision, list(find_problems(catalog))) == (6, [])
+    assert (verify(moment).notes, list(find_problems(catalog))) == ([], [])
 
 
 def test_newer_format_is_named(target: Target, tmp_path: Path) -> None:
@@ -115,10 +117,10 @@ def test_newer_format_is_named(target: Target, tmp_path: Path) -> None:
 
 
 def test_object_from_another_place_is_refused(target: Target, tmp_path: Path) -> None:
-    shutil.copy(changes_file(tmp_path, 3), changes_file(tmp_path, 23))
+    shutil.copy(changes_file(tmp_path, 21), changes_file(tmp_path, 23))
     first, second, *_ = read_catalog(target).snapshots
     shutil.copy(tmp_path / first.name, tmp_path / second.name)
-    with pytest.raises(Damaged, match="its checksum is wrong"):
+    with pytest.raises(Damaged, match=r"its checksum is wrong|are missing"):
         value(target)
     with pytest.raises(Damaged, match="it was replaced by another snapshot"):
         value(target, revision=5)
@@ -139,26 +141,84 @@ def test_deleting_a_damaged_snapshot_makes_its_time_restorable(target: Target, t
         verify(read_catalog(target).find(time=T + 45))
     assert len(list(find_problems(read_catalog(target)))) == 1
     path.unlink()
-    assert verify(read_catalog(target).find(time=T + 45)).revision == 6
+    assert verify(read_catalog(target).find(time=T + 45)).keys == 1
+    assert value(target, time=T + 45) == "v6"
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"x")])
-def test_revisions_but_no_times_are_restorable_without_the_head(target, tmp_path: Path, damage):
+def test_changes_are_restorable_without_the_head(target, tmp_path: Path, damage):
     damage(max(tmp_path.glob("heads/*")))
-    assert (value(target), value(target, time=T + 45)) == ("v24", "v6")
-    with pytest.raises(NotRestorable, match="heads/"):
-        value(target, time=T + 225)
+    assert (value(target), value(target, time=T + 225)) == ("v24", "v22")
+    assert "heads/" in read_catalog(target).find().notes[0]
     assert len(list(find_problems(read_catalog(target)))) == 1
+
+
+def test_continued_series_is_one_period_that_names_what_was_unobserved(target: Target) -> None:
+    write_series(target, T + 260, range(25, 28), snapshots=[], continues=True)
+    write_series(target, T + 900, range(27, 29), snapshots=[], continues=True)
+    write_series(target, T + 2000, range(29, 31), snapshots=[], continues=True)
+    catalog = read_catalog(target)
+    assert [period.gaps for period in catalog.periods] == [[], [(T + 915, T + 2000)]]
+    for second, revision, notes in (245, 24, 0), (250, 24, 1), (260, 25, 0), (500, 27, 0):
+        moment = catalog.find(time=T + second)
+        assert (moment.revision, len(moment.notes)) == (revision, notes)
+    assert catalog.find(time=T + 250).time == T + 245
+    with pytest.raises(NotRestorable, match="has a gap from"):
+        catalog.find(time=T + 1000)
+    apply_retention(target, Retention(seconds=1), T + 3000)
+    assert [value(target, revision=n) for n in range(20, 31)] == [f"v{n}" for n in range(20, 31)]
+    assert list(find_problems(read_catalog(target))) == []
+
+
+@pytest.mark.parametrize("continues", [False, True])
+@pytest.mark.parametrize("error_seconds", [3600, -T + 10])
+def test_wrong_clock_does_not_change_the_order(target: Target, continues: bool, error_seconds: int):
+    wrong = T + 246 + error_seconds
+    write_series(target, wrong, range(24, 25), snapshots=[24], continues=continues)
+    write_series(target, T + 250, range(24, 27), [] if continues else [24], continues=continues)
+    assert (value(target), value(target, time=T + 272)) == ("v26", "v26")
+    assert value(target, time=T + 215) == "v21"
+    for time in (T + 100, T + 3000, T + 3848):
+        with pytest.raises(NotRestorable):
+            value(target, time=time)
+    apply_retention(target, Retention(snapshots=1), T + 300)
+    assert value(target) == "v26"
+
+
+def test_time_that_was_recorded_twice_is_the_later_one_with_a_note(target: Target) -> None:
+    write_series(target, T + 210, range(24, 27), snapshots=[], continues=True)
+    moment = read_catalog(target).find(time=T + 225)
+    assert moment.revision == 25 and "recorded twice" in moment.notes[0]
+
+
+def test_revision_comes_from_its_recording_and_not_from_a_later_snapshot(target, tmp_path) -> None:
+    write_series(target, T + 300, range(30, 31), snapshots=[30])
+    later = read_catalog(target).snapshots[-1]
+    os.rename(tmp_path / later.name, tmp_path / replace(later, compact_revision=0).name)
+    assert read_catalog(target).find(revision=22).snapshot.revision == 20
+    assert "later snapshot" in read_catalog(target).find(revision=25).notes[0]
+
+
+def test_last_state_of_an_ended_history_is_deleted_only_by_name(target: Target, caplog) -> None:
+    write_series(target, T + 300, range(2, 4), snapshots=[2], value="new", history=3)
+    with caplog.at_level("INFO"):
+        apply_retention(target, Retention(seconds=1, snapshots=1), T + 10**8)
+    assert caplog.text.count("deleted the snapshot") == 3
+    assert (value(target, time=T + 245), value(target)) == ("v24", "new3")
+    assert "also has history 1" in read_catalog(target).find().notes[0]
+    with pytest.raises(NotRestorable, match="history 3 is the newest"):
+        delete_history(target, 3)
+    delete_history(target, 1)
+    assert len(files_in(Path(target.url))) == 3 and value(target) == "new3"
 
 
 def test_changes_that_differ_from_the_next_snapshot_are_found(target: Target, tmp_path: Path):
     other = open_target(str(tmp_path / "other"))
-    series = write_series(other, T, range(2, 6), snapshots=[5], value="other")
+    write_series(other, T, range(2, 6), snapshots=[5], value="other")
     [foreign], ours = read_catalog(other).snapshots, read_catalog(target).snapshots[1]
     (tmp_path / ours.name).unlink()
-    os.rename(
-        tmp_path / "other" / foreign.name, tmp_path / foreign.name.replace(series, ours.series)
-    )
+    moved = replace(foreign, series=ours.series, index=ours.index)
+    os.rename(tmp_path / "other" / foreign.name, tmp_path / moved.name)
     [problem] = find_problems(read_catalog(target))
     assert "don't lead to the keys of" in problem
 
@@ -190,7 +250,7 @@ def test_retention_deletes_the_rest(target, tmp_path: Path, retention, revisions
 
 
 def test_retention_leaves_foreign_files(target: Target, tmp_path: Path) -> None:
-    [series, _] = (period.series for period in read_catalog(target).periods)
+    [series, _] = read_catalog(target).series
     folders = (".", "snapshots", "heads", "changes", f"changes/{series}")
     foreign = [tmp_path / folder / "backup.db" for folder in folders]
     for path in foreign:
@@ -202,7 +262,7 @@ def test_retention_leaves_foreign_files(target: Target, tmp_path: Path) -> None:
 
 def test_retention_deletes_what_a_crash_left_only_after_a_day(target: Target, tmp_path: Path):
     complete = files_in(tmp_path)
-    write_series(target, T + 300, range(30, 33), snapshots=[])
+    write_series(target, T + 300, range(22, 25), snapshots=[])
     (tmp_path / f"snapshots/.keydeck-partial-{T + 300}-abc").touch()
     apply_retention(target, Retention(), T + 1000)
     assert len(files_in(tmp_path)) == len(complete) + 3

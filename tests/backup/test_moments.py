@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -41,11 +42,30 @@ def test_empty_time_does_not_mean_the_newest_moment(url: str, command: str) -> N
     assert result.code != 0 and "--at is empty" in result.err
 
 
-def test_period_in_the_future_is_neither_fresh_nor_the_newest(url: str) -> None:
-    write_series(open_target(url), int(time.time()) + DAY, range(2, 4), snapshots=[2])
+def test_period_in_the_future_is_not_fresh(url: str) -> None:
+    write_series(open_target(url), int(time.time()) + DAY, range(4, 6), snapshots=[4])
     assert json.loads(call("backup", "list", url, "-w=json").out)["lagSeconds"] > 3000
-    assert "is in the future" in call("get", "k", f"--backup={url}").err
-    assert call("get", "k", f"--backup={url}", "--rev=4").out == "k\nv4\n"
+    assert "in the future" in call("backup", "verify", url, "--max-age=1h").err
+
+
+def test_verify_reports_age_and_size_and_fails_above_the_maximum_age(url: str) -> None:
+    result = call("backup", "verify", url, "--max-age=2h")
+    assert re.search(r"UTC\)?, \d+ min ago: 1 key, [\d.]+ kB\.\n$", result.out), result
+    result = call("backup", "verify", url, "--max-age=10m")
+    assert result.code != 0 and "the backup is out of date" in result.err
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"")])
+def test_list_shows_only_what_can_be_restored(tmp_path: Path, damage) -> None:
+    write_series(open_target(str(tmp_path)), 1_800_000_000, range(2, 15), snapshots=[2, 8, 12])
+    [changes] = tmp_path.glob(f"changes/*/{6:019}-*")
+    damage(changes)
+    damage(tmp_path / read_catalog(open_target(str(tmp_path))).snapshots[1].name)
+    parts = json.loads(call("backup", "list", str(tmp_path), "-w=json").out)["periods"]
+    assert [(part["firstRevision"], part["lastRevision"]) for part in parts] == [(2, 4), (12, 14)]
+    for part in parts:
+        assert read_catalog(open_target(str(tmp_path))).find(time=part["end"])
+    assert "revision 4 is the last" in call("backup", "verify", str(tmp_path), "--rev=7").err
 
 
 @pytest.mark.parametrize(("seconds", "revision"), [(None, 4), (15, 3)])

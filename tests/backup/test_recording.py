@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.backup import recording as module
-from kvserver.backup.format import Head
+from kvserver.backup.leases import LeaseReader
 from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.source import follow
 from kvserver.proto import rpc_pb2
@@ -21,9 +21,13 @@ def sample(revision: int, time: float) -> Sample:
     return Sample(cluster_id=1, term=3, revision=revision, asked=time, answered=time + 0.5)
 
 
+def end_of(recording: Recording) -> tuple[int, float]:
+    return recording.head().revision, recording.head().time
+
+
 @pytest.fixture
 def recording() -> Recording:
-    return Recording(sample(5, 100), unobserved_seconds_max=10)
+    return Recording(sample(5, 100), 10, LeaseReader())
 
 
 def test_revision_gets_the_time_when_the_watch_or_a_sample_first_saw_it(recording: Recording):
@@ -41,24 +45,24 @@ def test_head_claims_a_time_only_when_its_revision_is_stored(recording: Recordin
     recording.add_sample(sample(5, 101))
     recording.add_sample(sample(7, 102))
     recording.add_revision([put(6)], 102)
-    assert recording.head() == Head(5, 101)
+    assert end_of(recording) == (5, 101)
     recording.mark_stored(recording.batch())
-    assert recording.head() == Head(6, 101)
+    assert end_of(recording) == (6, 101)
     recording.add_revision([put(7)], 103)
     recording.mark_stored(recording.batch())
-    assert recording.head() == Head(7, 102)
+    assert end_of(recording) == (7, 102)
 
 
 def test_head_follows_samples_of_a_revision_that_was_stored_first(recording: Recording) -> None:
     recording.add_revision([put(6)], 101)
     recording.mark_stored(recording.batch())
     recording.add_sample(sample(6, 102))
-    assert recording.head() == Head(6, 102)
+    assert end_of(recording) == (6, 102)
 
 
 @given(st.lists(st.sampled_from(["write", "watch", "sample", "store"]), max_size=40))
 def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None:
-    recording = Recording(sample(5, 0), unobserved_seconds_max=1000)
+    recording = Recording(sample(5, 0), 1000, LeaseReader())
     written, sampled, stored = {5: 0}, {0: 5}, []
     for now, step in enumerate([*steps, "store"], 1):
         if step == "write":
@@ -81,7 +85,7 @@ def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None
 
 def test_long_silence_without_changes_is_no_gap(recording: Recording) -> None:
     recording.add_sample(sample(5, 5000))
-    assert (recording.end_reason, recording.head()) == ("", Head(5, 5000))
+    assert (recording.end_reason, end_of(recording)) == ("", (5, 5000))
 
 
 @pytest.mark.parametrize(
@@ -91,14 +95,15 @@ def test_long_silence_without_changes_is_no_gap(recording: Recording) -> None:
         (sample(4, 101), "restored from a backup"),
         (replace(sample(5, 101), term=2), "restored from a backup"),
         (replace(sample(5, 101), cluster_id=2), "another cluster"),
-        (sample(5, 90), "clock was set back"),
+        (sample(5, 90), "clock was set"),
+        (replace(sample(5, 3700), clock_offset=3600), "clock was set"),
     ],
 )
 def test_doubtful_sample_ends_the_series(recording: Recording, second: Sample, reason: str):
     recording.add_sample(second)
     recording.add_sample(sample(5, 102))
     assert reason in recording.end_reason
-    assert recording.head() == Head(5, 100)
+    assert end_of(recording) == (5, 100)
 
 
 def test_repeated_revision_must_have_the_same_content(recording: Recording) -> None:

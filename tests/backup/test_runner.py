@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.auth.passwords import password_matches
 from kvserver.backup import (
     ForeignBackup,
     Moment,
@@ -17,18 +19,29 @@ from kvserver.backup import (
     Retention,
     Runner,
     TargetError,
+    apply_retention,
     find_problems,
+    lineage,
     open_target,
     read_catalog,
     read_keys,
     recording,
     save_snapshot,
+    series_writer,
     snapshot_file,
     store_snapshot,
+    verify,
+    write_snapshot,
 )
 from kvserver.backup import runner as runner_module
+from kvserver.backup.leases import LeaseReader
+from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
+from kvserver.backup.users import users_in
 from kvserver.client import CallFailed, Client, Delete, Denied, Put
 from kvserver.client.key_ranges import prefix_range
+from kvserver.errors import BackupError, Code
+from kvserver.proto import auth_pb2, lease_pb2
+from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.tools.kvutl.database import open_database
 from kvserver.tools.kvutl.main import run as kvutl
 from kvserver.tools.kvutl.maintenance import hash_history
@@ -39,6 +52,7 @@ from tests.backup.helpers import (
     backing_up,
     client_of,
     files_in,
+    run_briefly,
     wait_restorable,
 )
 from tests.support.clusters import cluster_of, running_cluster
@@ -69,7 +83,7 @@ def target(tmp_path: Path) -> Unreliable:
 
 
 def hash_of(moment: Moment) -> int:
-    with snapshot_file(moment) as path, open_database(path) as database:
+    with snapshot_file(moment) as (path, _), open_database(path) as database:
         return hash_history(database, 0).hash
 
 
@@ -95,8 +109,9 @@ def restore_over(member: ServerProcess, moment: Moment, tool: Path | None = None
     """Replace a stopped member's data. The cluster keeps its ID."""
     shutil.rmtree(member.data_dir, ignore_errors=True)
     member.allocate_ports()
-    with snapshot_file(moment) as path:
-        words = ["snapshot", "restore", path, f"--data-dir={member.data_dir}"]
+    with tempfile.NamedTemporaryFile() as file:
+        write_snapshot(moment, file)
+        words = ["snapshot", "restore", file.name, f"--data-dir={member.data_dir}"]
         words += [f"--name={member.name}", f"--initial-cluster={member.name}={member.peer_url}"]
         words += [f"--initial-advertise-peer-urls={member.peer_url}"]
         assert (run_tool([tool, *words]).returncode if tool else kvutl(words)) == 0
@@ -116,7 +131,7 @@ def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path)
             chosen = wait_restorable(runner)
             client.delete(b"", prefix=True)
         catalog = read_catalog(target)
-        assert (runner.error, len(catalog.snapshots)) == ("", 1)
+        assert (runner.progress.error, len(catalog.snapshots)) == ("", 1)
         for number in (5, 7, 8, 10, revision - 3, revision + 1):
             assert_equal(client, catalog.find(revision=number))
         expected = list(client.iterate(revision=revision)), client.hash_kv(revision).hash
@@ -145,21 +160,92 @@ def test_idle_cluster_stays_restorable_without_new_objects(client: Client, targe
     assert_equal(client, read_catalog(target).find(time=later))
 
 
-def test_time_between_two_runners_is_a_gap_but_its_revisions_are_kept(client: Client, target):
+def test_restarted_runner_continues_without_reading_all_keys(client, target, monkeypatch) -> None:
+    monkeypatch.setattr(lineage, "YOUNG_REVISIONS", 0)
+    monkeypatch.delattr(lineage, "_compare")
     with backing_up(client, target):
         pass
     lease = client.grant_lease(3000).ID
     revision = client.put("unseen", "1", lease=lease).header.revision
     unseen = time.time()
     client.revoke_lease(lease)
+    for _ in range(2):
+        with backing_up(client, target):
+            pass
+    catalog = read_catalog(target)
+    assert (len(catalog.periods), len(catalog.snapshots)) == (1, 1)
+    before = catalog.find(time=unseen)
+    assert before.revision == revision - 1 and "wasn't observed" in before.notes[0]
+    assert_equal(client, catalog.find())
+    assert_equal(client, catalog.find(revision=revision))
+    assert list(find_problems(catalog)) == []
+
+
+def test_runner_on_another_machine_continues_only_after_the_first_has_stopped(
+    client: Client, server: ServerProcess, target
+) -> None:
+    with client_of(server, server) as other:
+        with backing_up(client, target), pytest.raises(BackupError, match="is writing to"):
+            run_briefly(Runner(other, target, replace(QUICK, upload_seconds=1)))
+        client.put("k", "v")
+        with backing_up(other, target):
+            pass
+    assert len(read_catalog(target).snapshots) == 1
+    assert_equal(client, read_catalog(target).find())
+
+
+@pytest.mark.parametrize("has_old_key", [True, False])
+def test_compaction_while_the_runner_is_stopped_ends_the_history_only_without_evidence(
+    client: Client, target, has_old_key: bool
+) -> None:
     with backing_up(client, target):
         pass
-    catalog = read_catalog(target)
-    with pytest.raises(NotRestorable, match="has a gap from"):
-        catalog.find(time=unseen)
-    assert_equal(client, catalog.find(revision=revision))
-    with snapshot_file(catalog.find(revision=revision)) as path:
-        assert kvutl(["snapshot", "verify", path]) == 0  # the key's lease exists
+    client.delete("none" if has_old_key else "first")
+    client.compact(client.put("k", "v").header.revision)
+    with backing_up(client, target):
+        pass
+    histories = [period.history for period in read_catalog(target).periods]
+    assert histories == ([1, 1] if has_old_key else [1, 2])
+
+
+def test_restore_repeats_the_compactions(client: Client, target) -> None:
+    with backing_up(client, target) as runner:
+        for _ in range(5):
+            client.put("large", b"x" * 500_000)
+            client.put("deleted", "")
+            client.compact(client.delete("deleted").header.revision, physical=True)
+        client.put("large", b"y" * 500_000)
+        wait_restorable(runner)
+    moment = read_catalog(target).find()
+    assert_equal(client, moment)
+    assert 1_000_000 < verify(moment).size_bytes < 1_400_000
+    with snapshot_file(moment, drops_history=True) as (_, restored):
+        assert (restored.keys, restored.size_bytes < 600_000) == (2, True)
+
+
+def restored_ttls(moment: Moment) -> tuple[dict[int, int], str]:
+    with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as file:
+        rows = [row for pairs in dict(file.image.tables())[b"lease"] for _, row in pairs]
+    leases = map(lease_pb2.Lease.FromString, rows)
+    return {lease.ID: lease.TTL for lease in leases}, " ".join(restored.notes)
+
+
+def test_ttls_that_are_unreadable_keep_their_keys_and_are_stored_later(client, target, monkeypatch):
+    def fail(*_: object) -> None:
+        raise CallFailed(Code.UNAVAILABLE, "no leader", "", was_sent=True)
+
+    with backing_up(client, target) as runner:
+        leases = [client.grant_lease(3000 + number).ID for number in range(100)]
+        with monkeypatch.context() as patch:
+            patch.setattr(LeaseReader, "read_some", fail)
+            wait_until(lambda: runner.progress.error, SECONDS_MAX, "the error")
+            client.txn(then=[Put(f"leased/{lease}", "", lease) for lease in leases])
+            wait_restorable(runner)
+            ttls, notes = restored_ttls(read_catalog(target).find())
+            assert {ttls[lease] for lease in leases} == {UNKNOWN_TTL_SECONDS}
+            assert f"{min(leases):x} of 'leased/{min(leases)}'" in notes and "and 90 more" in notes
+    ttls, notes = restored_ttls(read_catalog(target).find())
+    assert ([ttls[lease] for lease in leases], notes) == (list(range(3000, 3100)), "")
 
 
 def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypatch) -> None:
@@ -167,16 +253,16 @@ def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypa
     with backing_up(client, target) as runner:
         target.is_down = True
         revision = [client.put("k", str(number)).header.revision for number in range(5)][-1]
-        wait_until(lambda: runner.error == "the target is down", SECONDS_MAX, "the error")
-        lag = runner.lag_seconds
-        wait_until(lambda: runner.lag_seconds > lag + 2, SECONDS_MAX, "the lag grows")
+        wait_until(lambda: runner.progress.error == "the target is down", SECONDS_MAX, "the error")
+        lag = runner.progress.lag_seconds
+        wait_until(lambda: runner.progress.lag_seconds > lag + 2, SECONDS_MAX, "the lag grows")
         target.is_down, target.loses_answers = False, True
         during = time.time()
         client.put("k", "later")
         wait_until(lambda: any(Path(target.url).glob("changes/*/0*")), SECONDS_MAX, "an upload")
         target.loses_answers = False
         wait_restorable(runner)
-        assert (runner.error, runner.gaps) == ("", 0)
+        assert (runner.progress.error, runner.progress.gaps) == ("", 0)
     assert read_catalog(target).find(time=during).revision == revision
     assert_equal(client, read_catalog(target).find(revision=revision + 1))
 
@@ -205,7 +291,7 @@ def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target, mo
         wait_until(lambda: len(read_catalog(target).periods) == 2, SECONDS_MAX, "a new period")
         client.put("k", "after")
     catalog = read_catalog(target)
-    assert runner.gaps == 1
+    assert runner.progress.gaps == 1
     assert read_keys(catalog.find(revision=first), ALL)[-1].value == b"stored later"
     with pytest.raises(NotRestorable, match="has a gap between revisions"):
         catalog.find(revision=lost)
@@ -213,10 +299,10 @@ def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target, mo
 
 
 def test_snapshots_are_repeated_and_old_ones_deleted(client: Client, target) -> None:
-    with backing_up(client, target, snapshot_seconds=0.1, retention=Retention(snapshots=2)) as run:
+    with backing_up(client, target, snapshot_seconds=0.1, retention=Retention(snapshots=2)):
         first = read_catalog(target).snapshots[0]
         wait_until(
-            lambda: client.put("k", "v") and run.snapshot_time >= first.time + 3,
+            lambda: client.put("k", "v") and read_catalog(target).snapshots[0].index > 1,
             SECONDS_MAX,
             "more snapshots",
             0.05,
@@ -233,12 +319,27 @@ def test_full_target_is_freed_by_retention(client: Client, target: Unreliable) -
         newest = save_snapshot(client, target)
     target.is_full = True
     with pytest.raises(TargetError, match="full"):
-        Runner(client, target, replace(QUICK, retention=Retention(snapshots=1))).run()
+        run_briefly(Runner(client, target, replace(QUICK, retention=Retention(snapshots=1))))
     assert read_catalog(target).snapshots == [newest]
 
 
+def test_retention_runs_while_an_ended_series_waits_for_a_full_target(client, target, monkeypatch):
+    monkeypatch.setattr(runner_module, "CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(recording, "SAMPLES_MAX", 2)
+    for _ in range(2):
+        client.compact(client.put("k", "v").header.revision)
+        save_snapshot(client, target)
+    with backing_up(client, target) as runner:
+        target.is_full = True
+        wait_until(lambda: client.put("k", "v") and runner.progress.error, SECONDS_MAX, "an error")
+        runner.policy = replace(runner.policy, retention=Retention(snapshots=1))
+        wait_until(lambda: len(read_catalog(target).snapshots) == 1, SECONDS_MAX, "the deletion")
+        target.is_full = False
+        wait_restorable(runner)
+
+
 def test_emptied_target_gets_a_new_snapshot(client: Client, target, monkeypatch) -> None:
-    monkeypatch.setattr(runner_module, "SNAPSHOT_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.1)
     with backing_up(client, target):
         client.put("k", "v")
         target.delete(read_catalog(target).snapshots[0].name)
@@ -267,6 +368,29 @@ def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_pat
     assert files_in(tmp_path) == before
 
 
+@pytest.mark.parametrize("writes", [0, 2, 5])
+def test_other_cluster_with_the_same_id_and_address_is_refused(target, tmp_path, writes: int):
+    """Its last revision may even be equal. Without writes, it is a member without its data."""
+    with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
+        client.put("who", "prod")
+        client.put("last", "1")
+        with backing_up(client, target):
+            pass
+        before = files_in(Path(target.url))
+        member.kill()
+        shutil.rmtree(member.data_dir)
+        member.start()
+        for number in range(writes):
+            client.put(*(("last", "1") if number else ("who", "staging")))
+        with pytest.raises(ForeignBackup, match="the same ID but other data, up to revision 3"):
+            run_briefly(Runner(client, target, replace(QUICK, retention=Retention(seconds=0.001))))
+        assert files_in(Path(target.url)) == before
+        for _ in range(2):
+            save_snapshot(client, target)
+    apply_retention(target, Retention(snapshots=1), time.time())
+    assert writes or read_catalog(target).snapshots[0].revision == 3
+
+
 def test_failover_leaves_no_gap(target, tmp_path: Path) -> None:
     with cluster_of(tmp_path, *[program(KEYDECK)] * 3) as cluster:
         leader, followers = cluster.roles()
@@ -279,18 +403,19 @@ def test_failover_leaves_no_gap(target, tmp_path: Path) -> None:
             after = followers[0].put(b"k", b"after")
             wait_restorable(runner)
             catalog = read_catalog(target)
-            assert (runner.gaps, len(catalog.snapshots)) == (0, 1)
+            assert (runner.progress.gaps, len(catalog.snapshots)) == (0, 1)
             cluster.wait_equal(after)
             for revision in (before, after):
                 assert_equal(client, catalog.find(revision=revision))
 
 
-def test_cluster_restored_under_the_runner_begins_a_new_period(target, tmp_path: Path) -> None:
+def test_cluster_restored_under_the_runner_begins_a_new_history(target, tmp_path: Path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path) as [member],
         client_of(member) as client,
         backing_up(client, target) as runner,
     ):
+        client.put("unchanged", "1")
         kept = client.put("k", "kept").header.revision
         client.put("k", "undone")
         before = wait_restorable(runner)
@@ -306,7 +431,8 @@ def test_cluster_restored_under_the_runner_begins_a_new_period(target, tmp_path:
         catalog = read_catalog(target)
         assert_equal(client, catalog.find(revision=kept + 2))
         assert read_keys(catalog.find(time=before), ALL)[0].value == b"undone"
-        assert catalog.periods[0].last_revision == kept + 1
+        assert (catalog.periods[0].history, catalog.periods[0].last_revision) == (1, kept + 1)
+        assert catalog.periods[1].history > 1
 
 
 def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path) -> None:
@@ -320,23 +446,76 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             client.enable_auth()
         with client_of(member, user="reader", password="password") as client:
             with pytest.raises(Denied):
-                Runner(client, target, QUICK).run()
+                run_briefly(Runner(client, target, QUICK))
             assert not Path(target.url).exists()
         with (
             client_of(member, user="root", password="password") as client,
             backing_up(client, target) as runner,
         ):
             member.kill()
-            wait_until(lambda: "can't read the cluster" in runner.error, SECONDS_MAX, "an error")
+            wait_until(
+                lambda: "can't read the cluster" in runner.progress.error, SECONDS_MAX, "an error"
+            )
             member.spawn()
             wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
             wait_restorable(runner)
-            assert runner.gaps == 0
-            client.delete_user("reader")
-            moment = read_catalog(target).find(revision=client.revision())
-            assert_equal(client, moment)
-    with snapshot_file(moment) as path, open_database(path) as database:
-        assert database.get("authUsers", b"reader"), "users are those of the snapshot"
+            assert runner.progress.gaps == 0
+            assert_equal(client, read_catalog(target).find())
+
+
+def restored_users(moment: Moment) -> tuple[bool, dict[str, auth_pb2.User], str]:
+    with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as file:
+        found = users_in(file.image)
+    users = {n.decode(): auth_pb2.User.FromString(u) for n, u in found.tables["authUsers"].items()}
+    return found.version.is_enabled, users, " ".join(restored.notes)
+
+
+@pytest.mark.parametrize("kind", kinds("3.4"))
+def test_moment_has_its_users_also_before_their_snapshot_is_taken(
+    kind, target, tmp_path, monkeypatch
+):
+    def newest() -> tuple[bool, dict[str, auth_pb2.User], str]:
+        return restored_users(read_catalog(target).find())
+
+    with (
+        running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member, user="root", password="secret") as client,
+    ):
+        client.add_user("leaver", "old")
+        with backing_up(client, target) as runner:
+            before = wait_restorable(runner)
+            wait_restorable(runner)
+            with monkeypatch.context() as patch:
+                patch.setattr(series_writer.SeriesWriter, "_snapshot", lambda *_, **__: None)
+                client.add_user("root", "secret")
+                client.add_role("root")
+                client.grant_role("root", "root")
+                client.delete_user("leaver")
+                client.enable_auth()
+                wait_restorable(runner)
+                is_enabled, users, notes = newest()
+                assert (is_enabled, list(users)) == (True, ["root"])
+                assert password_matches(notes.split()[-1], users["root"].password)
+            wait_until(lambda: "in full" not in newest()[2], SECONDS_MAX, "the passwords", 0.2)
+    assert password_matches("secret", newest()[1]["root"].password)
+    is_enabled, users, _ = restored_users(read_catalog(target).find(time=before))
+    assert not is_enabled and password_matches("old", users["leaver"].password)
+    for path in Path(target.url).glob("users/*/*"):
+        path.write_bytes(b"")
+    assert newest()[0] and "is damaged" in newest()[2]
+
+
+def test_runner_without_a_user_records_that_authentication_is_on(target, tmp_path: Path) -> None:
+    with (
+        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member) as client,
+        backing_up(client, target) as runner,
+    ):
+        client.add_user("root", "secret")
+        client.grant_role("root", "root")
+        client.enable_auth()
+        wait_until(lambda: runner.progress.error, SECONDS_MAX, "the error")
+    assert restored_users(read_catalog(target).find())[0]
 
 
 def _writes(client: Client) -> bool:

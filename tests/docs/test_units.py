@@ -28,8 +28,13 @@ PAGE = """
 ```text
 ... with the password ... Ctrl-C stops it.
 ```
+<!-- test: keeps running as backup -->
+```sh
+{backup}
+```
 <!-- test: repeat -->
 ```sh
+kvctl backup list keydeck/backup
 kvctl put greeting hello
 curl -f http://127.0.0.1:8000/healthz
 test -d keydeck/server/member -a -d keydeck/console/console
@@ -47,9 +52,13 @@ def script(unit: str, variables: str = "") -> str:
 
 
 @pytest.mark.system("guides")
-def test_commands_of_the_units_start_a_member_and_its_console(tmp_path: Path) -> None:
+def test_commands_of_the_units_start_a_member_its_console_and_its_backup(tmp_path: Path) -> None:
     check_requirements()
     server = script("keydeck.service", (UNITS / "server.env").read_text())
     page = tmp_path / "units"
-    page.write_text(PAGE.format(server=server, console=script("keydeck-console.service")))
+    console, backup = (
+        script("keydeck-console.service"),
+        script("keydeck-backup.service", "TMPDIR=."),
+    )
+    page.write_text(PAGE.format(server=server, console=console, backup=backup))
     run_page(page, PROGRAMS)

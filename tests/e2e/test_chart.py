@@ -28,6 +28,7 @@ MEMBERS, CONSOLE_VOLUME = "StatefulSet/keydeck", "PersistentVolumeClaim/keydeck-
 PODS = [OPERATOR, CONSOLE, MEMBERS]
 MONITORING = [
     "ConfigMap/keydeck-dashboard",
+    "PodMonitor/keydeck-backup",
     "PodMonitor/keydeck-members",
     "PrometheusRule/keydeck",
     "ServiceMonitor/keydeck",

@@ -1,7 +1,7 @@
 """The directory of backups. `kvserver.backup` writes its files, which only the console can read.
 
 <connection>/<cluster ID>/             a target with the saved snapshots
-<connection>/continuous/<cluster ID>/  a target with the continuous backup
+<connection>/continuous/<number>/      a target with the continuous backup
 <connection>/*.db                      uploads, copied files, and snapshots of earlier versions
 """
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -173,11 +174,8 @@ class SnapshotJob(Worker):
 
     def _store(self, snapshot: Snapshot, stream: Stream, file: BinaryIO) -> str:
         folder = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
-        target = _target(folder)
-        # Retention sorts by time, so this one must be the last, also after the clock was set back.
-        earlier = backup.read_catalog(target).snapshots
-        time = max([snapshot.taken_at.timestamp(), *(old.time + 1 for old in earlier)])
-        stored = backup.store_snapshot(target, file, stream.cluster_id, time)
+        time = snapshot.taken_at.timestamp()
+        stored = backup.store_snapshot(_target(folder), file, stream.cluster_id, time)
         snapshot.file = f"{folder}/{stored.name}"
         status = backup_status(str(self.archive.path(snapshot.file)))
         snapshot.state = Snapshot.State.VERIFIED
@@ -217,14 +215,18 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
 
 def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     """Apply the schedule's retention to the target in `folder`, and return the number of deleted
-    snapshots. Those outside it are deleted as soon as a newer one is."""
+    snapshots. Those outside it are deleted as soon as a newer one is, except the last of each
+    earlier cluster ID."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     count, days = (schedule.keep_count, schedule.keep_days) if schedule else (0, 0)
     retention = backup.Retention(seconds=days * 86400.0, snapshots=count)
     deleted = backup.apply_retention(_target(folder), retention, now().timestamp())
     verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
-    newest = verified.filter(file__in=[f"{folder}/{old.name}" for old in deleted]).first()
-    rows = list(verified.filter(pk__lte=newest.pk)) if newest else []
+    rows = list(verified.filter(file__in=[f"{folder}/{old.name}" for old in deleted]))
+    outside = verified.exclude(file__startswith=f"{folder}/").order_by("pk")
+    last_of_id = {os.path.dirname(row.file): row for row in outside if "/snapshots/" in row.file}
+    newest = max((row.pk for row in rows), default=0)
+    rows += [row for row in outside if row.pk < newest and row not in last_of_id.values()]
     detail = f"by retention: keep {count}" + (f", {days} days" if days else "")
     for row in rows:
         backup_index.drop(archive().path(row.file))

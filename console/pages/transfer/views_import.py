@@ -330,8 +330,8 @@ def _continuous_keys(request: ConsoleRequest, prefix: bytes, when: str) -> tuple
         raise KeyFileError("enter a revision, or a time such as yesterday 18:20 or 10 min ago")
     time = time_of(when)
     moment = continuous_backup.find(request.cluster, time, 0 if time else number_of(when.strip()))
-    at = f" of {backup_library.time_text(time.timestamp())}" if time else ""
-    return continuous_backup.keys_at(moment, prefix), f"backup{at} at revision {moment.revision}"
+    text = f"backup of {backup_library.time_text(moment.time)} at revision {moment.revision}"
+    return continuous_backup.keys_at(moment, prefix), text
 
 
 def _backups(request: ConsoleRequest) -> list[Snapshot]:

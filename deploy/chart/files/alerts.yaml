@@ -49,6 +49,21 @@ groups:
         annotations:
           summary: "Writes through {{ $labels.pod }} fail"
           description: Its log says why.
+  - name: keydeck-backup
+    rules:
+      - alert: KeydeckBackupBehind
+        expr: keydeck_backup_lag_seconds > 60 or keydeck_backup_failing == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The continuous backup at {{ $labels.instance }} is behind or failing"
+          description: Its log says why.
+      - alert: KeydeckBackupDown
+        expr: avg_over_time(up{job=~".*keydeck-backup"}[10m]) < 0.5
+        labels: {severity: critical}
+        annotations:
+          summary: "The continuous backup at {{ $labels.instance }} isn't running"
+          description: Its log says why it ends.
   - name: keydeck-operator
     rules:
       - alert: KeydeckOperatorFails

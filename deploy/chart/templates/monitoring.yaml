@@ -14,6 +14,18 @@ spec:
   podTargetLabels: [keydeck.dev/cluster]
   podMetricsEndpoints: [{port: metrics}]
 ---
+# Their continuous backups. The name becomes the label `job`, which an alert uses.
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: keydeck-backup
+  namespace: {{ .Release.Namespace }}
+  labels: {{- merge (include "keydeck.labels" $labels | fromYaml) $extra | toYaml | nindent 4 }}
+spec:
+  namespaceSelector: {any: true}
+  selector: {matchLabels: {keydeck.dev/task: continuous-backup}}
+  podMetricsEndpoints: [{port: metrics}]
+---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

@@ -34,7 +34,7 @@ from kvserver.storage.backend.tables import MEMBERS
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.importer import Bump, Importer
 from kvserver.storage.bbolt.tables import Contents
-from kvserver.storage.datadir import DataDir, prepare
+from kvserver.storage.datadir import LOCK_NAME, DataDir, prepare
 from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
@@ -99,14 +99,26 @@ def restore(
 def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
     """Raise `RestoreRefused` with etcd's message if the target is in use. An empty directory is
     allowed, because it may be the mount point of a volume."""
-    if not _is_free(fs, target.root):
+    if not _is_free(fs, target.root, STAGING_NAME) or _is_being_restored(fs, target):
         raise RestoreRefused(f'data-dir "{target.root}" not empty or could not be read')
     if _has_separate_wal_directory(target) and not _is_free(fs, target.wal):
         raise RestoreRefused(f'wal-dir "{target.wal}" not empty or could not be read')
 
 
-def _is_free(fs: FileSystem, path: str) -> bool:
-    return not fs.exists(path) or (fs.is_dir(path) and set(fs.listdir(path)) <= {LOST_AND_FOUND})
+def _is_free(fs: FileSystem, path: str, *leftovers: str) -> bool:
+    allowed = {LOST_AND_FOUND, *leftovers}
+    return not fs.exists(path) or (fs.is_dir(path) and set(fs.listdir(path)) <= allowed)
+
+
+def _is_being_restored(fs: FileSystem, target: DataDir) -> bool:
+    path = os.path.join(target.root, STAGING_NAME, "member", LOCK_NAME)
+    if not fs.exists(path):
+        return False
+    handle = fs.open(path)
+    try:
+        return not fs.lock(handle)
+    finally:
+        fs.close(handle)
 
 
 def _has_separate_wal_directory(target: DataDir) -> bool:
@@ -126,6 +138,7 @@ def _staging(fs: FileSystem, target: DataDir) -> Iterator[DataDir]:
     staging = DataDir.at(
         root, separate_wal or os.path.join(root, "member", _relative_wal_path(target))
     )
+    _remove(fs, root)  # of a restore that was killed
     try:
         yield staging
         fs.rename(staging.member, target.member)

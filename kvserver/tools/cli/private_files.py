@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import BinaryIO
@@ -29,13 +31,32 @@ def create_private(path: str) -> int:
 
 
 @contextmanager
+def unwinding_on_signals() -> Iterator[None]:
+    """Let a signal that would end the process raise `SystemExit`, so that files are removed."""
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    is_main = threading.current_thread() is threading.main_thread()
+    fatal = [n for n in numbers if is_main and signal.getsignal(n) == signal.SIG_DFL]
+
+    def unwind(number: int, _frame: object) -> None:
+        raise SystemExit(128 + number)
+
+    for number in fatal:
+        signal.signal(number, unwind)
+    try:
+        yield
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
+
+
+@contextmanager
 def atomic_write(path: str) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces `path` when the block ends, or is removed on error."""
     _refuse_special_file(path)
     partial = f"{path}.part"
     descriptor = create_private(partial)
     try:
-        with os.fdopen(descriptor, "w+b") as file:
+        with unwinding_on_signals(), os.fdopen(descriptor, "w+b") as file:
             yield file
             file.flush()
             os.fsync(descriptor)

@@ -6,14 +6,15 @@ from __future__ import annotations
 
 import logging
 import signal
+import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from kvserver.client.key_ranges import KeyRange
-from kvserver.platform.clock import SystemClock
+from kvserver.platform.clock import SystemClock, local
 from kvserver.platform.memory import return_freed_memory
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
@@ -27,12 +28,12 @@ from kvserver.tools.cli.arguments import (
 )
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
-from kvserver.tools.cli.private_files import atomic_write
+from kvserver.tools.cli.private_files import atomic_write, unwinding_on_signals
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
 from kvserver.tools.kvctl.revision_at import AT, TIME_AND_REVISION, time_argument
 
 if TYPE_CHECKING:
-    from kvserver.backup import Moment, Period, Runner
+    from kvserver.backup import Catalog, Moment, Period, Restored, Runner
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -60,10 +61,30 @@ def find_moment(url: str, at: str, revision: int) -> Moment:
     if at and revision:
         bad_arguments(TIME_AND_REVISION)
     time = time_argument(at).timestamp() if at else None
-    catalog = read_catalog(open_target(url))
-    if not (at or revision):
-        catalog.check_order(SystemClock.wall())
-    return catalog.find(time=time, revision=revision)
+    return read_catalog(open_target(url)).find(time=time, revision=revision)
+
+
+def report(moment: Moment, restored: Restored) -> list[str]:
+    """Return the lines that say what a restore has produced."""
+    from kvserver.backup import time_text
+
+    here, age = local(moment.time), SystemClock().wall() - moment.time
+    when = time_text(moment.time)
+    if here.utcoffset():
+        when = f"{here:%Y-%m-%d %H:%M:%S %z} ({when})"
+    content = f"{_count(restored.keys, 'key')}, {human_size(restored.size_bytes)}"
+    notes = [f"Warning: {note}" for note in restored.notes]
+    return [f"It is the state of {when}, {_age(age)}: {content}.", *notes]
+
+
+def _age(seconds: float) -> str:
+    units = ((86400, "days"), (3600, "h"), (60, "min"))
+    size, unit = next((found for found in units if abs(seconds) >= 2 * found[0]), (1, "s"))
+    return f"{abs(seconds) / size:.0f} {unit} {'ago' if seconds > -2 else 'in the future'}"
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def keys_in_backup(
@@ -73,6 +94,8 @@ def keys_in_backup(
     from kvserver.backup import read_keys
 
     moment = find_moment(url, at, revision)
+    for note in moment.notes:
+        print(f"Warning: {note}", file=sys.stderr)
     return read_keys(moment, keys), moment.revision
 
 
@@ -126,15 +149,15 @@ def _serve_metrics(runner: Runner, address: str) -> None:
     host, _, port = address.rpartition(":")
     if not (host and port.isdecimal() and 0 < int(port) < 65536):
         bad_arguments("--listen-metrics needs HOST:PORT, such as 127.0.0.1:2382")
-    registry = CollectorRegistry()
+    registry, progress = CollectorRegistry(), runner.progress
 
     def gauge(name: str, text: str, read: Callable[[], float]) -> None:
         Gauge(f"keydeck_backup_{name}", text, registry=registry).set_function(read)
 
-    gauge("lag_seconds", "The age of the newest restorable time.", lambda: runner.lag_seconds)
-    gauge("snapshot_timestamp_seconds", "The last snapshot's time.", lambda: runner.snapshot_time)
-    gauge("gaps", "The number of gaps since the start.", lambda: runner.gaps)
-    gauge("failing", "1 while something fails and is retried.", lambda: bool(runner.error))
+    gauge("lag_seconds", "The age of the newest restorable time.", lambda: progress.lag_seconds)
+    gauge("snapshot_timestamp_seconds", "The last snapshot's time.", lambda: progress.snapshot_time)
+    gauge("gaps", "The number of gaps since the start.", lambda: progress.gaps)
+    gauge("failing", "1 while something fails and is retried.", lambda: bool(progress.error))
     try:
         start_http_server(int(port), host.strip("[]"), registry)
     except OSError as error:
@@ -143,41 +166,59 @@ def _serve_metrics(runner: Runner, address: str) -> None:
 
 @backup.command("list", arguments="<url>", help="Print the periods that can be restored.")
 def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import open_target, read_catalog, time_text
+    from kvserver.backup import open_target, read_catalog
 
     expect_count(arguments, 1, "backup list needs one URL or directory")
     catalog = read_catalog(open_target(arguments[0]))
-    lag = catalog.lag_seconds(SystemClock.wall())
-    if lag is None:
-        raise CommandFailed(f"there is no backup in {catalog.target.url}")
-    lines, end = [], catalog.periods[0].start
-    for period in catalog.periods:
-        if period.start > end:
-            lines.append(f"{time_text(end)} to {time_text(period.start)}  gap")
-        lines.append(f"{time_text(period.start)} to {time_text(period.end)}  {_summary(period)}")
-        end = period.end
-    lines.append(f"The newest restorable time was {lag:.0f} s ago.")
-    data = {"lagSeconds": lag, "periods": [_period_data(period) for period in catalog.periods]}
-    Output(settings.write_out).show(lines, data=data)
+    age = SystemClock().wall() - catalog.newest().end
+    parts = [part for period in catalog.periods for part in _parts(period)]
+    lines = [*_period_lines(catalog, parts), f"The newest restorable time was {_age(age)}."]
+    if parts[-1]["lastRevision"] < catalog.newest().last_revision:
+        lines[-1] = "Changes are missing, so the newest state can't be restored."
+        age = SystemClock().wall() - parts[-1]["end"]
+    problems = [problem for series in catalog.series.values() for problem in series.problems]
+    data = {"lagSeconds": abs(age), "periods": parts, "problems": problems}
+    Output(settings.write_out).show([*lines, *(f"Warning: {p}" for p in problems)], data=data)
 
 
-def _summary(period: Period) -> str:
-    count, size = len(period.snapshots), sum(found.size_bytes for found in period.snapshots)
-    snapshots = f"{count} {'snapshot' if count == 1 else 'snapshots'} ({human_size(size)})"
-    text = f"revisions {period.first_revision} to {period.last_revision}, {snapshots}"
-    return f"{text}; {period.problem}" if period.problem else text
+def _parts(period: Period) -> Iterator[dict[str, Any]]:
+    """Describe a period. Missing changes split it."""
+    for first, end in period.restorable_parts():
+        snapshots = [s for s in period.snapshots if first.revision <= s.revision <= end.revision]
+        is_first = first == period.snapshots[0]
+        start = period.start if is_first else first.time
+        yield {
+            "clusterID": f"{period.cluster_id:x}",
+            "history": period.history,
+            "start": start,
+            "end": end.time,
+            "gaps": [gap for gap in period.gaps if start <= gap[0] <= end.time],
+            "firstRevision": period.first_revision if is_first else first.revision,
+            "lastRevision": end.revision,
+            "snapshots": [snapshot.name for snapshot in snapshots],
+            "snapshotBytes": sum(snapshot.size_bytes for snapshot in snapshots),
+        }
 
 
-def _period_data(period: Period) -> dict[str, object]:
-    return {
-        "clusterID": f"{period.cluster_id:x}",
-        "start": period.start,
-        "end": period.end,
-        "firstRevision": period.first_revision,
-        "lastRevision": period.last_revision,
-        "snapshots": [snapshot.name for snapshot in period.snapshots],
-        "problem": period.problem,
-    }
+def _period_lines(catalog: Catalog, parts: list[dict[str, Any]]) -> Iterator[str]:
+    from kvserver.backup import time_text
+
+    def span(start: float, end: float, text: str) -> str:
+        return f"{time_text(start)} to {time_text(end)}  {text}"
+
+    newest = catalog.newest().history
+    for earlier, part in zip([None, *parts], parts, strict=False):
+        history = part["history"]
+        if parts[0]["history"] != newest and (not earlier or earlier["history"] != history):
+            yield f"History {history}{':' if history == newest else ', which has ended:'}"
+        elif earlier and earlier["end"] < part["start"]:
+            yield span(earlier["end"], part["start"], "gap")
+        revisions = f"revisions {part['firstRevision']} to {part['lastRevision']}"
+        snapshots = _count(len(part["snapshots"]), "snapshot")
+        text = f"{revisions}, {snapshots} ({human_size(part['snapshotBytes'])})"
+        yield span(part["start"], part["end"], text)
+        for start, end in part["gaps"]:
+            yield "  except " + span(start, end, "gap: only --rev works")
 
 
 @backup.command(
@@ -187,18 +228,29 @@ def _period_data(period: Period) -> dict[str, object]:
 )
 @moment_options
 @Switch.option("--all", "reads_all", help="also check every object of all periods")
+@click.option("--max-age", type=DURATION, default=0.0, help="fail if the newest state is older")
 def verify(
-    settings: CtlSettings, arguments: tuple[str, ...], at: str, rev: int, reads_all: bool
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    at: str,
+    rev: int,
+    reads_all: bool,
+    max_age: float,
 ) -> None:
-    from kvserver.backup import find_problems, open_target, read_catalog
+    from kvserver.backup import find_problems, open_target, read_catalog, time_text
     from kvserver.backup import verify as verify_moment
 
     expect_count(arguments, 1, "backup verify needs one URL or directory")
-    if reads_all and (problems := list(find_problems(read_catalog(open_target(arguments[0]))))):
+    catalog = read_catalog(open_target(arguments[0]))
+    age = SystemClock().wall() - (end := catalog.newest().end)
+    if max_age and abs(age) > max_age:
+        raise CommandFailed(f"the backup is out of date: it ends at {time_text(end)}, {_age(age)}")
+    if reads_all and (problems := list(find_problems(catalog))):
         raise CommandFailed("\n".join(problems))
     moment = find_moment(arguments[0], at, rev)
-    keys = verify_moment(moment).total_keys
-    print(f"Restored revision {moment.revision} with {keys} {'key' if keys == 1 else 'keys'}")
+    with unwinding_on_signals():
+        restored = verify_moment(moment)
+    print(f"Restored revision {moment.revision}", *report(moment, restored), sep="\n")
 
 
 @backup.command(
@@ -214,7 +266,21 @@ def download(settings: CtlSettings, arguments: tuple[str, ...], at: str, rev: in
     moment, path = find_moment(arguments[0], at, rev), arguments[1]
     try:
         with atomic_write(path) as file:
-            write_snapshot(moment, file)
+            restored = write_snapshot(moment, file)
     except OSError as error:
         raise CommandFailed(f"could not write {path} ({os_reason(error)})") from None
-    print(f"Revision {moment.revision} saved at {path}")
+    print(f"Revision {moment.revision} saved at {path}", *report(moment, restored), sep="\n")
+
+
+@backup.command(
+    "delete",
+    arguments="<url> <history>",
+    help="Delete a history that has ended. `backup list` shows its number.",
+)
+def delete(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    from kvserver.backup import delete_history, open_target
+
+    if len(arguments) != 2 or not arguments[1].isdecimal():
+        bad_arguments("backup delete needs a URL or directory, and the number of a history")
+    delete_history(open_target(arguments[0]), int(arguments[1]))
+    print(f"History {int(arguments[1])} deleted")

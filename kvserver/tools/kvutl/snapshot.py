@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from functools import partial
 
 import click
 
@@ -23,7 +22,8 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Group, Switch
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
-from kvserver.tools.kvctl.backup import find_moment, moment_options
+from kvserver.tools.cli.private_files import unwinding_on_signals
+from kvserver.tools.kvctl.backup import find_moment, moment_options, report
 from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
 from kvserver.tools.kvutl.database import open_database
@@ -131,22 +131,20 @@ def restore(
     bump = bump_of(bump_revision, is_marked=mark_compacted)
     fs, target = RealFileSystem(), DataDir.at(root, wal_dir)
     refuse_used_target(fs, target)  # before a long download
-    with _snapshot_file(path, at, rev) as (file, origin):
-        restore_files(fs, file, target, cluster, skip_hash_check=skip_hash_check, bump=bump)
-    print(f"restored {origin} to {root}", file=sys.stderr)
-
-
-@contextmanager
-def _snapshot_file(source: str, at: str, revision: int) -> Iterator[tuple[str, str]]:
-    """Yield the path of the snapshot file to restore, and a description of its origin."""
-    if "://" not in source and not os.path.isdir(source):
-        if at or revision:
-            raise CommandFailed(f"--at and --rev need a continuous backup, and {source} is none")
-        yield source, source
+    write = partial(restore_files, fs, target=target, cluster=cluster, bump=bump)
+    if "://" not in path and not os.path.isdir(path):
+        if at or rev:
+            raise CommandFailed(f"--at and --rev need a continuous backup, and {path} is none")
+        with unwinding_on_signals():
+            write(path, skip_hash_check=skip_hash_check)
+        print(f"restored {path} to {root}", file=sys.stderr)
         return
-    moment = find_moment(source, at, revision)
-    with snapshot_file(moment) as path:
-        yield path, f"revision {moment.revision} of {moment.target.url}"
+    moment = find_moment(path, at, rev)
+    with snapshot_file(moment, drops_history=mark_compacted) as (file, restored):
+        with unwinding_on_signals():
+            write(file)
+        done = f"restored revision {moment.revision} of {moment.target.url} to {root}"
+        print(done, *report(moment, restored), sep="\n", file=sys.stderr)
 
 
 def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: str) -> NewCluster:

@@ -56,7 +56,7 @@ def save(url: str, directory: str, keep: int) -> None:
         name = save_snapshot(client, target).name
     status = verified_status(target, name)
     if keep:
-        apply_retention(target, Retention(snapshots=keep), SystemClock.wall())
+        apply_retention(target, Retention(snapshots=keep), SystemClock().wall())
     print(json.dumps({**status, "file": f"{directory}/{name}"}))
 
 

@@ -20,7 +20,7 @@ from console.models import Alert, AuditRow, Cluster, ContinuousBackup
 from console.monitoring.alerts import check_clusters
 from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
-from kvserver.backup import format, open_target
+from kvserver.backup import format, open_target, read_catalog
 from tests.console.support.comparisons import apply, values
 from tests.console.support.pages import cell, counts, errors, fact, states, text_of
 from tests.support.clusters import running_cluster
@@ -123,7 +123,7 @@ def test_invalid_time_and_damaged_backup_change_nothing(
     assert "Enter a revision" in refusal("")
     assert all("is not a time" in refusal(text) for text in ("25:00", "soon"))
     [snapshot] = directory_of(cluster).glob("*/snapshots/*.db")
-    snapshot.write_bytes(snapshot.read_bytes()[:-1])
+    snapshot.write_bytes(snapshot.read_bytes()[::-1])
     assert "is damaged" in refusal(before)
     assert store.revision() == revision
 
@@ -182,30 +182,25 @@ def test_failing_and_lagging_backup_alerts_until_it_works(
     assert not firing()
 
 
-def store_period(cluster: Cluster, cluster_id: int, time: datetime) -> None:
+def store_period(cluster: Cluster, time: datetime) -> None:
     """Add a period that the catalog lists. Its snapshot is empty."""
-    series = format.new_series(cluster_id, time.timestamp())
-    snapshot = format.StoredSnapshot(series, int(time.timestamp()), 0, 5, "0" * 16, 0)
-    open_target(str(directory_of(cluster) / f"{cluster_id:x}")).write(snapshot.name, BytesIO())
+    target = open_target(str(directory_of(cluster) / "1"))
+    series = format.new_series(read_catalog(target).next_number, 1, 0xA)
+    snapshot = format.StoredSnapshot(series, 0, int(time.timestamp()), 0, 5, 0, "0" * 16)
+    target.write(snapshot.name, BytesIO())
 
 
 @pytest.mark.parametrize("turned_on_days", [-1, 1])
 def test_period_in_the_future_does_not_hide_the_lag(cluster, as_admin, turned_on_days) -> None:
     ContinuousBackup.objects.create(cluster=cluster, is_on=True)
     ContinuousBackup.objects.update(changed_at=now() + timedelta(days=turned_on_days))
-    store_period(cluster, 0xA, now() + timedelta(days=1))
+    store_period(cluster, now() + timedelta(days=1))
     assert firing() == {"backup-overdue"}
-    store_period(cluster, 0xA, now() - timedelta(hours=1))
+    store_period(cluster, now() - timedelta(hours=1))
     assert backup_state(cluster).lag_seconds >= 3600
     assert "continuous-lagging" in states(as_admin.get(PAGE))
-    store_period(cluster, 0xA, now())
+    store_period(cluster, now())
     assert not firing()
-
-
-def test_revision_is_refused_if_the_most_recent_cluster_is_unknown(cluster, as_admin) -> None:
-    store_period(cluster, 0xA, now() + timedelta(days=1))
-    store_period(cluster, 0xB, now())
-    assert "choose a time" in text_of(restore(as_admin, b"/", 5), "#source-error")
 
 
 def test_settings_are_checked_saved_and_audited(cluster, as_admin) -> None:

@@ -349,8 +349,8 @@ def test_snapshots_of_earlier_versions_and_cluster_ids_stay_usable_until_they_ex
         assert "as of revision" in browser.get(browse, {"file": row.name}).text
     for _ in range(2):
         save(cluster, olga, valid)
-    assert kept(cluster) == [False, False, False, True, True]
-    assert len(files(directory)) == 2
+    assert kept(cluster) == [False, True, False, True, True]  # the last of the old ID stays
+    assert sum(name.endswith(".db") for name in files(directory)) == 3
 
 
 def test_retention_deletes_files_only_after_a_successful_snapshot(

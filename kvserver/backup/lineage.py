@@ -1,0 +1,127 @@
+"""Decides how a cluster relates to the backup in a target.
+
+A cluster ID is only a hash of URLs and a token, so the decision is made by content. Content can't
+tell a restored cluster from a copy that runs next to the original. Such a cluster is accepted only
+from the same *source*: the same machine, with the same endpoints.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvserver.backup import format, source
+from kvserver.backup.catalog import Catalog, Period, Series
+from kvserver.backup.errors import Damaged, ForeignBackup
+from kvserver.backup.recording import Sample
+from kvserver.backup.restore import read_records
+from kvserver.client import Client
+from kvserver.proto import kv_pb2
+from kvserver.storage.mvcc.revision import is_tombstone
+
+PAGE_KEYS = 100
+YOUNG_REVISIONS = 1000
+"""Two young clusters can have the same last revision by chance, so all their keys are compared."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """Where a new series belongs."""
+
+    history: int
+    parent: Series | None = None
+    """The series that it continues. Without one, it needs a snapshot."""
+    reason: str = ""
+    """Why it continues none of the existing ones."""
+
+
+def source_of(client: Client) -> str:
+    endpoints = sorted(map(str, client.transport.config.endpoints))
+    return hashlib.sha256(repr([socket.gethostname(), endpoints]).encode()).hexdigest()[:16]
+
+
+def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
+    """Raise `ForeignBackup` if the target has backups with another cluster ID."""
+    for other in {period.cluster_id for period in catalog.periods} - {cluster_id}:
+        raise ForeignBackup(
+            f"{catalog.target.url} has backups of the cluster {other:x}, but this is the cluster "
+            f"{cluster_id:x}: use another URL"
+        )
+
+
+def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
+    """Raises `ForeignBackup`, `TargetError` or `CallFailed`."""
+    check_cluster_id(catalog, sample.cluster_id)
+    if not catalog.periods:
+        return Place(catalog.next_number)
+    period = catalog.periods[-1]
+    last, revision = period.series[-1], period.last_revision
+    is_same_source = last.head.source == source_of(client)
+    is_readable = sample.compact_revision <= revision <= sample.revision
+    is_repeatable = is_readable and last.head.digest and last.head.revision == revision
+    is_probed = is_same_source and is_repeatable and revision > YOUNG_REVISIONS
+    if is_probed and source.read_digest(client, revision) == last.head.digest:
+        return Place(period.history, last)
+    found = _compare(client, period, revision if is_readable else 0)
+    differs = found.differs or sample.revision < revision
+    if is_readable and not differs and found.is_compared:
+        return Place(period.history, last if last.origin else None)
+    # Each revision takes a raft entry, unless a restore has bumped it.
+    if (
+        found.shares_past
+        and not differs
+        and sample.revision - revision <= client.status().raftIndex
+    ):
+        return Place(period.history, reason=f"the changes after revision {revision} are compacted")
+    if is_same_source and (found.shares_past or not differs):
+        reason = "the cluster was restored" if differs else "the cluster can't be compared with it"
+        return Place(catalog.next_number, reason=f"history {period.history} has ended: {reason}")
+    raise ForeignBackup(
+        f"{catalog.target.url} has backups of a cluster with the same ID but other data, up to "
+        f"revision {revision} at {format.time_text(period.end)}. If this one has lost its data, "
+        "restore it from there; otherwise use another URL"
+    )
+
+
+class _Comparison(NamedTuple):
+    is_compared: bool = False
+    shares_past: bool = False
+    """The cluster has a record that the backup has too, and no older one that it lacks."""
+    differs: bool = False
+    """The cluster never had the backup's newest state."""
+
+
+def _compare(client: Client, period: Period, revision: int) -> _Comparison:
+    """Compare a period's newest state with the cluster's keys at the same `revision`. With 0, use
+    those of the current keys that are old enough."""
+    last, stored, shared = period.last_revision, {}, set()
+    live = {
+        kv.key: _summary(kv)
+        for kv in client.iterate(revision=revision, page_keys=PAGE_KEYS)
+        if kv.create_revision <= last
+    }
+    try:
+        for position, kv in read_records(period.at_revision(last)):
+            stored[kv.key] = summary = _summary(kv)
+            if live.get(kv.key) == summary:
+                shared.add(kv.key)
+            if is_tombstone(position) or not kv.key:
+                del stored[kv.key]
+    except Damaged:
+        return _Comparison()
+
+    def contradicts(key: bytes) -> bool:
+        ours, theirs = stored.get(key), live[key]
+        return not ours or ours[0] != theirs[0] or (theirs[1] <= last and ours != theirs)
+
+    differs = live != stored if revision else any(map(contradicts, live))
+    compacted = period.snapshots[-1].compact_revision
+    comparable = (key for key in live if key in shared or live[key][1] > compacted)
+    oldest = min(comparable, key=lambda key: live[key][1], default=None)
+    return _Comparison(True, oldest in shared or last == 1, differs)
+
+
+def _summary(kv: kv_pb2.KeyValue) -> tuple[int, int, int]:
+    return kv.create_revision, kv.mod_revision, hash(kv.SerializeToString())

@@ -1,0 +1,401 @@
+"""Records one series: follows the cluster, and writes its objects to the target."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+
+from kvserver.backup import format, leases, lineage, source
+from kvserver.backup.catalog import Period, Series, period_up_to, read_catalog
+from kvserver.backup.errors import Damaged, TargetError
+from kvserver.backup.format import BEGINNING, Changes, ChangesFile, Head, Origin, Point, UsersFile
+from kvserver.backup.recording import Recording, Revision, Sample
+from kvserver.backup.retention import Retention, delete_series
+from kvserver.backup.source import clock
+from kvserver.backup.target import Target
+from kvserver.backup.users import Users, read_users, users_in
+from kvserver.client import CallFailed, Client, Denied
+from kvserver.client.watch_stream import WatchStream
+from kvserver.errors import BackupError
+from kvserver.storage.bbolt.digest import SnapshotFile
+
+FAILURES = (BackupError, CallFailed, OSError)
+RETRY_SECONDS = 0.5
+CHECK_SECONDS = 60.0
+"""How often the target is checked and retention is applied; also the longest retry delay."""
+STOP_SECONDS = 5.0
+"""How long a stop waits for the next change, and for a snapshot that is being uploaded."""
+ONE_WEEK = Retention(seconds=7 * 86400.0)
+
+UnreadLeases = list[tuple[ChangesFile, list[leases.Ttls]]]
+"""Stored changes, and the TTLs that they lack."""
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    snapshot_seconds: float = 6 * 3600.0
+    """The time between two snapshots."""
+    retention: Retention = ONE_WEEK
+    upload_seconds: float = 2.0
+    """The time between two uploads of changes. The revision is sampled twice as often."""
+    unobserved_seconds_max: float = 10.0
+    """A longer time in which the cluster changes without answering ends the series."""
+
+
+class Progress:
+    """What a runner has achieved, and what currently fails. Any thread may read it."""
+
+    def __init__(self) -> None:
+        self.restorable_until = 0.0
+        """The newest restorable Unix time; 0 if there is none."""
+        self.snapshot_time = 0.0
+        """The Unix time of the snapshot on which the changes build; 0 if there is none yet."""
+        self.gaps = 0
+        """How often the backup couldn't be continued without a snapshot."""
+        self._errors: dict[str, Exception] = {}
+        self._created = clock.wall()
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self.snapshot_time)
+
+    @property
+    def lag_seconds(self) -> float:
+        """The age of the newest restorable time; without a backup, the age of the runner."""
+        return abs(clock.wall() - (self.restorable_until or self._created))
+
+    @property
+    def error(self) -> str:
+        """Why the runner currently fails and retries; empty if all is well."""
+        return "; ".join(dict.fromkeys(map(_text, self._errors.copy().values())))
+
+    @property
+    def cannot_write(self) -> bool:
+        return any(isinstance(error, TargetError) for error in self._errors.copy().values())
+
+    def note_failure(self, activity: str, error: Exception) -> None:
+        if activity not in self._errors:
+            log.warning("%s; retrying", _text(error), exc_info=not isinstance(error, FAILURES))
+        self._errors[activity] = error
+
+    def note_success(self, *activities: str) -> None:
+        if [name for name in activities if self._errors.pop(name, None)] and not self._errors:
+            log.info("the backup works again")
+
+    @contextmanager
+    def retried(self, activity: str, until: threading.Event | None = None) -> Iterator[None]:
+        """Note and suppress a failure. After `until` is set, failures are expected."""
+        try:
+            yield
+        except FAILURES as error:
+            if not (until and until.is_set()):
+                self.note_failure(activity, error)
+        else:
+            self.note_success(activity)
+
+
+def _text(error: Exception) -> str:
+    if isinstance(error, CallFailed):
+        return f"can't read the cluster: {error.message}"
+    return str(error) or repr(error)
+
+
+def backoff(seconds_max: float = CHECK_SECONDS) -> Iterator[float]:
+    pause = RETRY_SECONDS
+    while True:
+        yield pause
+        pause = min(2 * pause, seconds_max)
+
+
+class SeriesWriter:
+    """Watch, samples and snapshots have a thread each, so that none of them delays another; the
+    caller's thread uploads the changes. It runs once."""
+
+    _origin: Origin
+    _recording: Recording
+    _users: Users
+    _users_file: UsersFile
+
+    def __init__(
+        self,
+        client: Client,
+        target: Target,
+        policy: Policy,
+        progress: Progress,
+        lease_reader: leases.LeaseReader,
+        unread_leases: UnreadLeases,
+    ) -> None:
+        self.unread_leases = unread_leases
+        self._client, self._target, self._policy = client, target, policy
+        self._progress, self._lease_reader = progress, lease_reader
+        self._fatal: Exception | None = None
+        self._sampling = threading.RLock()
+        self._stream: WatchStream | None = None
+        self._has_snapshot = False
+        self._unstored_users: deque[tuple[UsersFile, Users]] = deque()
+        self._users_files = 0
+        self._batch: list[Revision] = []
+        self._head = Head()
+
+    def run(self, name: str, parent: Series | None, seen: Sample, stopping: threading.Event) -> str:
+        """Record until the series ends or `stopping` is set, and return why it has ended. `seen`
+        is the sample by which the series was placed."""
+        self._begin(name, parent, seen)
+        threads = [self._spawn(work) for work in (self._watch, self._samples, self._snapshots)]
+        try:
+            self._upload_until_end(stopping)
+        finally:
+            self._recording.end("it was stopped")
+            if self._stream:
+                self._stream.close()
+            deadline = clock.monotonic() + STOP_SECONDS
+            for thread in threads:
+                thread.join(max(0.0, deadline - clock.monotonic()))
+        if self._fatal:
+            if not (parent or self._has_snapshot):
+                self._withdraw()
+            raise self._fatal
+        return self._recording.end_reason
+
+    def _begin(self, name: str, parent: Series | None, seen: Sample) -> None:
+        first = source.read_sample(self._client, seen.compact_revision)
+        if first.cluster_id != seen.cluster_id or first.revision < seen.revision:
+            raise BackupError("the cluster was replaced while the backup began")
+        self._origin, head = Origin(name, Point.at(first.revision, first.answered)), None
+        if parent:
+            self._origin = replace(self._origin, parent=parent.name, parent_end=parent.end)
+            head = replace(parent.head, revision=parent.end.revision, digest="")
+        limit = self._policy.unobserved_seconds_max
+        self._recording = Recording(first, limit, self._lease_reader, head)
+        self._users_file = UsersFile(name, -1, BEGINNING, BEGINNING)
+        self._add_users(self._users_of(parent) or read_users(self._client, first.auth))
+        if parent:
+            self._follow_users(first, Point.at(parent.head.sampled_revision, parent.head.time))
+        self._write_head()
+        # Of two runners that begin at once, at least one sees the other here.
+        others = {origin.series for origin in format.list_origins(self._target)} - {name}
+        if any(format.number_of(other) >= format.number_of(name) for other in others):
+            self._withdraw()
+            raise BackupError(f"another backup has just begun to write to {self._target.url}")
+        self._progress.note_success("start", "watch", "sample", "snapshot")
+        if parent:
+            log.info("continuing after revision %d", parent.end.revision)
+
+    def _withdraw(self) -> None:
+        with suppress(TargetError):
+            delete_series(self._target, Series(self._origin.series, self._origin, Head(), ()))
+
+    def _spawn(self, work: Callable[[], None]) -> threading.Thread:
+        def run() -> None:
+            try:
+                work()
+            except Exception as error:
+                if not self._recording.ended.is_set():  # the end cancels a snapshot
+                    self._fatal = error
+                    self._recording.end(str(error))
+
+        thread = threading.Thread(target=run, name=f"backup{work.__name__}", daemon=True)
+        thread.start()
+        return thread
+
+    # The cluster
+
+    def _watch(self) -> None:
+        recording = self._recording
+        while not recording.ended.is_set():
+            with (
+                self._progress.retried("watch", recording.ended),
+                closing(source.open_watch(self._client, recording.received)) as self._stream,
+            ):
+                if not recording.ended.is_set():
+                    source.follow(self._stream, recording, self._note_watching)
+            recording.ended.wait(RETRY_SECONDS)
+
+    def _note_watching(self) -> None:
+        self._progress.note_success("watch")
+
+    def _samples(self) -> None:
+        while not self._recording.ended.wait(self._policy.upload_seconds / 2):
+            with self._progress.retried("sample", self._recording.ended):
+                self._sample()
+
+    def _sample(self) -> int:
+        with self._sampling:
+            last = self._recording.last_sample
+            since = Point.at(last.revision, last.asked)
+            try:
+                sample = source.read_sample(self._client, last.compact_revision)
+                if not self._recording.discontinuity(sample):
+                    self._follow_users(sample, since)
+            except Denied as error:  # the watch would go on, and store keys without their users
+                if not self._recording.ended.is_set():
+                    self._add_users(self._users.enabled(), since, since)
+                    self._recording.end(_text(error))
+                raise
+            self._recording.add_sample(sample)
+        return sample.revision
+
+    # Users
+
+    def _users_of(self, parent: Series | None) -> Users | None:
+        with suppress(Damaged):
+            for file in format.list_users(self._target, parent.name)[-1:] if parent else ():
+                return format.read_users(self._target, file)
+        return None
+
+    def _follow_users(self, sample: Sample, since: Point) -> None:
+        """Record a change of users. It counts from the earliest point at which it can have
+        happened, or from the latest if authentication is off afterwards."""
+        if sample.auth != self._users.version and not self._recording.ended.is_set():
+            until = Point.at(self._client.revision(), clock.wall())
+            users = read_users(self._client, sample.auth).with_passwords_of(self._users)
+            is_opened = self._users.version.is_enabled and not sample.auth.is_enabled
+            self._add_users(users, until if is_opened else since, until)
+
+    def _add_users(self, users: Users, *window: Point) -> None:
+        """Without a `window`, these are a better copy of the current users."""
+        file = self._users_file
+        since, until = window or (file.since, file.until)
+        self._users, self._users_file = users, UsersFile(file.series, file.index + 1, since, until)
+        self._unstored_users.append((self._users_file, users))
+
+    # Snapshots
+
+    def _snapshots(self) -> None:
+        ended, pauses, due = self._recording.ended, backoff(), 0.0
+        if not self._progress.has_begun:
+            self._snapshot_if_due()  # a failure ends the runner: it is probably misconfigured
+        while not ended.is_set():
+            started, pause = clock.monotonic(), next(pauses)
+            with self._progress.retried("snapshot", ended):
+                if started >= due:
+                    due = started + min(self._snapshot_if_due(), CHECK_SECONDS)
+                elif not self._users.is_complete:
+                    self._snapshot(index=None)
+                    ended.wait(min(3 * (clock.monotonic() - started), CHECK_SECONDS))
+                pause, pauses = min(self._policy.upload_seconds / 10, RETRY_SECONDS), backoff()
+            ended.wait(pause)
+
+    def _snapshot_if_due(self) -> float:
+        """Store a snapshot unless a recent one leads to the present. Return the seconds to wait."""
+        series = read_catalog(self._target).series
+        period = period_up_to(self._target, series, self._origin.series)
+        self._has_snapshot = period is not None and self._is_restorable(period)
+        if period and self._has_snapshot:
+            self._progress.snapshot_time = period.snapshots[-1].time
+            if (
+                -2
+                < (age := clock.wall() - period.snapshots[-1].time)
+                < self._policy.snapshot_seconds
+            ):
+                return self._policy.snapshot_seconds - age
+        ours = series.get(self._origin.series)
+        self._snapshot(index=ours.snapshots[-1].index + 1 if ours and ours.snapshots else 0)
+        return self._policy.snapshot_seconds
+
+    def _is_restorable(self, period: Period) -> bool:
+        try:
+            period.at_revision(period.last_revision).users_file()
+        except Damaged as error:
+            log.warning("taking a snapshot, because %s", error)
+            return False
+        return True
+
+    def _snapshot(self, index: int | None) -> None:
+        """Take a snapshot and record its users. With an `index`, also store it."""
+        series, revision, ended = self._origin.series, self._sample(), self._recording.ended
+        version = self._users.version
+        with source.download(self._client, series, index or 0, revision, ended) as (snapshot, file):
+            users = users_in(SnapshotFile("", file.fileno()).image)
+            with self._sampling:
+                self._sample()
+                if version.revision < 0 and version == self._users.version:
+                    users = replace(users, version=version)
+                self._add_users(users if users.version == self._users.version else self._users)
+            if index is not None and not ended.is_set():
+                self._target.write(snapshot.name, file)
+                self._has_snapshot, self._progress.snapshot_time = True, snapshot.time
+                log.info("stored a snapshot of revision %d", snapshot.revision)
+
+    # Changes
+
+    def _upload_until_end(self, stopping: threading.Event) -> None:
+        """Upload changes. Those of a series that has ended are retried too, until the stop."""
+        due = clock.monotonic()
+        while not stopping.wait(max(0.0, due - clock.monotonic())):
+            due = clock.monotonic() + self._policy.upload_seconds
+            has_ended = self._recording.ended.is_set()
+            with self._progress.retried("upload"):
+                self._upload()
+                if has_ended:
+                    return
+            if self._fatal:
+                return
+        self._upload_last_changes()
+
+    def _upload_last_changes(self) -> None:
+        """Store all changes that were made before the stop, as long as the watch makes progress."""
+        recording, last = self._recording, 0
+        with suppress(CallFailed):
+            last = self._sample()
+        while True:
+            before = recording.head().revision
+            recording.wait_for(last, STOP_SECONDS)
+            self._upload()
+            if not before < recording.head().revision < last:
+                break
+        if last and self.unread_leases:
+            self._lease_reader.wait_for(self.unread_leases[-1][1], STOP_SECONDS)
+            self._upload()
+        if (stored := recording.head().revision) < last:
+            log.warning("the backup ends at revision %d, but the cluster has %d", stored, last)
+
+    def _upload(self) -> None:
+        """Store the revisions received so far. A failed batch is repeated with the same revisions,
+        because its upload may still succeed."""
+        recording, last = self._recording, self._recording.received
+        deadline = clock.monotonic() + self._policy.upload_seconds / 4
+        while recording.head().revision < last and not self._fatal:
+            batch = self._batch = self._batch or recording.batch()
+            ttls = [revision.ttls for revision in batch if revision.ttls]
+            self._lease_reader.wait_for(ttls, deadline - clock.monotonic())
+            is_read, body = leases.is_read(ttls), b"".join(revision.events for revision in batch)
+            changes = Changes(body, [revision.time_ms for revision in batch], leases.known(ttls))
+            compacted = recording.compact_revision_at(batch[-1].number)
+            series, first = self._origin.series, batch[0].number
+            file = format.write_changes(self._target, series, first, compacted, changes)
+            self.unread_leases += [] if is_read else [(file, ttls)]
+            recording.mark_stored(batch)
+            self._batch = []
+            self._write_head()
+        self._write_head()
+        self._upload_late_leases()
+
+    def _upload_late_leases(self) -> None:
+        while self.unread_leases and leases.is_read(self.unread_leases[0][1]):
+            file, ttls = self.unread_leases[0]
+            with suppress(Damaged):  # it has expired
+                changes = format.read_changes(self._target, file)
+                changes = replace(changes, ttl_seconds=leases.known(ttls))
+                format.write_changes(
+                    self._target, file.series, file.first, file.compact_revision, changes
+                )
+            del self.unread_leases[0]
+
+    def _write_head(self) -> None:
+        head = self._recording.head()  # first, so that it is no newer than the users
+        while self._unstored_users:
+            format.write_users(self._target, *self._unstored_users[0])
+            self._users_files = self._unstored_users.popleft()[0].index + 1
+        head = replace(head, users_files=self._users_files, source=lineage.source_of(self._client))
+        if head != self._head:
+            format.write_head(self._target, self._origin, head)
+            self._head = head
+        if self._has_snapshot:
+            self._progress.restorable_until = head.time

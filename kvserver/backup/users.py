@@ -1,0 +1,118 @@
+"""Users and roles, which no watch reports.
+
+Every sample reads their version. After a change, the API shows everything but passwords at once;
+the hashes come from a snapshot, which can take minutes. A moment in between has the right users and
+permissions, with the passwords that were known before.
+"""
+
+from __future__ import annotations
+
+import secrets
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvserver.auth.passwords import COST_DEFAULT, hash_password
+from kvserver.auth.store import ENABLED, REVISION
+from kvserver.client import CallFailed, Client
+from kvserver.errors import Code
+from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.storage.backend.tables import AUTH, AUTH_ROLES, AUTH_USERS
+from kvserver.storage.bbolt.reader import Image
+
+TABLES = (AUTH, AUTH_ROLES, AUTH_USERS)
+ROOT = b"root"
+
+
+class AuthVersion(NamedTuple):
+    is_enabled: bool
+    revision: int
+    """etcd 3.4 doesn't report it. It is then negative, and changes only with the names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Users:
+    """The rows of etcd's three tables for authentication."""
+
+    version: AuthVersion
+    tables: Mapping[str, Mapping[bytes, bytes]]
+    is_complete: bool
+    """False if the passwords are missing or may be out of date."""
+
+    def with_passwords_of(self, other: Users) -> Users:
+        """Fill in the passwords that are missing."""
+        known, rows = other.tables[AUTH_USERS], {}
+        for name, row in self.tables[AUTH_USERS].items():
+            user = auth_pb2.User.FromString(row)
+            if not (user.password or user.options.no_password) and name in known:
+                roles, user = user.roles, auth_pb2.User.FromString(known[name])
+                user.roles[:] = roles
+            rows[name] = user.SerializeToString()
+        auth = {**other.tables[AUTH], **self.tables[AUTH]}
+        return Users(self.version, {**self.tables, AUTH: auth, AUTH_USERS: rows}, False)
+
+    def enabled(self) -> Users:
+        """Return these users after an unknown change that has left authentication on."""
+        auth = {**self.tables[AUTH], ENABLED: b"\1"}
+        return Users(AuthVersion(True, 0), {**self.tables, AUTH: auth}, False)
+
+    def with_usable_root(self) -> tuple[Users, str]:
+        """Give root a random password if it needs one and none is known, and return that too."""
+        root = auth_pb2.User.FromString(self.tables[AUTH_USERS].get(ROOT, b""))
+        if not self.version.is_enabled:
+            return self, ""
+        password = "" if root.password or root.options.no_password else secrets.token_hex(12)
+        root.name, root.roles[:] = ROOT, sorted({*root.roles, ROOT})
+        root.password = hash_password(password, COST_DEFAULT) if password else root.password
+        rows = {**self.tables[AUTH_USERS], ROOT: root.SerializeToString()}
+        return Users(self.version, {**self.tables, AUTH_USERS: rows}, False), password
+
+
+def users_in(image: Image) -> Users:
+    """Return the users of a snapshot. Raises `ImageError`."""
+    stored = dict(image.tables())
+    tables = {
+        table: {key: value for pairs in stored.get(table.encode(), ()) for key, value in pairs}
+        for table in TABLES
+    }
+    is_enabled, revision = tables[AUTH].get(ENABLED) == b"\1", tables[AUTH].get(REVISION, b"")
+    return Users(AuthVersion(is_enabled, int.from_bytes(revision)), tables, True)
+
+
+def read_version(client: Client) -> AuthVersion:
+    """Raises `CallFailed`."""
+    try:
+        status = client.auth_status()
+    except CallFailed as error:
+        if error.code is not Code.UNIMPLEMENTED:
+            raise
+        names = repr([list(client.list_users().users), list(client.list_roles().roles)])
+        return AuthVersion(_rejects_strangers(client), -1 - zlib.crc32(names.encode()))
+    return AuthVersion(status.enabled, status.authRevision)
+
+
+def _rejects_strangers(client: Client) -> bool:
+    try:
+        if not client.transport.metadata():
+            client.read(lambda stubs: stubs.auth.Authenticate, rpc_pb2.AuthenticateRequest())
+    except CallFailed as error:
+        if error.code not in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT):
+            raise
+        return error.code is Code.INVALID_ARGUMENT
+    return True
+
+
+def read_users(client: Client, version: AuthVersion) -> Users:
+    """Read the users and roles without passwords. Raises `CallFailed`."""
+    client, users, roles = client.with_options(is_series=True), {}, {}
+    for name in client.list_users().users:
+        granted = map(str.encode, client.get_user(name).roles)
+        users[name.encode()] = auth_pb2.User(name=name.encode(), roles=granted).SerializeToString()
+    for name in client.list_roles().roles:
+        role = auth_pb2.Role(name=name.encode(), keyPermission=client.get_role(name).perm)
+        roles[name.encode()] = role.SerializeToString()
+    auth = {ENABLED: bytes([version.is_enabled])}
+    if version.revision > 0:
+        auth[REVISION] = version.revision.to_bytes(8)
+    return Users(version, {AUTH: auth, AUTH_USERS: users, AUTH_ROLES: roles}, False)
