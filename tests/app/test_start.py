@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.app.new_cluster import refuse_contradictions
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedLog, FatalError
 from kvserver.platform.url_resolution import local_host, resolved_url
 from kvserver.proto import health_pb2, health_pb2_grpc, rpc_pb2
 from tests.support.in_process import config, running
@@ -168,3 +168,22 @@ async def test_missing_local_address_is_logged(tmp_path: Path) -> None:
         text = "unable to set a member local address due to lack of suitable local addresses"
         (line,) = member.log.find(text)
         assert line["advertise-peer-urls"] == ["http://localhost:2380"]
+
+
+async def test_empty_wal_volume_is_damage_only_after_the_operator_confirms_it(
+    tmp_path: Path,
+) -> None:
+    async def start() -> None:
+        async with running(tmp_path / "data", wal_dir=str(wal)):
+            pass
+
+    wal = tmp_path / "volume"
+    await start()
+    wal.rename(tmp_path / "unmounted")
+    wal.mkdir()
+    with pytest.raises(FatalError, match="is its volume mounted") as refusal:
+        await start()
+    assert not isinstance(refusal.value, DamagedLog)
+    (wal / "lost.damaged").touch()
+    with pytest.raises(DamagedLog):
+        await start()

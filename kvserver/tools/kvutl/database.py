@@ -22,7 +22,7 @@ from kvserver.storage.datadir import (
     reject_old_database,
     reject_old_format,
 )
-from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.filesystem import RealFileSystem, read_or_empty
 from kvserver.tools.cli.arguments import CommandFailed
 
 
@@ -75,8 +75,8 @@ def open_database(path: str) -> Iterator[Database]:
     """Open a database file, a snapshot or the database of a data directory. Raises CommandFailed
     for a file of another kind."""
     path = database_path(path)
-    with open(path, "rb") as file:
-        head = file.read(BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
+    os.stat(path)  # reports a missing file
+    head = read_or_empty(RealFileSystem(), path, BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
     if head[BBOLT_MAGIC_OFFSET:] == BBOLT_MAGIC:
         try:
             with open_snapshot_file(path) as snapshot:

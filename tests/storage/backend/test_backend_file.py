@@ -7,15 +7,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from kvserver.errors import FatalError
 from kvserver.storage.backend.api import NO_PAUSE, Defragmented, Pair
-from kvserver.storage.backend.environment import Environment
+from kvserver.storage.backend.environment import Environment, lmdb_errors
 from kvserver.storage.backend.flush import FlushJob
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, slices
+from kvserver.storage.filesystem import RealFileSystem
 from tests.storage.backend.backends import (
     MAP_SIZE_BYTES,
     defragment,
@@ -283,3 +285,13 @@ def test_scan_batches_are_bounded_in_records_and_bytes() -> None:
     assert [len(piece) for piece in bounded_slices(iter(large), 1000, 2**20)] == [3, 3, 1]
     mixed = [(b"1", b""), (b"2", bytes(2**20)), (b"3", b""), (b"4", bytes(2**20))]
     assert list(bounded_slices(iter(mixed), 1000, 2**20)) == [mixed[:2], mixed[2:]]
+
+
+@pytest.mark.parametrize(("free_bytes", "is_full"), [(0, True), (1 << 40, False)])
+def test_io_error_of_a_write_names_a_full_disk(
+    monkeypatch: pytest.MonkeyPatch, free_bytes: int, is_full: bool
+) -> None:
+    monkeypatch.setattr(RealFileSystem, "free_bytes", lambda self, path: free_bytes)
+    with pytest.raises(FatalError) as caught, lmdb_errors("the flush failed", "snap/db"):
+        raise lmdb.Error("mdb_txn_commit: Input/output error")
+    assert ("no space left" in str(caught.value)) == is_full
