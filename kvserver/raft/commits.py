@@ -73,9 +73,12 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
 
 
 def accept_early_commit_hint(raft: Raft) -> None:
-    """On a follower, commit the entries that both the leader and this member have synced."""
-    log = raft.log
-    log.commit_to(min(raft.early_commit_index, log.persisted))
+    """On a follower, commit the entries that both the leader and this member have synced. The term
+    must be synced too: a torn write can keep entries without it, and after a crash an earlier
+    leader's append could replace them."""
+    if raft.persisted_term == raft.term:
+        log = raft.log
+        log.commit_to(min(raft.early_commit_index, log.persisted))
 
 
 def observable_commit_index(raft: Raft) -> int:

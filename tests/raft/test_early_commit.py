@@ -17,6 +17,9 @@ from kvserver.raft.types import (
     ConfChangeType,
     ConfChangeV2,
     ConfState,
+    Entry,
+    EntryType,
+    HardState,
     Message,
     MessageType,
     Role,
@@ -145,6 +148,30 @@ def test_follower_commits_an_already_written_entry_as_soon_as_early_commit_is_al
     assert pair.other.committed == index
     pair.write(pair.other)
     assert pair.applied == [b"x"]
+
+
+def test_follower_commits_early_only_when_the_term_is_on_its_disk_too() -> None:
+    """A torn write has kept an entry of term 2, but not that term. After another crash, a late append
+    of term 1 would replace the entry, so the disk doesn't count towards a majority yet."""
+    first, kept = Entry(1, 1, EntryType.NORMAL, b""), Entry(2, 2, EntryType.NORMAL, b"x")
+
+    def restarted() -> RawNode:
+        voters, config = ConfState((LEADER, OTHER, THIRD)), Config(id=OTHER, random=min)
+        disk = MemoryStorage(
+            hard_state=HardState(1, 0, 1), entries=[first, kept], conf_state=voters
+        )
+        return RawNode(config, disk, applied=1)
+
+    follower = restarted()
+    follower.step(Message(MessageType.APPEND, OTHER, THIRD, 1, 1, 1, (first._replace(index=2),)))
+    assert follower.term_at(2) == 1
+
+    follower = restarted()
+    follower.step(Message(MessageType.APPEND, OTHER, LEADER, 2, 2, 2, context=EARLY_COMMIT))
+    ready = follower.ready()
+    assert not ready.committed_entries
+    follower.persisted(ready.number)
+    assert follower.ready().committed_entries == [kept]
 
 
 def test_permission_to_commit_an_entry_early_does_not_cover_later_entries(pair: Pair) -> None:
