@@ -151,8 +151,8 @@ def test_follower_commits_an_already_written_entry_as_soon_as_early_commit_is_al
 
 
 def test_follower_commits_early_only_when_the_term_is_on_its_disk_too() -> None:
-    """A torn write has kept an entry of term 2, but not that term. After another crash, a late append
-    of term 1 would replace the entry, so the disk doesn't count towards a majority yet."""
+    """A torn write has kept an entry of term 2, but not that term. After another crash, a late
+    append of term 1 would replace the entry, so the disk doesn't count towards a majority yet."""
     first, kept = Entry(1, 1, EntryType.NORMAL, b""), Entry(2, 2, EntryType.NORMAL, b"x")
 
     def restarted() -> RawNode:
