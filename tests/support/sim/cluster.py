@@ -227,6 +227,7 @@ class Cluster:
         for watch in self.watches:
             watch.settle()
         self._check_progress()
+        world.run_until(world.now + 3 * LIVENESS_SECONDS, self._is_repaired)
         self._wait_until_idle()
         self._run_final_checks()
 
@@ -263,6 +264,9 @@ class Cluster:
             )
         if self.leader() is None:
             raise Violation("there is no leader although no fault is left")
+
+    def _is_repaired(self) -> bool:
+        return not any(m.is_damaged and not m.is_removed for m in self.machines.values())
 
     def _wait_until_idle(self) -> None:
         for client in self._callers():
