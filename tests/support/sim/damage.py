@@ -53,7 +53,9 @@ class Damage:
             return
         self.start()
         if fit := self._fit_machines():
-            self.inject(self._rng.choice(fit))
+            # The first member replays the oldest configurations as a voter.
+            is_first = self._cluster.profile.goals and self._rng.random() < 0.7
+            self.inject(fit[0] if is_first else self._rng.choice(fit))
 
     def inject(self, machine: Machine) -> None:
         """Damage one file of `machine`, unless the cluster can't afford that."""
@@ -90,9 +92,11 @@ class Damage:
         """Kill a member during one of the first large writes of its repair. The write ends at a
         sector's boundary, often the last one: its entries are stored, but not the hard state."""
         machine, rng = process.machine, self._rng
-        if not machine.is_damaged or rng.random() < 0.3:
+        if not machine.is_damaged or rng.random() < 0.2:
             return
-        write, writes_left = machine.disk.fs.write, rng.choice((1, 2, 2, 2, 3, 5))
+        process.loop.pause()  # a real start takes time, in which the others write
+        self._world.call_later(rng.uniform(0, 2), self._cluster.fabric, process.loop.resume)
+        write, writes_left = machine.disk.fs.write, rng.choice((1, 2, 2, 2, 2, 3))
 
         def torn(handle: int, data: bytes, offset: int, *, sync: bool) -> None:
             nonlocal writes_left
@@ -101,7 +105,7 @@ class Damage:
             if writes_left or self._is_over or machine.process is not process:
                 write(handle, data, offset, sync=sync)
                 return
-            write(handle, data[: rng.choice((ends[-1], rng.choice(ends)))], offset, sync=True)
+            write(handle, data[: rng.choice([ends[-1], ends[-1], rng.choice(ends)])], offset, sync=True)
             process.on_death("torn write")
             cluster = self._cluster
             self._world.call_later(rng.uniform(0.01, 1.0), cluster.fabric, cluster.restart, machine)

@@ -170,7 +170,7 @@ def _with_shape(profile: Profile, rng: random.Random) -> Profile:
         faults = tuple(fault for fault in faults if fault not in ("bit rot", "membership"))
         profile = replace(profile, size=size, goals=goals)
         settings = replace(settings, may_need_damaged=True)
-    if settings.has_damage and rng.random() < 0.6:
+    if settings.has_damage and rng.random() < (0.9 if profile.size == 1 else 0.5):
         # A repair replays the whole log, in several writes. That is more than the quota holds.
         settings = replace(
             settings,
@@ -181,7 +181,7 @@ def _with_shape(profile: Profile, rng: random.Random) -> Profile:
         )
         faults = tuple(fault for fault in faults if fault != DATABASE)
         profile = replace(profile, bump=None)
-    return replace(profile, settings=settings, faults=faults, tears_repairs=rng.random() < 0.7)
+    return replace(profile, settings=settings, faults=faults, tears_repairs=rng.random() < 0.8)
 
 
 class Nemesis:
