@@ -10,6 +10,8 @@ from contextlib import closing
 import pytest
 
 from tests.sim.mutants import MUTANTS
+from tests.support.sim.faults import SHAPES_SEED_MIN
+from tests.support.sim.runner import run_seed
 from tests.support.sim.scripted import Scripted
 
 pytestmark = pytest.mark.system("planted-bugs")
@@ -17,7 +19,17 @@ pytestmark = pytest.mark.system("planted-bugs")
 SEEDS_MAX = 10
 """The number of consecutive seeds, starting at the mutant's, within which the bug must appear."""
 BY_SCHEDULE = sorted(name for name, mutant in MUTANTS.items() if mutant.schedule)
-BY_SEED = sorted(MUTANTS.keys() - set(BY_SCHEDULE))
+BY_ANY_SEEDS = (
+    "only voter reads before applying",
+    "repeats a read with its context",
+    "campaigns with replayed voters",
+    "applies the quota to history",
+    "discards in the leaders term",
+)
+"""Bugs that `make sim` must find without a chosen seed or chosen faults."""
+RUNS_MAX = 400
+"""About ten minutes of processor time."""
+BY_SEED = sorted(MUTANTS.keys() - {*BY_SCHEDULE, *BY_ANY_SEEDS})
 
 
 @pytest.mark.parametrize("name", BY_SEED)
@@ -34,6 +46,19 @@ def test_simulator_finds_each_injected_bug_with_random_faults(
     monkeypatch.undo()
     clean = mutant.run(seed)
     assert not clean.failure
+
+
+@pytest.mark.parametrize("name", BY_ANY_SEEDS)
+def test_simulator_finds_bugs_of_growing_and_repairing_clusters_with_consecutive_seeds(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    MUTANTS[name].plant(monkeypatch)
+    outcomes = map(run_seed, range(SHAPES_SEED_MIN, SHAPES_SEED_MIN + RUNS_MAX))
+    found = next((outcome for outcome in outcomes if outcome.failure), None)
+    assert found is not None
+    print(f"{name}: seed {found.seed}: {found.failure.splitlines()[0]}")
+    monkeypatch.undo()
+    assert not run_seed(found.seed).failure
 
 
 @pytest.mark.parametrize("name", BY_SCHEDULE)

@@ -47,8 +47,8 @@ def only_voter_reads_before_applying(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 MUTANTS = by_name(
-    Mutant(repeats_a_read_with_its_context, 2_000_006, "began after it"),
-    Mutant(only_voter_reads_before_applying, 2_000_018, "had been seen"),
+    Mutant(repeats_a_read_with_its_context),
+    Mutant(only_voter_reads_before_applying),
     Mutant(raft_mutants.votes_twice_in_a_term, 2, "InvariantViolation"),
     Mutant(raft_mutants.commits_an_entry_of_an_old_term, 40, "leader of term"),
     Mutant(raft_mutants.acknowledges_entries_that_are_not_on_disk, 1, "on disk"),

@@ -22,7 +22,8 @@ class Mutant:
 
     Most mutants have a `seed` that exposes the bug quickly, `words` from the expected violation,
     and the `faults` to inject (by default those of the seed). Bugs that random faults expose too
-    rarely have a `schedule` instead (tests/sim/schedules.py).
+    rarely have a `schedule` instead (tests/sim/schedules.py). Some need neither
+    (`BY_ANY_SEEDS` in tests/sim/test_sim_mutants.py).
     """
 
     plant: Plant

@@ -34,7 +34,7 @@ SECONDS = 60.0
 ELECTION_SECONDS = 1.0
 LIVENESS_SECONDS = 10 * ELECTION_SECONDS
 """After the last fault every client must make progress within this time."""
-REPAIR_SECONDS = 20
+REPAIR_SECONDS = 30.0
 """The additional time for a repair, which takes many round trips and may wait for timeouts."""
 QUIET_SECONDS = 5.0
 """The time allowed for the last events to reach all members."""
@@ -227,7 +227,7 @@ class Cluster:
         for watch in self.watches:
             watch.settle()
         self._check_progress()
-        world.run_until(world.now + 3 * LIVENESS_SECONDS, self._is_repaired)
+        world.run_until(world.now + REPAIR_SECONDS, self._is_repaired)
         self._wait_until_idle()
         self._run_final_checks()
 
@@ -272,9 +272,6 @@ class Cluster:
         for client in self._callers():
             client.is_stopped = True
         self.world.run_until(self.world.now + QUIET_SECONDS)
-        for _ in range(REPAIR_SECONDS):
-            if any(m.is_damaged and not m.is_removed for m in self.machines.values()):
-                self.world.run_until(self.world.now + 1.0)
         for _ in range(20):  # a lease may expire at any time
             known = self.invariants.raft.applied_max
             self.world.run_until(self.world.now + REST_SECONDS + 2 * self.fabric.distance_seconds)

@@ -105,7 +105,12 @@ class Damage:
             if writes_left or self._is_over or machine.process is not process:
                 write(handle, data, offset, sync=sync)
                 return
-            write(handle, data[: rng.choice([ends[-1], ends[-1], rng.choice(ends)])], offset, sync=True)
+            write(
+                handle,
+                data[: rng.choice([ends[-1], ends[-1], rng.choice(ends)])],
+                offset,
+                sync=True,
+            )
             process.on_death("torn write")
             cluster = self._cluster
             self._world.call_later(rng.uniform(0.01, 1.0), cluster.fabric, cluster.restart, machine)
