@@ -203,7 +203,8 @@ class MonitoringApp:
         query = parse_qs(request.query, keep_blank_values=True)
         excluded = set(query.get("exclude", ()))
         if unknown := excluded.difference(names):
-            self._log.warn("some health checks cannot be excluded", missing_checks=unknown)
+            shown = [name[:100] for name in sorted(unknown)[:10]]  # the caller is anonymous
+            self._log.warn("some health checks cannot be excluded", missing_checks=shown)
         lines, failed = [], False
         for name in names:
             if name in excluded:

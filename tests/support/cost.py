@@ -62,9 +62,15 @@ class Case:
     """A part of the error's text, or "" for success."""
     prepare: Callable[[Caller], object] | None = None
     """Runs as root before each `send` that is accepted, and isn't measured."""
+    only_user: str | None = None
+    """Saves time if the cost can't depend on the user."""
+    held_bytes: int = 0
+    """The memory limit of the connections that the input fills, which isn't counted as growth."""
 
     @property
     def users(self) -> tuple[str, ...]:
+        if self.only_user is not None:
+            return (self.only_user,)
         return USERS if self.accepted_from == "root" else USERS[:-1]
 
     def accepts(self, user: str) -> bool:
@@ -132,7 +138,7 @@ class Meter:
         self._own_bytes, self._mapped_bytes = self._status("RssAnon"), self._status("RssFile")
         self._take_busy_seconds()
 
-    def read(self) -> Cost:
+    def read(self, held_bytes: int = 0) -> Cost:
         """Return the cost since `reset`."""
         seconds = [self._take_busy_seconds()]
 
@@ -143,7 +149,7 @@ class Meter:
 
         wait_until(has_timer_run, SECONDS_MAX, "the member's event loop runs")
         mapped = max(self._mapped_bytes, self._status("RssFile"))  # the kernel can drop these pages
-        return Cost(max(seconds), self._status("VmHWM") - mapped - self._own_bytes)
+        return Cost(max(seconds), self._status("VmHWM") - mapped - self._own_bytes - held_bytes)
 
     def _take_busy_seconds(self) -> float:
         with self._file.open("r+b", buffering=0) as file:
@@ -197,7 +203,7 @@ class MeasuredCluster:
             except grpc.RpcError as failure:
                 error = failure.details() or "no text"
             self._wait_until_applied()
-            costs = {name: meter.read() for name, meter in self._meters.items()}
+            costs = {name: meter.read(case.held_bytes) for name, meter in self._meters.items()}
         if case.accepts(user):
             assert case.error in error if case.error else not error, f"as {user}: {error!r}"
         return costs

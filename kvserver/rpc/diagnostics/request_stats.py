@@ -21,6 +21,7 @@ UNKNOWN = -1
 """The placeholder that is logged if an RPC method has no item count or size to report."""
 LINES_PER_SECOND_MAX = 10
 CONTENT_CHARS_KEPT = 300
+FAILED_TXN_BYTES_MAX = 64 * 1024
 
 
 def _range(request: Any, response: Any) -> tuple[int, int]:
@@ -110,7 +111,7 @@ class RequestStats:
         types = COUNTED.get(call.path)
         if types is not None:
             request_type, response_type, count = types
-            request = parsed(request_type, call.request)
+            request = parsed_request(request_type, call)
             content = redacted(request)
             answer = parsed(response_type, call.abridged_response)
             request_count, response_count = count(request, answer)
@@ -134,6 +135,13 @@ class RequestStats:
                 **(self._limiter.take_dropped() if is_slow else {}),
             },
         )
+
+
+def parsed_request(message: type[M], call: CompletedCall) -> M:
+    """Decode a call's request, except a long Txn that failed: it may have a million operations."""
+    is_suspect = message is rpc_pb2.TxnRequest and not call.response_parts
+    is_skipped = is_suspect and len(call.request) > FAILED_TXN_BYTES_MAX
+    return parsed(message, b"" if is_skipped else call.request)
 
 
 def parsed(message: type[M], body: bytes) -> M:

@@ -13,11 +13,12 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from kvserver.apply.redacted import TEXT_CHARACTERS_MAX
 from kvserver.observability.logs import Logger, timestamp
 from kvserver.platform.clock import Clock
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.diagnostics.request_stats import KV, LogRateLimiter, parsed
+from kvserver.rpc.diagnostics.request_stats import KV, LogRateLimiter, parsed, parsed_request
 from kvserver.transport.slow_calls import CompletedCall
 
 TRACE_SECONDS = 0.1
@@ -95,7 +96,7 @@ class RequestTraces:
             return
         operation, request_type, response_type, fields_of = traced
         fields = fields_of(
-            parsed(request_type, call.request), parsed(response_type, call.abridged_response)
+            parsed_request(request_type, call), parsed(response_type, call.abridged_response)
         )
         if call.item_count:
             fields["response_count"] = call.item_count
@@ -114,4 +115,4 @@ class RequestTraces:
 
 
 def _text(key: bytes) -> str:
-    return key.decode("utf-8", "backslashreplace")
+    return key[:TEXT_CHARACTERS_MAX].decode("utf-8", "backslashreplace")

@@ -75,6 +75,10 @@ class UnaryCall(GrpcCall):
     def data(self, payload: bytes, ended: bool) -> None:
         if self.done:
             return
+        table = self.table
+        if table.writer.unsent_bytes > table.limits.unsent_bytes_max:  # as for a new stream
+            table.reset(self, REFUSED_STREAM)
+            return
         reader = self._reader
         if reader is None:
             if ended and is_one_message(payload, self.method.request_bytes_max):  # hot

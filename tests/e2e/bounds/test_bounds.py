@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.bounds import executed
+from tests.e2e.bounds import executed, received
 from tests.support.cost import Case, MeasuredCluster, measured_cluster
 
-CASES = [*executed.CASES]
+CASES = [*executed.CASES, *received.CASES]
 
 
 @pytest.fixture(scope="module")
