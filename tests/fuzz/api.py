@@ -61,6 +61,15 @@ def request(choose: Choices, kind: Descriptor, known: Known, *, is_valid: bool =
     return body
 
 
+def inflated(choose: Choices, body: bytes) -> bytes:
+    """Add a short field so often that the request is large, but compresses to almost nothing."""
+    short = field(choose.one_of((1, 2, 3, 15)), choose.one_of((0, b"")))
+    many = short * choose.one_of((30_000, 60_000, 300_000))
+    if choose.one_in(2):
+        many = field(choose.one_of((1, 2)), many)
+    return body + many + field(15, choose.one_of((b"", b"\xff" * 10)))
+
+
 async def fill(member: Member) -> None:
     """Write keys with a history, leases, users and roles. Authentication stays disabled."""
     for number in (1, 2):

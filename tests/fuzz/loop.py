@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -18,9 +19,18 @@ class VirtualClock(selectors.SelectSelector):
     """A selector that advances the clock to the next timer instead of waiting."""
 
     now = 0.0
+    is_measured = False
+    """Whether a member is serving. Its start and its stop may take long."""
+    busy_seconds_max = 0.0
+    """The most processor time that an iteration of the loop has taken while `is_measured`."""
+    _selected_at: float | None = None
 
     def select(self, timeout: float | None = None) -> list[Any]:
         assert timeout is not None, "all tasks wait, and no timer is left"
+        used = time.thread_time() if self.is_measured else None
+        if used is not None and self._selected_at is not None:
+            self.busy_seconds_max = max(self.busy_seconds_max, used - self._selected_at)
+        self._selected_at = used
         self.now += max(timeout, ITERATION_SECONDS)
         return []
 

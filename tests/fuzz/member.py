@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import gzip
 import random
 import re
 import sys
@@ -87,7 +88,10 @@ class Answer(NamedTuple):
 
 
 def grpc_message(body: bytes) -> bytes:
-    return b"\0" + len(body).to_bytes(4) + body
+    """Frame a message. A long one is compressed, as an attacker would send it."""
+    is_compressed = len(body) > 50_000
+    data = gzip.compress(body, 1) if is_compressed else body
+    return bytes([is_compressed]) + len(data).to_bytes(4) + data
 
 
 def grpc_headers(path: str) -> list[tuple[str, str]]:
@@ -162,7 +166,8 @@ class Member:
 
     async def call(self, path: str, *requests: Message | bytes, seconds: float = 0.1) -> Answer:
         """Make a gRPC call. If it doesn't end within `seconds`, it stays open."""
-        headers = grpc_headers(path) + [("token", self.token)] * bool(self.token)
+        headers = [*grpc_headers(path), ("grpc-encoding", "gzip")]
+        headers += [("token", self.token)] * bool(self.token)
         block = hpack.Encoder().encode(headers, huffman=False)
         parts = [HELLO, frames.frame(frames.HEADERS, frames.END_HEADERS, 1, block)]
         bodies = [r if isinstance(r, bytes) else r.SerializeToString() for r in requests]
@@ -230,8 +235,10 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
             await asyncio.wait([starting], timeout=0.2)
             if starting.done():
                 starting.result()
+            loop.clock.is_measured = True
             yield Member(instance)
         finally:
+            loop.clock.is_measured = False
             gc.enable()
             starting.cancel()
             await instance.stop(0.01)

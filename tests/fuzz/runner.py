@@ -6,7 +6,7 @@ import asyncio
 import os
 import pkgutil
 import random
-import resource
+import re
 import signal
 import tempfile
 from functools import partial
@@ -19,13 +19,14 @@ from kvserver.storage.filesystem import RealFileSystem
 from tests.fuzz import targets
 from tests.fuzz.choices import Choices
 from tests.fuzz.loop import VirtualLoop
+from tests.support.cost import BUSY_SECONDS_MAX, GROWTH_BYTES_MAX
 
 TARGETS = tuple(module.name for module in pkgutil.iter_modules(targets.__path__))
 INPUT_BYTES = 4096
 CPU_SECONDS_MAX = 20
 """The CPU time limit of one input; most take milliseconds. CPU time doesn't depend on machine
 load."""
-MEMORY_GROWTH_KILOBYTES_MAX = 300_000
+MEMORY_GROWTH_KILOBYTES_MAX = GROWTH_BYTES_MAX // 1024
 
 
 class Hang(KeyboardInterrupt):
@@ -43,7 +44,9 @@ def random_input(seed: int) -> bytes:
 
 def run(target: str, data: bytes) -> None:
     """Run a target on one input. Raises the first unhandled exception of the target or its loop."""
-    module, loop, memory_before = load(target), VirtualLoop(), _peak_kilobytes()
+    module, loop = load(target), VirtualLoop()
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak, which earlier inputs raised
+    memory_before = _peak_kilobytes()
     handler = signal.signal(signal.SIGPROF, partial(_hang, loop))
     signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX, 1)
     try:
@@ -62,6 +65,8 @@ def run(target: str, data: bytes) -> None:
         raise loop.failures[0]
     growth = _peak_kilobytes() - memory_before
     assert growth < MEMORY_GROWTH_KILOBYTES_MAX, f"the input takes {growth} kB of memory"
+    busy = loop.clock.busy_seconds_max
+    assert busy < BUSY_SECONDS_MAX, f"the input blocks the event loop for {busy:.2f} s"
 
 
 def _allocate_less(fs: RealFileSystem, handle: int, size: int) -> None:
@@ -77,4 +82,4 @@ def _hang(loop: VirtualLoop, number: int, frame: FrameType | None) -> None:
 
 
 def _peak_kilobytes() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0])

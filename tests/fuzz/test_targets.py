@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 
 from tests.fuzz import runner
 from tests.fuzz.choices import Choices
+from tests.fuzz.loop import virtual_loop
 
 INPUTS = 40
 
@@ -40,11 +42,30 @@ async def hang(choose: Choices, directory: Path) -> None:
         pass
 
 
+async def block_the_loop(choose: Choices, directory: Path) -> None:
+    virtual_loop().clock.is_measured = True
+    await asyncio.sleep(0)
+    end = time.thread_time() + runner.BUSY_SECONDS_MAX
+    while time.thread_time() < end:
+        pass
+    await asyncio.sleep(0)
+
+
+async def use_memory(choose: Choices, directory: Path) -> None:
+    assert b"x" * (runner.GROWTH_BYTES_MAX + 10_000_000)
+
+
 @pytest.mark.parametrize(
     ("run", "error"),
-    [(fail_in_callback, ZeroDivisionError), (fail_in_task, ZeroDivisionError), (hang, runner.Hang)],
+    [
+        (fail_in_callback, ZeroDivisionError),
+        (fail_in_task, ZeroDivisionError),
+        (hang, runner.Hang),
+        (block_the_loop, AssertionError),
+        (use_memory, AssertionError),
+    ],
 )
-def test_fuzz_runner_reports_exceptions_and_hangs(
+def test_fuzz_runner_reports_exceptions_hangs_and_exceeded_bounds(
     run: Any, error: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "load", lambda target: SimpleNamespace(run=run))

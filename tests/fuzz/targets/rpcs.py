@@ -31,6 +31,8 @@ async def run(choose: Choices, directory: Path) -> None:
             method = api.METHODS[path]
             count = 1 + choose.below(4) if method.client_streaming else 1
             bodies = [api.request(choose, method.input_type, known) for _ in range(count)]
+            if choose.one_in(20):
+                bodies = [api.inflated(choose, bodies[0])] * (1 + 31 * method.client_streaming)
             await member.call(path, *bodies, seconds=0.02)
         expected, applied = state(member), member.node.applied_index
     (directory / "member/snap/db").unlink()
