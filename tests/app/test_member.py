@@ -290,6 +290,7 @@ async def test_member_checks_the_storage_quota_before_the_credentials_of_a_reque
         assert code is grpc.StatusCode.UNAUTHENTICATED
 
 
+@pytest.mark.logs_exceptions
 async def test_error_in_a_future_that_is_never_awaited_does_not_stop_the_member(
     tmp_path: Path,
 ) -> None:

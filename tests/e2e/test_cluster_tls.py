@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -130,3 +131,22 @@ def test_peer_auto_tls_encrypts_all_traffic(tmp_path: Path) -> None:
         late.process.wait_ready()
         assert len(three.wait_equal(revision)) == 1
         assert "received a database snapshot" in log_of(late)
+
+
+def test_peer_with_another_common_name_is_logged_once(tmp_path: Path) -> None:
+    """Each side refuses the other, as a client and as a server, and redials ten times a second."""
+    authority = Authority()
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 2, starts=False, scheme="https") as two:
+        for member in two.members:
+            name = member.process.name
+            rule = f"--peer-cert-allowed-cn={name}"
+            member.process.flags += (*flags_of(tmp_path, authority, name), rule)
+            member.process.spawn()
+        for member in two.members:
+            wait_until(
+                lambda member=member: re.search("pipeline: .* not one of those", log_of(member)),
+                SECONDS_MAX,
+                "a request for votes fails, an election timeout after the start",
+            )
+        assert log_of(two[0]).count("not one of those") <= 6
+        assert log_of(two[0]).count("rejected connection") <= 4

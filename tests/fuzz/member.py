@@ -227,6 +227,7 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
         patch("kvserver.rafthttp.snapshot_receiver.ThreadPoolExecutor", InlineExecutor),
         patch("kvserver.rafthttp.snapshot_sender.ThreadPoolExecutor", InlineExecutor),
         patch("kvserver.app.new_cluster.refuse_if_bootstrapped"),
+        patch("kvserver.app.services.SENDING_THREADS_MAX", 0),  # there are no sockets
     ):
         log = Logger((Log(),), Level.WARN, clock=loop.clock)
         instance = server.MemberServer(config, log, loop, loop.clock)

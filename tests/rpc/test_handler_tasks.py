@@ -21,6 +21,7 @@ from tests.support.in_process import running
 SECONDS_MAX = 20
 
 
+@pytest.mark.logs_exceptions
 async def test_unexpected_exception_in_a_handler_fails_only_that_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,6 +127,7 @@ async def test_election_observe_stream_fails_if_a_stored_event_cannot_be_read(
 
 
 @pytest.mark.parametrize("job", [HashJob, TxnResponse])
+@pytest.mark.logs_exceptions
 async def test_error_in_a_multi_step_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch, job: type
 ) -> None:
@@ -143,6 +144,7 @@ async def test_error_in_a_multi_step_read_fails_only_its_call(
     assert logged(member) == ["handler failed"]
 
 
+@pytest.mark.logs_exceptions
 async def test_error_in_a_deferred_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,7 @@ from kvserver.config import Config
 from kvserver.config.complete import complete
 from kvserver.observability.logs import Level, Logger
 from kvserver.proto import rpc_pb2_grpc
+from tests.support import logged_exceptions
 
 
 class Lines:
@@ -25,6 +26,7 @@ class Lines:
         self.lines: list[dict[str, Any]] = []
 
     def write(self, line: str) -> None:
+        logged_exceptions.check(line)
         self.lines.append(json.loads(line))
 
     def close(self) -> None:

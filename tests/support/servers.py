@@ -29,6 +29,7 @@ from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.testing.process import POLL_SECONDS, MemberProcess, polls
+from tests.support import logged_exceptions
 from tests.support.etcd_binaries import OLD_ETCD, EtcdRelease, etcd_release, release_at
 
 ETCD = "etcd"
@@ -84,6 +85,11 @@ class ServerProcess(MemberProcess):
     @property
     def is_keydeck(self) -> bool:
         return tuple(self.command) == KEYDECK_COMMAND
+
+    def spawn(self) -> None:
+        super().spawn()
+        assert self.process is not None
+        logged_exceptions.follow(self.process, self.log_path, self._log_start)
 
     def answers(self) -> bool:
         """Whether a linearizable read succeeds. `/health` would be false during an alarm."""
