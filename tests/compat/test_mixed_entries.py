@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.apply.command import Kind
+from kvserver.limits import TXN_DEPTH_MAX
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.codec import encode_message
 from kvserver.raft.types import Entry, EntryType, Message, MessageType
@@ -166,8 +167,8 @@ def test_leader_drops_forwarded_entries_that_it_cannot_decode(tmp_path: Path) ->
 def test_gateway_accepts_a_transaction_at_the_nesting_limit(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         txn: dict[str, object] = {"success": [{"request_put": {"key": "ag=="}}]}
-        for _ in range(127):
+        for _ in range(TXN_DEPTH_MAX - 1):
             txn = {"success": [{"request_txn": txn}]}
         url = f"http://{cluster[0].process.endpoint}/v3/kv/txn"
         with OPENER.open(url, json.dumps(txn).encode()) as response:
-            assert response.read().count(b'"succeeded":true') == 128
+            assert response.read().count(b'"succeeded":true') == TXN_DEPTH_MAX

@@ -4,12 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from http.client import HTTPConnection
 from typing import Any
 
+from google.protobuf.json_format import MessageToJson
 from google.protobuf.message import Message
 
-from kvserver.proto import changes_pb2, clients_pb2, election_pb2, lock_pb2
+from kvserver.http.gateway.bindings import PATHS
+from kvserver.member.sliced_reads import HELD_BYTES_MAX
+from kvserver.proto import (
+    changes_pb2,
+    clients_pb2,
+    election_pb2,
+    health_pb2,
+    lock_pb2,
+    reflection_pb2,
+)
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support.clusters import SECONDS_MAX
 from tests.support.cost import (
     LARGE,
     LARGE_KEYS,
@@ -26,6 +39,7 @@ KV, LEASE, WATCH = "/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.W
 CLUSTER, MAINTENANCE = "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/"
 AUTH, LOCK, ELECTION = "/etcdserverpb.Auth/", "/v3lockpb.Lock/", "/v3electionpb.Election/"
 CHANGES, CLIENTS = "/keydeckpb.Changes/", "/keydeckpb.Clients/"
+HEALTH = "/grpc.health.v1.Health/"
 SCRATCH, LEASED = PREFIX + b"scratch/", PREFIX + b"leased/"
 ONE_LARGE = LARGE + b"000000"
 LEASE_ID, SESSION_ID = 1, 2
@@ -138,6 +152,29 @@ def compact(caller: Caller) -> None:
     )
 
 
+def reflection(version: str) -> Case:
+    path = f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo"
+    request = reflection_pb2.ServerReflectionRequest(file_containing_symbol="etcdserverpb.KV")
+    return Case(
+        path, version, lambda caller: caller.stream(path, [request] * 200, 200), "anonymous"
+    )
+
+
+def through_gateway(path: str) -> Case:
+    """The gateway adds the conversion of the response, which can be large only for some paths."""
+    large = {"kv/range": read(PREFIX), "kv/txn": txn(read(SMALL), read(LARGE))}.get(path)
+
+    def send(caller: Caller) -> None:
+        connection = HTTPConnection(caller.process.endpoint, timeout=SECONDS_MAX)
+        caller.cleanup.callback(connection.close)
+        body = "{}" if large is None else MessageToJson(large)
+        connection.request("POST", f"/v3/{path}", body, {"Authorization": caller.token})
+        response = connection.getresponse()
+        assert response.read() and (large is None or response.status == 200)
+
+    return Case(f"/v3/{path}", "through the gateway", send, None, only_user="reader")
+
+
 PUT = rpc.PutRequest(key=PREFIX + b"x")
 COPIES = [rpc.PutRequest(key=b"%b%06d" % (LARGE, n), ignore_value=True) for n in range(LARGE_KEYS)]
 LEASED_PUTS = [rpc.PutRequest(key=b"%bx%d" % (LEASED, n), lease=LEASE_ID) for n in range(100)]
@@ -158,6 +195,16 @@ CASES = [
         "sorted by value",
         lambda caller: caller.stream(KV + "RangeStream", [read(PREFIX, sort_target="VALUE")], None),
     ),
+    replace(
+        unary(
+            KV + "Range",
+            "many that sort large values",
+            read(LARGE, sort_target="VALUE", keys_only=True),
+            times=30,
+        ),
+        only_user="reader",
+        held_bytes=HELD_BYTES_MAX,
+    ),
     unary(KV + "Txn", "reads of all data", txn(*[read(LARGE)] * 128), error=REPEATS),
     unary(KV + "Txn", "a put and reads", txn(PUT, *[read(LARGE)] * 127), "writer", REPEATS),
     unary(
@@ -169,10 +216,13 @@ CASES = [
     unary(
         KV + "Txn",
         "a put and sorted reads",
-        txn(PUT, *[read(SMALL, sort_target="VERSION", sort_order="ASCEND", limit=1)] * 40),
+        txn(PUT, *[read(SMALL, sort_target="VERSION", sort_order="ASCEND", limit=1)] * 50),
         "writer",
     ),
-    unary(KV + "Txn", "compares of ranges", txn(compare=[differs(**span(SMALL))] * 30)),
+    replace(
+        unary(KV + "Txn", "compares of ranges", txn(compare=[differs(**span(SMALL))] * 80)),
+        only_user="reader",
+    ),
     unary(
         KV + "Txn",
         "a put and compares of ranges",
@@ -327,6 +377,10 @@ CASES = [
     admin(CLIENTS + "BusyKeys", clients_pb2.BusyKeysRequest(seconds=1)),
     admin(CLIENTS + "Disconnect", clients_pb2.DisconnectRequest(address="x"), "no client"),
     admin(CLIENTS + "CancelWatch", clients_pb2.CancelWatchRequest(address="x"), "no client"),
+    unary(HEALTH + "Check", "many", health_pb2.HealthCheckRequest(), "anonymous", times=20),
+    unary(HEALTH + "List", "not served", health_pb2.HealthCheckRequest(), "anonymous", "unknown"),
+    *(reflection(version) for version in ("v1", "v1alpha")),
+    *(through_gateway(path) for path in PATHS if path != "watch"),
     Case(KV + "Compact", "all history", compact, "root"),
     admin(MAINTENANCE + "Defragment", rpc.DefragmentRequest()),
 ]

@@ -5,9 +5,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from kvserver.auth.method_access import METHOD_ACCESS
+from kvserver.http.gateway.bindings import PATHS
+from kvserver.http.monitoring_app import MonitoringApp
 from tests.e2e.bounds import executed, received
 from tests.support.cost import Case, MeasuredCluster, measured_cluster
 
@@ -18,6 +23,13 @@ CASES = [*executed.CASES, *received.CASES]
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeasuredCluster]:
     with measured_cluster(tmp_path_factory.mktemp("bounds")) as started:
         yield started
+
+
+def test_every_rpc_method_and_http_path_of_the_client_port_has_a_case() -> None:
+    unused: Any = SimpleNamespace(responsive=None)
+    paths = {*MonitoringApp(unused, unused)._routes, "/livez", "/readyz"}
+    entrances = {*METHOD_ACCESS, *paths, *(f"/v3/{path}" for path in PATHS)}
+    assert not entrances - {case.entrance for case in CASES}
 
 
 @pytest.mark.parametrize(
