@@ -87,11 +87,11 @@ def convert_docstring(app: Sphinx, *details: Any) -> None:
 
 
 def correct_signature(app: Sphinx, kind: str, name: str, *details: Any) -> tuple[str, str] | None:
-    """The methods of `Client` have the annotations of the asyncio methods that they wrap."""
+    """Omit the forms of arguments that only Keydeck's programs use."""
     parameters, result = details[-2:]
-    if name.startswith("kvserver.client.Client.") and "AsyncGenerator" in (result or ""):
-        return parameters, result.replace("AsyncGenerator", "Generator")
-    return None
+    if not parameters:
+        return None
+    return (re.sub(r" \| [~\w.]*(ClientConfig|Endpoint)\b", "", parameters), result)
 
 
 def check_python_api(app: Sphinx, environment: BuildEnvironment) -> None:

@@ -11,8 +11,9 @@ import urllib.request
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from importlib import import_module
+from inspect import isfunction
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import click
 import yaml
@@ -22,6 +23,7 @@ from prometheus_client import REGISTRY, generate_latest
 
 from console.config import VARIABLES
 from console.main import COMMANDS
+from kvserver.client import Client, KeyValue
 from kvserver.config import flags
 from kvserver.testing.ports import free_ports
 from kvserver.tools.kvctl.main import kvctl
@@ -196,6 +198,8 @@ def python_object(name: str, found: Any) -> str:
     if issubclass(found, Exception):
         return f".. autoexception:: {name}()\n   :members:\n   :show-inheritance:"
     inherited = ":inherited-members: tuple, dict, int"
+    is_created_by_client = name.removeprefix("Async") in ("Election", "Lease", "Lock", "Watch")
+    name += "()" * is_created_by_client
     return f".. autoclass:: {name}\n   :members:\n   :undoc-members:\n   {inherited}"
 
 
@@ -207,6 +211,27 @@ def python_api() -> Iterator[str]:
         for name in sorted(objects, key=lambda name: (name != "Client", name in errors)):
             yield f"{python_object(name, objects[name])}\n"
         yield "```\n"
+    yield from response_messages()
+
+
+def response_messages() -> Iterator[str]:
+    """Describe the messages that the client's methods return, and those in their fields."""
+    hints = map(get_type_hints, filter(isfunction, vars(Client).values()))
+    results = [hint.get("return") for hint in hints]
+    found = [kind.DESCRIPTOR for kind in results if type(kind) is type(KeyValue)]
+    yield "## Responses\n\nEach response also has a `header`. They are protobuf messages.\n"
+    yield "| message | fields |\n|---|---|"
+    for message in found:
+        found += {f.message_type for f in message.fields if f.message_type} - {*found}
+    for message in sorted({*found}, key=lambda message: message.name):
+        fields = [
+            f"`{field.name}`" + (f": {'list of ' * field.is_repeated}{kind.name}" if kind else "")
+            for field in message.fields
+            for kind in [field.message_type]
+            if field.name != "header"
+        ]
+        if fields:
+            yield f"| {message.name} | {', '.join(fields)} |"
 
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {

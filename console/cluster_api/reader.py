@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from copy import copy
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -34,8 +33,6 @@ T = TypeVar("T")
 class Reader:
     """Sends requests that don't change the cluster."""
 
-    _is_in_series = False
-
     def __init__(self, cluster: Cluster, *, is_serializable: bool = False) -> None:
         self.cluster = cluster
         self.is_serializable = is_serializable
@@ -45,12 +42,6 @@ class Reader:
     def reading(self, *, is_serializable: bool) -> Reader:
         """Return a reader of the same cluster that uses serializable or else linearizable reads."""
         return Reader(self.cluster, is_serializable=is_serializable)
-
-    def in_series(self) -> Reader:
-        """Return a copy for many short reads that follow a successful one."""
-        reader = copy(self)
-        reader._is_in_series = True
-        return reader
 
     @property
     def _client(self) -> Client:
@@ -226,8 +217,6 @@ class Reader:
 
     def _read(self, call: Callable[[Client], T]) -> T:
         """Make a call that changes nothing. It may be repeated, and raises `ClusterError`."""
-        client = self._client.with_options(
-            timeout_seconds=READ_SECONDS, is_series=self._is_in_series
-        )
+        client = self._client.with_options(timeout_seconds=READ_SECONDS)
         with cluster_errors():
             return call(client)

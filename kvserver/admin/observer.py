@@ -33,6 +33,7 @@ from kvserver.client.errors import (
 )
 from kvserver.client.hedged_read import HedgedRead
 from kvserver.client.tls import CLIENT_REJECTED, explained
+from kvserver.client.transport import REQUIRE_LEADER
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code, NoLeader, UserEmpty
 from kvserver.platform.clock import SystemClock
@@ -42,7 +43,7 @@ UNRESPONSIVE_SECONDS = 0.3
 """How long a poll waits for an endpoint whose last request timed out. The request itself keeps its
 full timeout, so that a late response is noticed."""
 HEDGE_SECONDS = 0.1
-REQUIRE_LEADER = (("hasleader", "true"),)
+
 """Metadata that makes a member without a leader fail the call at once."""
 NO_TOKEN = UserEmpty.message
 TLS_REJECTION = re.compile(

@@ -59,7 +59,7 @@ class LeaseReader:
         """Read the oldest requests, and return whether more are due. Raises `CallFailed`."""
         with self._changed:
             leases = list(islice(self._waiting, CALLS_PER_ROUND))
-        read = client.with_options(is_series=True).get_lease
+        read = client.get_lease
         with ThreadPoolExecutor(PARALLEL_CALLS) as pool:
             for lease, response in zip(leases, pool.map(read, leases), strict=True):
                 self._answer(lease, response.grantedTTL)

@@ -105,7 +105,7 @@ def _rejects_strangers(client: Client) -> bool:
 
 def read_users(client: Client, version: AuthVersion) -> Users:
     """Read the users and roles without passwords. Raises `CallFailed`."""
-    client, users, roles = client.with_options(is_series=True), {}, {}
+    users, roles = {}, {}
     for name in client.list_users().users:
         granted = map(str.encode, client.get_user(name).roles)
         users[name.encode()] = auth_pb2.User(name=name.encode(), roles=granted).SerializeToString()

@@ -8,8 +8,10 @@ The names in `__all__` are the public interface. The modules may change in any r
 """
 
 from kvserver.client.client import AsyncClient, Client
-from kvserver.client.concurrency import Lease, Lock
-from kvserver.client.config import ClientConfig, Endpoint, Options
+from kvserver.client.concurrency import AsyncElection, AsyncLease, AsyncLock, Election, Lease, Lock
+from kvserver.client.config import ClientConfig as ClientConfig  # for Keydeck's programs
+from kvserver.client.config import Endpoint as Endpoint
+from kvserver.client.config import Options
 from kvserver.client.errors import (
     CallFailed,
     ClientError,
@@ -17,26 +19,30 @@ from kvserver.client.errors import (
     Denied,
     LockLost,
     OutcomeUnknown,
+    Rewound,
     TlsFailed,
     Unavailable,
 )
 from kvserver.client.txn import Compare, Delete, Get, Put
-from kvserver.client.watch import Watch
+from kvserver.client.watch import AsyncWatch, Watch
 from kvserver.errors import Code
 from kvserver.proto.kv_pb2 import Event, KeyValue
 
 __all__ = [
     "AsyncClient",
+    "AsyncElection",
+    "AsyncLease",
+    "AsyncLock",
+    "AsyncWatch",
     "CallFailed",
     "Client",
-    "ClientConfig",
     "ClientError",
     "Code",
     "Compacted",
     "Compare",
     "Delete",
     "Denied",
-    "Endpoint",
+    "Election",
     "Event",
     "Get",
     "KeyValue",
@@ -46,6 +52,7 @@ __all__ = [
     "Options",
     "OutcomeUnknown",
     "Put",
+    "Rewound",
     "TlsFailed",
     "Unavailable",
     "Watch",

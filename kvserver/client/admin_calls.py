@@ -157,7 +157,13 @@ class AuthCalls(Calls):
         return await self._change(lambda s: s.auth.RoleDelete, rpc.AuthRoleDeleteRequest(role=name))
 
     async def grant_permission(
-        self, role: str, access: str, key: Text, end: Text = b"", *, prefix: bool = False
+        self,
+        role: str,
+        access: str,
+        key: Text,
+        end: Text = b"",
+        *,
+        prefix: bool = False,
     ) -> rpc.AuthRoleGrantPermissionResponse:
         """Give a role the access `read`, `write` or `readwrite` to a key, a range or a prefix."""
         start, range_end = bounds(key, end, prefix)

@@ -18,39 +18,38 @@ class Calls:
         self.transport = transport
         self._seconds = transport.config.timeout_seconds
         self._endpoint: Endpoint | None = None
-        self._is_series = False
 
     def with_options(
         self,
         *,
         timeout_seconds: float | None = None,
         endpoint: str | Endpoint | None = None,
-        is_series: bool = False,
     ) -> Self:
         """Return a client that shares this one's connections and has other options.
 
-        With `endpoint`, requests go to that member only; watches still use any. With `is_series`,
-        reads cost less processor time, but leave a member that hangs two seconds later."""
+        With `endpoint`, requests go to that member only; watches still use any."""
         changed = copy(self)
         changed._seconds = self._seconds if timeout_seconds is None else timeout_seconds
         if isinstance(endpoint, str):
             endpoint = self.transport.config.endpoint(endpoint)
         changed._endpoint = endpoint or self._endpoint
-        changed._is_series = is_series or self._is_series
         return changed
 
     async def read(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
         """Send any request of etcd's API that is safe to repeat, and return the response:
-        `read(lambda stubs: stubs.kv.Range, request)`. `seconds` replaces the client's timeout."""
+        `read(lambda stubs: stubs.kv.Range, request)`. `seconds` replaces the client's timeout.
+
+        :meta private:"""
         seconds = min(seconds or self._seconds, SECONDS_MAX)
         if self._endpoint:
             return await self.transport.send_to(self._endpoint, method, request, seconds)
-        read = self.transport.read_again if self._is_series else self.transport.read
-        return await read(method, request, seconds)
+        return await self.transport.read(method, request, seconds)
 
     async def write(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
         """Like `read`, for a request that is sent at most once. Raises `OutcomeUnknown` if its
-        response is lost."""
+        response is lost.
+
+        :meta private:"""
         seconds = min(seconds or self._seconds, SECONDS_MAX)
         if endpoint := self._endpoint:
             return await self.transport.send_to(endpoint, method, request, seconds, is_write=True)

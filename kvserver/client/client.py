@@ -3,24 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import closing
 from copy import copy
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 from kvserver.client.admin_calls import AuthCalls, ClusterCalls
-from kvserver.client.concurrency import ConcurrencyCalls
+from kvserver.client.concurrency import (
+    AsyncElection,
+    AsyncLease,
+    AsyncLock,
+    Election,
+    Leaders,
+    Lease,
+    Lock,
+    oldest_key,
+)
 from kvserver.client.config import DEFAULT_ENDPOINT, ClientConfig, Endpoint, Options
+from kvserver.client.key_calls import KeyCalls, Pages
 from kvserver.client.key_ranges import Text
+from kvserver.client.sessions import Keeper
 from kvserver.client.transport import Transport
-from kvserver.client.waiting import run, run_context, run_generator
-from kvserver.client.watch import Watch
+from kvserver.client.waiting import run
+from kvserver.client.watch import AsyncWatch, Watch, watch_request
+from kvserver.proto.kv_pb2 import KeyValue
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class AsyncClient(ConcurrencyCalls, ClusterCalls, AuthCalls):
+class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
     """A client of a Keydeck or etcd cluster for asyncio, with the arguments and methods of
     `Client`. Tasks may share it."""
 
@@ -32,8 +44,13 @@ class AsyncClient(ConcurrencyCalls, ClusterCalls, AuthCalls):
         super().__init__(Transport(ClientConfig.of(endpoints, **options)))
 
     async def close(self) -> None:
-        """Close the connections. Watches end, and leases are no longer renewed."""
-        self.transport.close()
+        """Close the connections; see `Client.close`."""
+        keeper = self.transport.shared(Keeper)
+        try:
+            await keeper.finish_revocations(self._seconds)
+        finally:
+            await self.transport.close()
+            keeper.end_all()
 
     async def __aenter__(self) -> Self:
         return self
@@ -41,31 +58,58 @@ class AsyncClient(ConcurrencyCalls, ClusterCalls, AuthCalls):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    def watch(
+        self,
+        key: Text,
+        end: Text = b"",
+        *,
+        prefix: bool = False,
+        start_revision: int = 0,
+        prev_kv: bool = False,
+    ) -> AsyncWatch:
+        """Watch keys; see `Client.watch`. By default, events begin with the `async with` block."""
+        return AsyncWatch(self, watch_request(key, end, prefix, start_revision, prev_kv))
+
+    def lease(self, ttl_seconds: int = 10) -> AsyncLease:
+        """Describe a lease; see `Client.lease`."""
+        return AsyncLease(self, ttl_seconds, self._seconds)
+
+    def lock(
+        self, name: Text, *, ttl_seconds: int = 10, timeout_seconds: float | None = None
+    ) -> AsyncLock:
+        """Describe a lock; see `Client.lock`."""
+        return AsyncLock(self, name, b"", ttl_seconds, timeout_seconds)
+
+    def election(
+        self,
+        name: Text,
+        value: Text,
+        *,
+        ttl_seconds: int = 10,
+        timeout_seconds: float | None = None,
+    ) -> AsyncElection:
+        """Describe a candidacy; see `Client.election`."""
+        return AsyncElection(self, name, value, ttl_seconds, timeout_seconds)
+
+    async def leader(self, name: Text) -> KeyValue | None:
+        """Return the key and the value of an election's leader; None if there is no candidate."""
+        return next(iter((await oldest_key(self, name)).kvs), None)
+
+    async def observe(self, name: Text) -> AsyncGenerator[KeyValue | None, None]:
+        """Yield the result of `leader` now, and whenever it changes; see `Client.observe`."""
+        with closing(Leaders(self, name)) as leaders:
+            while await leaders.advance():
+                yield leaders.current
+
 
 def _call(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    return _blocking(method, run)
-
-
-def _generator(
-    method: Callable[Concatenate[AsyncClient, P], AsyncGenerator[T, None]],
-) -> Callable[Concatenate[Client, P], Generator[T, None, None]]:
-    return _blocking(method, run_generator)
-
-
-def _context(
-    method: Callable[Concatenate[AsyncClient, P], AbstractAsyncContextManager[T]],
-) -> Callable[Concatenate[Client, P], AbstractContextManager[T]]:
-    return _blocking(method, run_context)
-
-
-def _blocking(method: Any, adapt: Callable[[Any], Any]) -> Any:
     """Make a method of `Client` from one of `AsyncClient`, with its documentation."""
 
     @wraps(method)
-    def call(self: Client, *arguments: Any, **options: Any) -> Any:
-        return adapt(method(self._async, *arguments, **options))
+    def call(self: Client, /, *arguments: P.args, **options: P.kwargs) -> T:
+        return run(method(self._async, *arguments, **options))
 
     return call
 
@@ -91,8 +135,9 @@ class Client:
         self.config = self.transport.config
 
     def close(self) -> None:
-        """Close the connections. Watches end, and leases are no longer renewed."""
-        self.transport.close()
+        """Close the connections. Watches end, and leases are no longer renewed. This first waits
+        for releases that are still being repeated, for the rest of their timeout."""
+        run(self._async.close())
 
     def __enter__(self) -> Self:
         return self
@@ -105,13 +150,13 @@ class Client:
         *,
         timeout_seconds: float | None = None,
         endpoint: str | Endpoint | None = None,
-        is_series: bool = False,
     ) -> Self:
-        """Return a client that shares this one's connections and has other options; see
-        `AsyncClient.with_options`."""
+        """Return a client that shares this one's connections and has other options.
+
+        With `endpoint`, requests go to that member only; watches still use any."""
         changed = copy(self)
         changed._async = self._async.with_options(
-            timeout_seconds=timeout_seconds, endpoint=endpoint, is_series=is_series
+            timeout_seconds=timeout_seconds, endpoint=endpoint
         )
         return changed
 
@@ -128,14 +173,61 @@ class Client:
 
         Events begin at `start_revision`, by default now. With `prev_kv`, they include the replaced
         value."""
-        return self._async.watch(
-            key, end, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv
-        ).__enter__()
+        request = watch_request(key, end, prefix, start_revision, prev_kv)
+        return Watch(self._async, request).__enter__()
+
+    def iterate(
+        self,
+        prefix: Text = b"",
+        *,
+        end: Text = b"",
+        revision: int = 0,
+        page_keys: int = 500,
+        keys_only: bool = False,
+    ) -> Generator[KeyValue, None, None]:
+        pages = Pages(self._async, prefix, end, revision, page_keys, keys_only)
+        while page := run(pages.next()):
+            yield from page
+
+    iterate.__doc__ = AsyncClient.iterate.__doc__
+
+    def lease(self, ttl_seconds: int = 10) -> Lease:
+        """Describe a lease, which `with` or `acquire` then grants and keeps alive. Its keys are
+        deleted at its release, or `ttl_seconds` after this process has died."""
+        return Lease(self._async, ttl_seconds, self._async._seconds)
+
+    def lock(
+        self, name: Text, *, ttl_seconds: int = 10, timeout_seconds: float | None = None
+    ) -> Lock:
+        """Describe a lock, for which `with` or `acquire` then waits.
+
+        Others get it `ttl_seconds` after this process has died. Without `timeout_seconds`, the wait
+        has no limit, also while the cluster is unavailable; with 0, the lock is tried once."""
+        return Lock(self._async, name, b"", ttl_seconds, timeout_seconds)
+
+    def election(
+        self,
+        name: Text,
+        value: Text,
+        *,
+        ttl_seconds: int = 10,
+        timeout_seconds: float | None = None,
+    ) -> Election:
+        """Describe a candidacy in an election: a `lock` whose holder publishes `value`."""
+        return Election(self._async, name, value, ttl_seconds, timeout_seconds)
+
+    def observe(self, name: Text) -> Generator[KeyValue | None, None, None]:
+        """Yield the result of `leader` now, and whenever the leader or its value changes. After the
+        first result it outlasts failures of the cluster, and ends when the client is closed."""
+        with closing(Leaders(self._async, name)) as leaders:
+            while run(leaders.advance()):
+                yield leaders.current
+
+    leader = _call(AsyncClient.leader)
 
     # Keys and transactions
     get = _call(AsyncClient.get)
     range = _call(AsyncClient.range)
-    iterate = _generator(AsyncClient.iterate)
     revision = _call(AsyncClient.revision)
     put = _call(AsyncClient.put)
     delete = _call(AsyncClient.delete)
@@ -143,19 +235,11 @@ class Client:
     compact = _call(AsyncClient.compact)
 
     # Leases
-    lease = _context(AsyncClient.lease)
     grant_lease = _call(AsyncClient.grant_lease)
     renew_lease = _call(AsyncClient.renew_lease)
     revoke_lease = _call(AsyncClient.revoke_lease)
     get_lease = _call(AsyncClient.get_lease)
     list_leases = _call(AsyncClient.list_leases)
-
-    # Locks and elections
-    lock = _context(AsyncClient.lock)
-    election = _context(AsyncClient.election)
-    observe = _generator(AsyncClient.observe)
-    proclaim = _call(AsyncClient.proclaim)
-    leader = _call(AsyncClient.leader)
 
     # Members and maintenance
     list_members = _call(AsyncClient.list_members)

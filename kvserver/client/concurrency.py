@@ -1,243 +1,419 @@
-"""Leases that are kept alive, and locks and elections that are compatible with etcd's clients.
+"""Leases, and locks and elections that are compatible with etcd's clients.
 
 Every client that wants the lock `name` creates the key `name/<lease>`. The oldest key holds the
-lock; the others wait until all older keys are deleted (spec/concurrency.md).
+lock; the others wait until all older keys are deleted (spec/concurrency.md). Each of these requests
+is safe to repeat.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import TypeVar
+import asyncio
+import inspect
+import math
+import os
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing, suppress
+from copy import copy
+from functools import wraps
+from typing import Any, ParamSpec, Self, TypeVar
 
-from kvserver.client.errors import CallFailed, Compacted, LockLost
+from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
 from kvserver.client.key_calls import KeyCalls
-from kvserver.client.key_ranges import Text, bounds, prefix_end, to_bytes
-from kvserver.client.txn import Compare, Put
-from kvserver.client.waiting import Inbox, in_thread, monotonic, result_of, run
-from kvserver.client.watch import Watch
-from kvserver.proto import rpc_pb2
+from kvserver.client.key_ranges import Text, prefix_end, to_bytes
+from kvserver.client.sessions import ATTEMPT_SECONDS, RETRY_SECONDS, Session, repeat
+from kvserver.client.txn import Compare, Get, Put, Txn, txn_request
+from kvserver.client.waiting import Inbox, deadline_in, is_blocking, monotonic, run, sleep
+from kvserver.client.watch import AsyncWatch, watch_request
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.kv_pb2 import Event, KeyValue
 
-L = TypeVar("L", bound="Lease")
+P = ParamSpec("P")
+T = TypeVar("T")
 
-RETRY_SECONDS = 0.2
-"""The pause after a failed renewal, and between checks of the lease while waiting for a lock."""
+GIVE_UP_SECONDS = 0.5
+"""How long a call that has timed out or was cancelled still waits for its lease's revocation."""
 
 
-class Lease:
-    """A lease that a thread renews until its `with` block ends."""
+class _Holder:
+    """What leases and locks have in common. Each acquisition has a new `Session`."""
 
-    id: int
-    """The ID, for `put(…, lease=lease.id)`."""
-    ttl_seconds: int
-    """The time to live that the cluster has granted."""
+    def __init__(self, client: KeyCalls, ttl_seconds: int, timeout_seconds: float | None) -> None:
+        if not isinstance(ttl_seconds, int) or ttl_seconds < 1:
+            raise ValueError("ttl_seconds must be a whole number of at least 1")
+        self._client, self._ttl_seconds, self._timeout = client, ttl_seconds, timeout_seconds
+        self._reset()
 
-    def __init__(self, lease: int, ttl_seconds: int, requested_at: float) -> None:
-        self.id, self.ttl_seconds = lease, ttl_seconds
-        self._expires_at = requested_at + ttl_seconds
-        self._ended = Inbox[None]()
+    def _reset(self) -> None:
+        self._last: Session | None = None
+        self._process = os.getpid()
+        self._owner: object = None
+        self._refused = weakref.WeakSet[Any]()
+        """The threads and tasks that have failed to acquire this from the current owner. Their
+        `release`, as in a `finally` block, does nothing."""
+        self._vacancy = Inbox[bool]()
+        """Has an item unless a thread or task uses this object. Otherwise a holder that has lost
+        the lock would see the state of its successor."""
+        self._vacancy.put(True)
+
+    def _another(self) -> Self:
+        other = copy(self)
+        other._reset()
+        return other
+
+    @property
+    def _session(self) -> Session:
+        if self._last is None:
+            raise RuntimeError("this hasn't been acquired yet: use `with` or `acquire`")
+        return self._last
+
+    @property
+    def id(self) -> int:
+        """The lease's ID, for `put(…, lease=lease.id)`. Each acquisition has a new one."""
+        return self._session.id
+
+    @property
+    def ttl_seconds(self) -> int:
+        """The time to live. The cluster may grant a longer one than was requested."""
+        return self._last.ttl_seconds if self._last else self._ttl_seconds
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease has ended, or may have because it couldn't be renewed in time. A
-        revocation by another client is noticed within a third of the time to live."""
-        if monotonic() >= self._expires_at:
-            self._end()
-        return bool(self._ended.items)
+        """True unless this is held: also before `acquire`, after `release`, and if the lease
+        couldn't be renewed in time. A revocation by another client is noticed within a third of
+        the time to live."""
+        return self._last is None or self._last.is_lost
+
+    def __bool__(self) -> bool:
+        return not self.is_lost
+
+    async def _acquire(self, timeout_seconds: float | None) -> bool:
+        deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
+        owner = _caller()
+        if self._process != os.getpid():
+            self._reset()
+        if self._owner is owner and self.is_lost:
+            await self._release(0.0)
+        if self._owner is owner and deadline == math.inf:
+            raise RuntimeError("this is already held, and isn't reentrant")
+        has_turn = None
+        try:
+            if not (has_turn := await self._vacancy.take(deadline)):
+                return False
+        finally:
+            if not has_turn and self._owner is not owner:
+                self._refused.add(owner)
+        return await self._hold(owner, deadline)
+
+    async def _hold(self, owner: object, deadline: float) -> bool:
+        answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
+        session, seconds, is_held = Session(self._client, self._ttl_seconds), GIVE_UP_SECONDS, False
+        try:
+            while True:
+                await session.grant(answer_by)
+                is_held = await self._obtain(session, deadline, answer_by)
+                if is_held or not session.is_lost:
+                    return is_held
+                await session.release(0.0)
+                if monotonic() + RETRY_SECONDS >= answer_by:
+                    raise self._client.transport.unavailable("the lease has ended too early")
+                await sleep(RETRY_SECONDS)
+                session = Session(self._client, self._ttl_seconds)
+        except (Unavailable, GeneratorExit):
+            seconds = 0.0
+            raise
+        finally:
+            if is_held:
+                self._last, self._owner = session, owner
+                self._refused.clear()
+            else:
+                self._vacancy.put(True)
+                await session.release(seconds)
+
+    async def _obtain(self, session: Session, deadline: float, answer_by: float) -> bool:
+        """Wait for whatever is held with the lease. Return False at the `deadline` or if the lease
+        ends. Raises `Unavailable` if a request has no response at `answer_by`."""
+        return not session.is_lost
+
+    async def _release(self, seconds: float | None = None) -> bool:
+        """Return whether this was held until now."""
+        if self._owner is None or (self._refused and _caller() in self._refused):
+            return False
+        session, was_held, self._owner = self._session, not self.is_lost, None
+        try:
+            await session.release(self._client._seconds if seconds is None else seconds)
+        finally:
+            self._vacancy.put(True)
+        return was_held
+
+    async def _enter(self) -> Self:
+        if not await self._acquire(None):
+            raise TimeoutError(f"{self._describe()} is held by another client, thread or task")
+        return self
+
+    async def _exit(self, error: BaseException | None) -> None:
+        is_interrupted = error is not None and not isinstance(error, Exception)
+        seconds = 0.0 if isinstance(error, GeneratorExit) else GIVE_UP_SECONDS
+        was_released = self._owner is None
+        was_held = await self._release(seconds if is_interrupted else None)
+        if not was_held and not was_released and error is None:
+            self._report_loss()
+
+    async def _wait_lost(self, timeout_seconds: float | None) -> bool:
+        return self._last is None or await self._last.wait_lost(deadline_in(timeout_seconds))
+
+    def _describe(self) -> str:
+        return "the lease"
+
+    def _report_loss(self) -> None:
+        pass
+
+
+class Lease(_Holder):
+    """A lease that is renewed in the background from `acquire` to `release`, during a `with` block,
+    or during each call of a function that it decorates. It can be acquired again."""
+
+    def acquire(self, timeout_seconds: float | None = None) -> bool:
+        """Wait until this is held, and return True; False if another holder has it for longer than
+        `timeout_seconds`, by default the object's. Raises `Unavailable` if the cluster doesn't
+        answer within that time, or within two seconds if that is longer."""
+        return run(self._acquire(timeout_seconds))
+
+    def release(self) -> bool:
+        """Revoke the lease, which deletes its keys, and return whether it was held until now. If
+        the cluster doesn't answer within the client's timeout, this continues in the background."""
+        return run(self._release())
 
     def wait_lost(self, timeout_seconds: float | None = None) -> bool:
         """Wait until `is_lost` is true or the time is up, and return `is_lost`."""
-        return run(self.await_lost(timeout_seconds))
+        return run(self._wait_lost(timeout_seconds))
 
-    async def await_lost(self, timeout_seconds: float | None = None) -> bool:
-        """The asyncio form of `wait_lost`."""
-        deadline = monotonic() + (float("inf") if timeout_seconds is None else timeout_seconds)
-        while not self.is_lost and monotonic() < deadline:
-            await self._ended.wait(min(deadline, self._expires_at) - monotonic())
-        return self.is_lost
+    def __enter__(self) -> Self:
+        return run(self._enter())
 
-    def _end(self) -> None:
-        if not self._ended.items:
-            self._ended.put(None)
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        run(self._exit(error))
 
-    async def _keep_alive(self, client: KeyCalls) -> None:
-        pause = period = self.ttl_seconds / 3
-        while not await self.await_lost(pause) and not client.transport.is_closed:
-            sent_at = monotonic()
-            try:
-                renewed = await client.with_options(timeout_seconds=period).renew_lease(self.id)
-            except CallFailed:
-                pause = RETRY_SECONDS
-                continue
-            # The member counts from a later moment, so the client gives up first.
-            if not self.is_lost:
-                self._expires_at, pause = sent_at + renewed.TTL, period
-        self._end()
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
+        if any(is_kind(function) for is_kind in kinds):
+            raise TypeError(
+                "a coroutine or generator would run after the release: use `with` in it"
+            )
+
+        @wraps(function)
+        def call(*arguments: P.args, **options: P.kwargs) -> T:
+            with self._another():
+                return function(*arguments, **options)
+
+        return call
 
 
-class Lock(Lease):
-    """A lock or a leadership that is held. It is also lost if its key is deleted."""
+class AsyncLease(_Holder):
+    """A `Lease` for `async with` and for coroutine functions."""
 
-    key: bytes
-    """The key that represents the holder."""
-    revision: int
-    """The revision that created the key. Each holder has a higher one than those before it, so it
-    can serve as a fencing token."""
+    async def acquire(self, timeout_seconds: float | None = None) -> bool:
+        """Wait until this is held; see `Lease.acquire`."""
+        return await self._acquire(timeout_seconds)
 
-    @property
-    def is_held(self) -> Compare:
-        """A comparison for `txn`, so that a write happens only while the lock is held."""
-        return Compare(self.key, "create", "=", self.revision)
+    async def release(self) -> bool:
+        """Revoke the lease; see `Lease.release`. That continues if the task is cancelled."""
+        return await self._release()
+
+    async def wait_lost(self, timeout_seconds: float | None = None) -> bool:
+        """Wait until `is_lost` is true or the time is up, and return `is_lost`."""
+        return await self._wait_lost(timeout_seconds)
+
+    async def __aenter__(self) -> Self:
+        return await self._enter()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self._exit(error)
+
+    def __call__(self, function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError("only an `async def` function without `yield` can be decorated")
+
+        @wraps(function)
+        async def call(*arguments: P.args, **options: P.kwargs) -> T:
+            async with self._another():
+                result: T = await function(*arguments, **options)
+                return result
+
+        return call
 
 
-class ConcurrencyCalls(KeyCalls):
-    def watch(
+class _Queued(_Holder):
+    """What locks and elections have in common."""
+
+    def __init__(
         self,
-        key: Text,
-        end: Text = b"",
-        *,
-        prefix: bool = False,
-        start_revision: int = 0,
-        prev_kv: bool = False,
-    ) -> Watch:
-        """Watch a key, the keys in `[key, end)` or those with the `prefix` `key`.
-
-        Events begin at `start_revision`, by default when the `with` block begins. With `prev_kv`,
-        they include the replaced value."""
-        if start_revision < 0:
-            raise ValueError("start_revision is negative")
-        start, range_end = bounds(key, end, prefix)
-        request = rpc_pb2.WatchCreateRequest(
-            key=start, range_end=range_end, start_revision=start_revision, prev_kv=prev_kv
-        )
-        return Watch(self, request)
-
-    def lease(self, ttl_seconds: int = 10) -> AbstractAsyncContextManager[Lease]:
-        """Grant a lease, keep it alive during the `with` block, and revoke it afterwards."""
-        return self._kept_alive(Lease, ttl_seconds)
-
-    def lock(
-        self, name: Text, *, ttl_seconds: int = 10, timeout_seconds: float | None = None
-    ) -> AbstractAsyncContextManager[Lock]:
-        """Wait for a lock and hold it during the `with` block. It isn't reentrant.
-
-        Others get it `ttl_seconds` after this process has died. Raises TimeoutError after waiting
-        for `timeout_seconds`, and `LockLost` at the end of the block if the lock ended earlier."""
-        return self.election(name, b"", ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
-
-    @asynccontextmanager
-    async def election(
-        self,
+        client: KeyCalls,
         name: Text,
         value: Text,
-        *,
-        ttl_seconds: int = 10,
-        timeout_seconds: float | None = None,
-    ) -> AsyncIterator[Lock]:
-        """Become the leader of an election and stay it during the `with` block. This is a `lock`
-        whose holder publishes `value` for `leader` and `observe`."""
-        deadline = monotonic() + (float("inf") if timeout_seconds is None else timeout_seconds)
-        async with self._kept_alive(Lock, ttl_seconds) as lock:
-            lock.key = b"%s/%x" % (to_bytes(name), lock.id)
-            lock.revision = (await self.put(lock.key, value, lease=lock.id)).header.revision
-            await self._wait_for_older_keys(lock, to_bytes(name) + b"/", deadline)
-            checked = await self.range(lock.key)
-            if not checked.kvs or lock.is_lost:
-                raise _lost(lock)
-            async with self.watch(lock.key, start_revision=checked.header.revision + 1) as changes:
-                in_thread(lambda: self._notice_deletion(lock, changes))
-                yield lock
-            if lock.is_lost:
-                raise _lost(lock)
+        ttl_seconds: int,
+        timeout_seconds: float | None,
+    ) -> None:
+        super().__init__(client, ttl_seconds, timeout_seconds)
+        self._prefix, self._value = to_bytes(name) + b"/", to_bytes(value)
 
-    async def proclaim(self, leadership: Lock, value: Text) -> None:
-        """Change the value that a leader publishes. Raises `LockLost` if it no longer leads."""
-        put = Put(leadership.key, value, leadership.id)
-        if not (await self.txn([leadership.is_held], [put])).succeeded:
-            raise _lost(leadership)
+    @property
+    def key(self) -> bytes:
+        """The key that represents the holder. The lock is also lost if it is deleted."""
+        return self._session.key
 
-    async def leader(self, name: Text) -> KeyValue | None:
-        """Return the key and the value of an election's leader; None if there is no candidate."""
-        found = await self._oldest(name)
-        return found.kvs[0] if found.kvs else None
+    @property
+    def revision(self) -> int:
+        """The revision that created the key. Each holder has a higher one than those before it, so
+        it can serve as a fencing token."""
+        return self._session.revision
 
-    async def observe(self, name: Text) -> AsyncGenerator[KeyValue, None]:
-        """Yield an election's leader, and again whenever the leader or its value changes."""
-        last = None
-        while True:
-            found = await self._oldest(name)
-            leader = found.kvs[0] if found.kvs else None
-            if leader is not None and leader != last:
-                yield (last := leader)
-            key = leader.key if leader else to_bytes(name) + b"/"
-            watch = self.watch(key, prefix=not leader, start_revision=found.header.revision + 1)
-            with suppress(Compacted):
-                async with watch:
-                    while leader and (event := await watch.aget()) and event.type == Event.PUT:
-                        yield (last := event.kv)
-                    if not leader:
-                        await watch.aget()
+    @property
+    def guard(self) -> Compare:
+        """A comparison for `txn`, so that a write happens only while the lock is held."""
+        return self._session.guard
 
-    @asynccontextmanager
-    async def _kept_alive(self, kind: type[L], ttl_seconds: int) -> AsyncIterator[L]:
-        requested_at = monotonic()
-        granted = await self.grant_lease(ttl_seconds)
-        lease = kind(granted.ID, granted.TTL, requested_at)
+    async def _obtain(self, session: Session, deadline: float, answer_by: float) -> bool:
+        key = session.key = b"%s%x" % (self._prefix, session.id)
+        put = Put(key, self._value, session.id)
+        join = txn_request(Txn((Compare(key, "create", "=", 0),), (put, Get(key)), (Get(key),)))
+        join.success.add(request_range=self._newest())
         try:
-            if monotonic() - requested_at > granted.TTL / 3:  # the cluster was unavailable
-                requested_at = monotonic()
-                lease = kind(granted.ID, (await self.renew_lease(granted.ID)).TTL, requested_at)
-            in_thread(lambda: run(lease._keep_alive(self)))
-            yield lease
-        finally:
-            # In a thread, so that it continues if the task is cancelled. If it fails, the lease has
-            # expired or will. While the interpreter exits, using threads would hang.
-            if not sys.is_finalizing():
-                lease._end()
-                with suppress(CallFailed):
-                    await result_of(in_thread(lambda: run(self.revoke_lease(lease.id))))
+            found = await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
+        except CallFailed as failure:
+            if failure.code is not Code.NOT_FOUND:
+                raise
+            session.end()
+            return False
+        own = found.responses[1 if found.succeeded else 0].response_range.kvs[0]
+        session.revision = own.create_revision
+        check = txn_request(Txn((session.guard,)))
+        check.success.add(request_range=self._newest(session.revision))
+        while not session.is_lost:
+            queue = found.responses[-1].response_range.kvs if found.succeeded else None
+            if queue is not None and len(queue) == 1:
+                session.watch_key(found.header.revision)
+                return True
+            if queue and not await self._wait_for(session, queue[1].key, found.header, deadline):
+                return False
+            answer_by = max(answer_by, monotonic() + GIVE_UP_SECONDS)
+            found = await repeat(self._client, lambda c: c.read(_txn, check), answer_by)
+            if not found.succeeded:
+                session.end()
+        return False
 
-    async def _oldest(self, name: Text) -> rpc_pb2.RangeResponse:
-        return await self.range(to_bytes(name) + b"/", prefix=True, sort_by="create", limit=1)
-
-    async def _wait_for_older_keys(self, lock: Lock, prefix: bytes, deadline: float) -> None:
-        predecessor = rpc_pb2.RangeRequest(
-            key=prefix,
-            range_end=prefix_end(prefix),
-            sort_order=rpc_pb2.RangeRequest.DESCEND,
-            sort_target=rpc_pb2.RangeRequest.CREATE,
-            max_create_revision=lock.revision - 1,
-            limit=1,
+    def _newest(self, revision_max: int = 0) -> rpc.RangeRequest:
+        """The request for the newest two keys of the queue: a waiter and its predecessor."""
+        return rpc.RangeRequest(
+            key=self._prefix,
+            range_end=prefix_end(self._prefix),
+            sort_order=rpc.RangeRequest.DESCEND,
+            sort_target=rpc.RangeRequest.CREATE,
+            max_create_revision=revision_max,
+            limit=2,
         )
-        while (found := await self.read(lambda s: s.kv.Range, predecessor)).kvs:
-            watch = self.watch(found.kvs[0].key, start_revision=found.header.revision + 1)
+
+    async def _wait_for(
+        self, session: Session, key: bytes, header: rpc.ResponseHeader, deadline: float
+    ) -> bool:
+        """Wait until `key` may have been deleted. Return False if the lease or the time ends."""
+        if monotonic() >= deadline:
+            return False
+        with closing(session.watch_deletion(key, header.revision, session.wakeups.put)):
+            while not session.is_lost and monotonic() < deadline:
+                is_certain = await session.wakeups.take(min(deadline, session.expires_at))
+                if is_certain is not None:
+                    await sleep(0.0 if is_certain else RETRY_SECONDS)  # the watch has failed
+                    return not session.is_lost
+        return False
+
+    async def _proclaim(self, value: Text) -> None:
+        put = Put(self.key, value, self.id)
+        if not (await self._client.txn([self.guard], [put])).succeeded:
+            self._report_loss()
+
+    def _describe(self) -> str:
+        return repr(self._prefix[:-1].decode(errors="backslashreplace"))
+
+    def _report_loss(self) -> None:
+        raise LockLost(f"{self._describe()} is lost: its lease has ended, or its key was deleted")
+
+
+class Lock(_Queued, Lease):
+    """A lock, used like a `Lease`. It isn't reentrant. Threads that share it take turns.
+
+    `with` raises TimeoutError where `acquire` returns False, and `LockLost` at the end of the block
+    if the lock ended earlier. A waiter whose lease ends joins the queue again."""
+
+
+class AsyncLock(_Queued, AsyncLease):
+    """A `Lock` for `async with` and for coroutine functions."""
+
+
+class Election(Lock):
+    """A `Lock` whose holder, the leader, publishes a value for `leader` and `observe`."""
+
+    def proclaim(self, value: Text) -> None:
+        """Change the published value. Raises `LockLost` if this no longer leads."""
+        run(self._proclaim(value))
+
+
+class AsyncElection(AsyncLock):
+    """An `Election` for `async with` and for coroutine functions."""
+
+    async def proclaim(self, value: Text) -> None:
+        """Change the published value. Raises `LockLost` if this no longer leads."""
+        await self._proclaim(value)
+
+
+def _caller() -> object:
+    return threading.current_thread() if is_blocking.get() else asyncio.current_task()
+
+
+def _txn(stubs: Any) -> Any:
+    return stubs.kv.Txn
+
+
+async def oldest_key(client: KeyCalls, name: Text) -> rpc.RangeResponse:
+    return await client.range(to_bytes(name) + b"/", prefix=True, sort_by="create", limit=1)
+
+
+class Leaders:
+    """The successive leaders of an election, and None for times without one."""
+
+    def __init__(self, client: KeyCalls, name: Text) -> None:
+        self.current: KeyValue | None = None
+        self._client, self._name = client, to_bytes(name)
+        self._watch: AsyncWatch | None = None
+
+    async def advance(self) -> bool:
+        """Wait until `current` has changed, except at first. Return False if the client closes."""
+        if self._watch is None:
+            await self._follow(self._client)
+            return True
+        last = self.current
+        while self.current == last:
+            event = None
             with suppress(Compacted):
-                async with watch:
-                    while True:
-                        if lock.is_lost:
-                            raise _lost(lock)
-                        if (left := deadline - monotonic()) <= 0:
-                            raise TimeoutError(f"another client holds {_shown(prefix[:-1])}")
-                        if await watch.aget(min(left, RETRY_SECONDS)) or self.transport.is_closed:
-                            break
+                event = await self._watch.get()
+            if self._client.transport.is_closed:
+                return False
+            if last and event and event.type == Event.PUT:
+                self.current = event.kv
+            else:
+                await repeat(self._client, self._follow)
+        return True
 
-    def _notice_deletion(self, lock: Lock, changes: Watch) -> None:
-        """Mark the lock as lost when its key is deleted. If the watch fails, poll instead."""
-        try:
-            if any(event.type == Event.DELETE for event in changes):
-                lock._end()
-        except CallFailed:
-            while not lock.wait_lost(lock.ttl_seconds / 3):
-                with suppress(CallFailed):
-                    if run(self.get(lock.key)) is None:
-                        lock._end()
+    def close(self) -> None:
+        if self._watch:
+            self._watch.close()
 
-
-def _lost(lock: Lock) -> LockLost:
-    return LockLost(f"the lease of {_shown(lock.key)} has ended, or the key was deleted")
-
-
-def _shown(key: bytes) -> str:
-    return repr(key.decode(errors="backslashreplace"))
+    async def _follow(self, client: KeyCalls) -> None:
+        found = await oldest_key(client, self._name)
+        self.close()
+        leader = self.current = found.kvs[0] if found.kvs else None
+        key, start = leader.key if leader else self._name + b"/", found.header.revision + 1
+        self._watch = AsyncWatch(client, watch_request(key, b"", not leader, start, False))
+        await self._watch.__aenter__()

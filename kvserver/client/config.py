@@ -11,6 +11,7 @@ from typing import TypedDict, Unpack
 from urllib.parse import urlsplit
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
+MESSAGE_BYTES_MAX = 32 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +85,18 @@ class Options(TypedDict, total=False):
     server_name: str
     """The name in the members' certificates, if it isn't the endpoint's host."""
     timeout_seconds: float
-    """How long a call waits for a reachable member, and for its response. The default is 10."""
+    """The time for a whole call, including the wait for a reachable member. The default is 10;
+    `math.inf` is no limit."""
+    receive_bytes_max: int
+    """The size limit of a response. The default is 32 MiB."""
+    send_bytes_max: int
+    """The size limit of a request. The default is 32 MiB."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """All settings of a client, which it accepts instead of endpoints and `Options`. Certificates
-    and keys are PEM data, not file names."""
+    """All settings of a client, which Keydeck's programs pass instead of endpoints and `Options`.
+    Certificates and keys are PEM data, not file names."""
 
     endpoints: tuple[Endpoint, ...]
     tls_ca: bytes | None = None
@@ -106,9 +112,9 @@ class ClientConfig:
     """Whether a call waits for up to its timeout while no member is reachable, or fails at once."""
     connect_seconds: float = 2.0
     """Maximum time for an endpoint to answer the first call."""
-    receive_bytes_max: int = 32 * 1024 * 1024
+    receive_bytes_max: int = MESSAGE_BYTES_MAX
     """The size limit of a response. A larger page of keys fails with RESOURCE_EXHAUSTED."""
-    send_bytes_max: int = 32 * 1024 * 1024
+    send_bytes_max: int = MESSAGE_BYTES_MAX
     keepalive_seconds: float = 30.0
     keepalive_timeout_seconds: float = 5.0
 
@@ -131,11 +137,19 @@ class ClientConfig:
             for path in (options.get("ca_file"), options.get("cert_file"), options.get("key_file"))
         )
         _check_tls_files(options)
+        _check_values(options)
         given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         texts = [text.strip() for text in given]
+        if any("@" in text and not text.startswith("unix") for text in texts):
+            raise ValueError("an endpoint can't contain credentials: use user and password")
+        for text in texts:
+            if text.startswith(("http://", "https://")):
+                Endpoint.parse(text)  # `of_flag` would ignore a path
         has_https = any(text.startswith("https://") for text in texts)
         prefers_tls = bool(has_https or ca or certificate or options.get("server_name"))
         parsed = tuple(Endpoint.of_flag(text, prefers_tls=prefers_tls) for text in texts)
+        if prefers_tls and not any(endpoint.is_tls for endpoint in parsed):
+            raise ValueError("there are options for TLS, but all endpoints begin with http://")
         return cls(
             parsed,
             tls_ca=ca or (system_certificates() if any(e.is_tls for e in parsed) else None),
@@ -147,6 +161,8 @@ class ClientConfig:
             token=options.get("token"),
             timeout_seconds=options.get("timeout_seconds", 10.0),
             waits_for_ready=True,
+            receive_bytes_max=options.get("receive_bytes_max", MESSAGE_BYTES_MAX),
+            send_bytes_max=options.get("send_bytes_max", MESSAGE_BYTES_MAX),
         )
 
     def endpoint(self, text: str) -> Endpoint:
@@ -161,6 +177,19 @@ def system_certificates() -> bytes | None:
     """Return the operating system's CA certificates. By default gRPC would use its bundled ones."""
     path = ssl.get_default_verify_paths().cafile
     return Path(path).read_bytes() if path else None
+
+
+def _check_values(options: Options) -> None:
+    if bool(options.get("user")) != bool(options.get("password")):
+        raise ValueError("user and password must be given together")
+    if options.get("user") and options.get("token"):
+        raise ValueError("give either user and password, or a token")
+    seconds = options.get("timeout_seconds", 1)
+    if not isinstance(seconds, int | float) or not seconds > 0:
+        raise ValueError("timeout_seconds must be a positive number; math.inf is no limit")
+    for size in (options.get("receive_bytes_max", 1), options.get("send_bytes_max", 1)):
+        if not isinstance(size, int) or not 0 < size < 2**31:
+            raise ValueError("a size limit must be a whole number of bytes below 2 GiB")
 
 
 def _check_tls_files(options: Options) -> None:

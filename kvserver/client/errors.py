@@ -21,6 +21,11 @@ LEADER_CHANGED = "etcdserver: leader changed"
 repeated."""
 NOT_FOR_LEARNER = "etcdserver: rpc not supported for learner"
 """The error of a learner for a request that only voters serve."""
+NO_LEADER = "etcdserver: no leader"
+NO_CONNECTION = "failed to connect to all addresses"
+"""The beginning of gRPC's error for a call that has reached no server."""
+NOT_A_MEMBER = ("Received http2 header with status", "Stream removed", "RST_STREAM")
+"""Parts of gRPC's errors for a response from a proxy or a web server. Their codes vary."""
 DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster", NOT_FOR_LEARNER})
 """Error messages that prove a write wasn't applied, although their gRPC code is in TRANSIENT_CODES
 (spec/cluster.md §3.6)."""
@@ -96,6 +101,9 @@ class Unavailable(CallFailed):
 class TlsFailed(Unavailable):
     """A TLS connection was refused, by the client or by the member. `message` says why."""
 
+    affects_all = True
+    """Whether all endpoints have such a problem, so that waiting is pointless."""
+
 
 class OutcomeUnknown(CallFailed):
     """A write was sent, but its result didn't arrive. It may have been applied, or be applied
@@ -110,6 +118,11 @@ class Compacted(CallFailed):
     """The requested revision has been compacted."""
 
 
+class Rewound(Compacted):
+    """A watch can't continue, because the cluster's revision has gone back or its ID has changed.
+    It was restored or replaced. As after any `Compacted`, read the keys again."""
+
+
 class LockLost(ClientError):
     """A lock or a leadership ended before its block did, so another client may have had it."""
 
@@ -122,27 +135,39 @@ def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
     is_dropped = RESPONSE_DROPPED in message or message.startswith(RESPONSE_REFUSED)
     if is_sent_write and (code in TRANSIENT_CODES or is_dropped):
         return OutcomeUnknown
-    if code in FAILOVER_CODES:
+    if code in FAILOVER_CODES or _is_from_no_member(code, message):
         return Unavailable
     if "revision has been compacted" in message:
         return Compacted
     return CallFailed
 
 
+def _is_from_no_member(code: Code, message: str) -> bool:
+    return code is not Code.RESOURCE_EXHAUSTED and any(part in message for part in NOT_A_MEMBER)
+
+
 def is_token_expired(failure: CallFailed) -> bool:
     """Whether a call failed because its auth token is no longer valid, for example after a member's
-    restart or a change of users or roles (spec/auth.md §2, §8)."""
-    return failure.code is Code.UNAUTHENTICATED or failure.message.endswith(TOKEN_FAILURES)
+    restart or a change of users or roles (spec/auth.md §2, §8), or because it had none."""
+    is_rejected = failure.message.endswith((*TOKEN_FAILURES, "user name is empty"))
+    return is_rejected or failure.code is Code.UNAUTHENTICATED
 
 
 def is_member_at_fault(failure: CallFailed) -> bool:
     """Whether another member may succeed where this one has failed."""
-    return failure.code in FAILOVER_CODES or failure.message == NOT_FOR_LEARNER
+    return (
+        failure.code in FAILOVER_CODES
+        or failure.message == NOT_FOR_LEARNER
+        or _is_from_no_member(failure.code, failure.message)
+    )
 
 
 def is_unreachable(failure: CallFailed) -> bool:
     """Whether a call failed for lack of a connection, and not with a member's answer."""
-    return failure.code is Code.UNAVAILABLE and not failure.message.startswith("etcdserver: ")
+    is_answer = failure.message.startswith("etcdserver: ")
+    return (
+        is_member_at_fault(failure) and failure.code is not Code.DEADLINE_EXCEEDED and not is_answer
+    )
 
 
 def code_of(error: grpc.RpcError) -> Code:

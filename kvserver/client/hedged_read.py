@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import FAILOVER_CODES, code_of
+from kvserver.client.errors import CallFailed, is_member_at_fault
 from kvserver.client.waiting import Inbox, monotonic, run
 
 StartCall = Callable[[Endpoint], Any]
@@ -66,7 +66,7 @@ class HedgedRead:
         self._next_at = monotonic()  # the last result was unusable: try the next endpoint at once
         while self._waiting or self._running or self._retries:
             self._start_due_calls()
-            if outcome := self._outcome(await self._ended.take(self._seconds_to_next_event())):
+            if outcome := self._outcome(await self._ended.take(self._next_event_at())):
                 return outcome
         return None
 
@@ -113,21 +113,20 @@ class HedgedRead:
         call = self._probes.pop(ended, None)
         if call not in self._running:
             return None
-        if probe_succeeded(ended):
+        if ended.cancelled() or probe_succeeded(ended):
             self.retry(self._running[call].endpoint, self._retry_seconds)
             return None
         call.cancel()
         return self._running.pop(call).endpoint, ended
 
-    def _seconds_to_next_event(self) -> float | None:
-        """Return the seconds until the next call or probe is due, or None if none is scheduled."""
+    def _next_event_at(self) -> float:
+        """Return the time at which the next call or probe is due."""
         due = [at for at, _ in self._retries]
         if self._waiting:
             due.append(self._next_at)
         if self._probe is not None:
             due += [attempt.probe_at for attempt in self._running.values()]
-        first = min(due, default=NEVER)
-        return None if first == NEVER else max(0.0, first - monotonic())
+        return min(due, default=NEVER)
 
 
 def probe_succeeded(probe: Any) -> bool:
@@ -136,5 +135,5 @@ def probe_succeeded(probe: Any) -> bool:
     try:
         probe.result()
     except grpc.RpcError as error:
-        return code_of(error) not in FAILOVER_CODES
+        return not is_member_at_fault(CallFailed.from_rpc(error, "", is_write=False))
     return True

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Literal
 
 from kvserver.client.calls import Calls
+from kvserver.client.errors import CallFailed
 from kvserver.client.key_ranges import FROM_NUL, Text, after, bounds, to_bytes
 from kvserver.client.txn import Compare, Get, Operation, Txn, txn_request
+from kvserver.errors import Code
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.kv_pb2 import KeyValue
 
 SortField = Literal["key", "version", "create", "mod", "value"]
+
+PAGE_BYTES = 4 * 1024 * 1024
+FIRST_PAGE_KEYS = 20
+"""With etcd's limit for values, this many keys always fit into a response."""
 
 
 class KeyCalls(Calls):
@@ -70,17 +76,11 @@ class KeyCalls(Calls):
         """Yield the keys with `prefix` in order; with `end`, the keys in `[prefix, end)`.
 
         All pages are read at one revision, by default that of the first. Raises `Compacted` if it
-        is compacted meanwhile."""
-        start, end = bounds(prefix or FROM_NUL, end, False) if end else bounds(prefix, b"", True)
-        while True:
-            page = await self.range(
-                start, end, limit=page_keys, revision=revision, keys_only=keys_only
-            )
-            for kv in page.kvs:
+        is compacted meanwhile. A page has at most `page_keys` keys, and fewer if they are large."""
+        pages = Pages(self, prefix, end, revision, page_keys, keys_only)
+        while page := await pages.next():
+            for kv in page:
                 yield kv
-            if not page.more:
-                return
-            start, revision = after(page.kvs[-1].key), revision or page.header.revision
 
     async def revision(self, key: Text = b"\0", end: Text = b"") -> int:
         """Return the cluster's current revision. The user must be allowed to read the keys."""
@@ -147,3 +147,49 @@ class KeyCalls(Calls):
     async def list_leases(self) -> rpc.LeaseLeasesResponse:
         """List the `leases`, each with its `ID`."""
         return await self.read(lambda s: s.lease.LeaseLeases, rpc.LeaseLeasesRequest())
+
+
+class Pages:
+    """Reads a range at one revision. The size of each page decides the limit of the next."""
+
+    def __init__(
+        self,
+        client: KeyCalls,
+        prefix: Text,
+        end: Text,
+        revision: int,
+        page_keys: int,
+        keys_only: bool,
+    ) -> None:
+        if page_keys < 1:
+            raise ValueError("page_keys must be at least 1")
+        keys = bounds(prefix or FROM_NUL, end, False) if end else bounds(prefix, b"", True)
+        self._start, self._end = keys
+        self._client, self._revision, self._keys_only = client, revision, keys_only
+        self._limit = page_keys if keys_only else min(page_keys, FIRST_PAGE_KEYS)
+        self._limit_max = page_keys
+
+    async def next(self) -> Sequence[KeyValue]:
+        """Return the next keys; none at the end."""
+        while self._limit:
+            try:
+                page = await self._client.range(
+                    self._start,
+                    self._end,
+                    limit=self._limit,
+                    revision=self._revision,
+                    keys_only=self._keys_only,
+                )
+            except CallFailed as failure:
+                if failure.code is not Code.RESOURCE_EXHAUSTED or self._limit == 1:
+                    raise
+                self._limit = max(1, self._limit // 8)
+                continue
+            self._limit = 0
+            if page.more:
+                fitting = PAGE_BYTES * len(page.kvs) // page.ByteSize()
+                self._limit = max(1, min(fitting, self._limit_max))
+                self._start = after(page.kvs[-1].key)
+                self._revision = self._revision or page.header.revision
+            return page.kvs
+        return ()

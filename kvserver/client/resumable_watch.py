@@ -1,20 +1,37 @@
-"""A watch that reconnects after errors without missing events.
+"""Watches that reconnect after errors without missing events. All watches of a client share one
+stream and one thread.
 
-It resumes after the last fully received revision, on any member that answers. If the next events
-were compacted meanwhile, it yields a `Gap` and continues after them. A permanent error raises
-`CallFailed`."""
+A watch resumes after the last event that it has received, on any member that answers. If the next
+events were compacted meanwhile, it yields a `Gap` and continues after them. A permanent error
+raises `CallFailed`."""
 
 from __future__ import annotations
 
+import logging
+import math
+import os
+import re
+import sys
 import threading
-from collections.abc import Generator, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import TRANSIENT_CODES, CallFailed, is_member_at_fault, is_token_expired
+from kvserver.client.errors import (
+    RESPONSE_DROPPED,
+    TRANSIENT_CODES,
+    CallFailed,
+    Denied,
+    Rewound,
+    TlsFailed,
+    is_member_at_fault,
+    is_token_expired,
+)
 from kvserver.client.transport import Transport
-from kvserver.client.waiting import run
+from kvserver.client.waiting import Inbox, in_thread, monotonic, run
 from kvserver.client.watch_stream import (
     BATCH_REVISIONS,
     WatchStream,
@@ -24,14 +41,29 @@ from kvserver.client.watch_stream import (
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
+log = logging.getLogger("kvserver.client")
+
 PAUSE_SECONDS = 0.2
 PAUSE_SECONDS_MAX = 3.0
+PROGRESS_SECONDS = 2.0
+"""The interval of progress requests, which advance idle watches and show that the member runs. A
+stream without watches is closed after that time."""
+CHECK_SECONDS = 5.0
+UNREAD_BYTES_MAX = 16 * 1024 * 1024
+"""The memory for a watch's unread events, not counting the last response."""
+EVENT_BYTES = 200
+"""The memory of an event in addition to its encoding."""
+SLOW_READER_SECONDS = 0.5
+"""For how long a watch with too many unread events may delay the others, before it is taken off the
+stream until they have been read."""
+PROGRESS_RELEASES_MIN = {(3, 4): 31, (3, 5): 13}
+"""Earlier patch releases of etcd answer a progress request before events that precede it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
     """A watch update: the watch is established and will deliver every event from `revision` on.
-    `is_progress` is set if a member's progress notification caused the update."""
+    `is_progress` is set for a member's periodic notification, and after `request_progress`."""
 
     revision: int
     is_progress: bool = field(default=False, compare=False)
@@ -53,143 +85,426 @@ class Gap:
     last: int
     header: rpc_pb2.ResponseHeader = field(default_factory=rpc_pb2.ResponseHeader, compare=False)
 
+    @property
+    def revision(self) -> int:
+        return self.last + 1
+
 
 @dataclass(frozen=True, slots=True)
 class Events:
-    """A watch update: a batch of `mvccpb.Event` messages in revision order."""
+    """A watch update: a batch of `mvccpb.Event` messages in revision order. All events before
+    `revision` have now been delivered; a large revision takes several batches."""
 
     events: list[Any]
     header: rpc_pb2.ResponseHeader = field(default_factory=rpc_pb2.ResponseHeader, compare=False)
+    revision: int = field(default=0, compare=False)
+    size_bytes: int = field(default=0, compare=False)
 
 
 WatchUpdate = Progress | Resuming | Gap | Events
 
 
 class ResumableWatch:
-    """A watch that reconnects after errors and continues at `next_revision`. Iterate over it in one
-    thread; `close` is thread-safe."""
+    """A watch that reconnects after errors and continues at `next_revision`. Take its updates in
+    one thread or task; `close` is thread-safe.
+
+    Instead of taking updates, a caller can pass `on_change`. It is called in the stream's thread
+    for events, for a gap and for a permanent error, with True in the first case."""
 
     def __init__(
-        self, transport: Transport, request: rpc_pb2.WatchCreateRequest, *, start: int
+        self,
+        transport: Transport,
+        request: rpc_pb2.WatchCreateRequest,
+        *,
+        start: int,
+        on_change: Callable[[bool], object] | None = None,
     ) -> None:
         assert start > 0, "a resumable watch begins at a known revision"
-        self._transport = transport
-        self._request = request
-        self._closed = threading.Event()
-        self._stream: WatchStream | None = None
         self.next_revision = start
-        self._seen = self._delivered = 0
-        """Event counts for a revision that arrives in fragments: `_seen` were received on the
-        current stream, and `_delivered` were yielded. They prevent duplicates after a reconnect."""
+        self.is_closed = False
+        self.updates = Inbox[WatchUpdate | Exception | None]()
+        self._transport = transport
+        self._shared = transport.shared(_SharedStream)
+        self._subscription = _Subscription(request, start, self.updates, on_change)
+        self._is_open = False
+        self._process = os.getpid()
 
     @property
     def endpoint(self) -> Endpoint | None:
         """The endpoint of the current or last stream."""
-        stream = self._stream
-        return stream.endpoint if stream else None
+        return self._shared.endpoint
+
+    def open(self) -> None:
+        """Begin to collect updates, without waiting for a member."""
+        self._is_open = True
+        self._shared.add(self._subscription)
 
     def close(self) -> None:
-        self._closed.set()
-        stream = self._stream
-        if stream is not None:
-            stream.close()
+        self.is_closed = self._subscription.is_ended = True
+        # While the interpreter exits, and after a fork, locks may be held by threads that are gone.
+        if not sys.is_finalizing() and self._process == os.getpid():
+            self._shared.remove(self._subscription)
+            self.updates.put(None)
 
     def request_progress(self) -> None:
         """Request a progress notification. It arrives as a `Progress` with `is_progress`."""
-        stream = self._stream
-        if stream is not None:
+        self._subscription.wants_progress = True
+        if stream := self._shared.stream:
             stream.request_progress()
 
-    def __iter__(self) -> Iterator[WatchUpdate]:
-        pause = PAUSE_SECONDS
-        renews_token = False
-        while not self._closed.is_set():
-            try:
-                for item in self._read_stream():
-                    pause, renews_token = PAUSE_SECONDS, False
-                    yield item
-                failure = self._transport.unavailable("the member ended the watch")
-            except CallFailed as error:
-                failure = error
-                # etcd 3.4 reports an expired token as a missing permission.
-                is_denied = is_token_expired(error) or error.code is Code.PERMISSION_DENIED
-                renews_token = is_denied and not renews_token
-                if renews_token:
-                    self._transport.forget_token()
-                elif error.code not in TRANSIENT_CODES and not is_member_at_fault(error):
-                    raise
-            if self._closed.is_set() or self._transport.is_closed:
-                return
-            if not renews_token:
-                yield Resuming(self.next_revision, failure)
-            self._closed.wait(pause)
-            pause = min(pause * 2, PAUSE_SECONDS_MAX)
+    async def take(self, deadline: float = math.inf) -> WatchUpdate | None:
+        """Return the next update; None at the deadline, and once this or the client is closed."""
+        if self._process != os.getpid():
+            raise RuntimeError("this watch belongs to the parent process: create it after the fork")
+        if not self._is_open:
+            self.open()
+        update = None if self.is_closed else await self.updates.take(deadline)
+        if self.is_closed or self._transport.is_closed:
+            self.close()
+            return None
+        if isinstance(update, Exception):
+            self.close()
+            raise update
+        if isinstance(update, Events):
+            self._shared.note_read(self._subscription, update.size_bytes)
+        if update:
+            self.next_revision = update.revision
+        return update
 
-    def _read_stream(self) -> Iterator[WatchUpdate]:
-        """Open one watch stream and yield its updates until it ends."""
-        endpoint = run(self._transport.reachable())
+    def __iter__(self) -> Iterator[WatchUpdate]:
+        try:
+            while update := run(self.take()):
+                yield update
+        finally:
+            self.close()
+
+
+class _Subscription:
+    """The position of one watch, as the thread of the stream sees it."""
+
+    def __init__(
+        self,
+        request: rpc_pb2.WatchCreateRequest,
+        start: int,
+        updates: Inbox[WatchUpdate | Exception | None],
+        on_change: Callable[[bool], object] | None,
+    ) -> None:
+        self.request = request
+        self.position = start
+        self.id: int | None = None
+        """The watch's ID on the current stream."""
+        self.seen = rpc_pb2.ResponseHeader()
+        """The cluster's ID, and the highest revision that it is known to have reached."""
+        self.created_revision = 0
+        self.unread_bytes = 0
+        self.is_paused = self.is_ended = self.was_denied = self.wants_progress = False
+        self._updates = updates
+        self._on_change = on_change
+        self._delivered = self._skipped = 0
+        """How many events of the revision at `position` were delivered, and how many of them the
+        current stream has yet to repeat."""
+
+    def create_request(self) -> rpc_pb2.WatchCreateRequest:
+        request = rpc_pb2.WatchCreateRequest()
+        request.CopyFrom(self.request)
+        request.start_revision, request.progress_notify = self.position, True
+        self._skipped = self._delivered
+        return request
+
+    def deliver(self, update: WatchUpdate | Exception) -> None:
+        is_state, waiting = isinstance(update, Progress | Resuming), self._updates.items
+        if self._on_change:
+            if not is_state:
+                self._on_change(isinstance(update, Events))
+            return
+        with suppress(IndexError):  # the reader has taken everything meanwhile
+            if is_state and len(waiting) > 16 and isinstance(waiting[-1], Progress | Resuming):
+                waiting.pop()
+        self._updates.put(update)
+
+    def advance(self, revision: int) -> None:
+        """Record that no events are left up to `revision`."""
+        if revision >= self.position:
+            self.position, self._delivered, self._skipped = revision + 1, 0, 0
+
+    def progress(self, revision: int, *, is_periodic: bool) -> None:
+        is_progress, self.wants_progress = is_periodic or self.wants_progress, False
+        self.seen.revision = max(self.seen.revision, revision)
+        if is_progress or revision >= self.position:
+            self.advance(revision)
+            self.deliver(Progress(self.position, is_progress))
+
+    def events(self, response: rpc_pb2.WatchResponse) -> Events:
+        """Advance past a response, and return the events that weren't delivered before."""
+        events = response.events[self._skipped :]
+        self._skipped = max(0, self._skipped - len(response.events))
+        newest = response.events[-1].kv.mod_revision
+        self.seen.revision = max(self.seen.revision, newest)
+        self.advance(newest - 1 if response.fragment else newest)
+        if response.fragment:
+            self._delivered += sum(event.kv.mod_revision == newest for event in events)
+        size = 0 if self._on_change else response.ByteSize() + EVENT_BYTES * len(events)
+        return Events(events, response.header, self.position, size)
+
+
+class _SharedStream:
+    """Keeps a stream open while a transport has watches, and hands out its responses."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.stream: WatchStream | None = None
+        self.endpoint: Endpoint | None = None
+        self._transport = transport
+        self._changed = threading.Condition()  # reentrant, because finalizers close watches
+        self._watches: dict[_Subscription, None] = {}
+        self._by_id: dict[int, _Subscription] = {}
+        self._uncreated: deque[_Subscription] = deque()
+        """Only the first has been requested, because etcd's proxy answers in any order."""
+        self._is_running = False
+        self._pause = PAUSE_SECONDS
+        self._tick_at = self._used_at = 0.0
+        self._trusts_progress: bool | None = None
+
+    # For any thread
+
+    def add(self, watch: _Subscription) -> None:
+        with self._changed:
+            if watch.is_ended:
+                return
+            if not self._is_running:
+                in_thread(self._run)
+                self._is_running = True
+            self._watches[watch] = None
+            self._enqueue(watch)
+
+    def remove(self, watch: _Subscription) -> None:
+        with self._changed:
+            self._watches.pop(watch, None)
+            self._cancel(watch)
+            self._used_at = monotonic()
+            self._changed.notify_all()
+
+    def note_read(self, watch: _Subscription, size_bytes: int) -> None:
+        with self._changed:
+            watch.unread_bytes -= size_bytes
+            if watch.unread_bytes <= UNREAD_BYTES_MAX // 2:
+                self._changed.notify_all()
+                if watch.is_paused:
+                    watch.is_paused = False
+                    self.add(watch)
+
+    def _enqueue(self, watch: _Subscription) -> None:
+        if self.stream:
+            self._uncreated.append(watch)
+            if len(self._uncreated) == 1:
+                self.stream.create(watch.create_request())
+
+    def _cancel(self, watch: _Subscription) -> None:
+        number, watch.id = watch.id, None
+        if number is not None and self._by_id.pop(number) and self.stream:
+            self.stream.cancel(number)
+
+    def _tick(self) -> None:
+        """Called often by the thread that sends the requests."""
+        if not (stream := self.stream):
+            return
+        if not self._watches and monotonic() >= self._used_at + PROGRESS_SECONDS:
+            stream.close()  # `_run` opens another if a watch is added meanwhile
+        if not self._watches or monotonic() < self._tick_at:
+            return
+        self._tick_at = monotonic() + PROGRESS_SECONDS
+        if self._trusts_progress is None:
+            self._trusts_progress = self._has_safe_progress(stream.endpoint)
+        if self._trusts_progress and stream is self.stream:
+            stream.request_progress()
+
+    def _has_safe_progress(self, endpoint: Endpoint) -> bool | None:
+        request, seconds = rpc_pb2.StatusRequest(), self._transport.config.connect_seconds
+        ask = self._transport.send_to(endpoint, lambda s: s.maintenance.Status, request, seconds)
+        try:
+            major, minor, patch = map(int, re.findall(r"\d+", f"{run(ask).version} 0 0 0")[:3])
+        except CallFailed as error:  # only later releases protect the status
+            return isinstance(error, Denied) or None
+        return (major, minor) >= (3, 4) and patch >= PROGRESS_RELEASES_MIN.get((major, minor), 0)
+
+    # In the stream's thread
+
+    def _run(self) -> None:
+        while True:
+            failure: Exception | None = None
+            try:
+                self._read_stream()
+            except Exception as error:
+                failure = error
+            with self._changed:
+                self.stream = None
+                for watch in [*self._by_id.values()]:
+                    self._cancel(watch)
+                self._uncreated.clear()
+                if self._transport.is_closed:
+                    failure = self._transport.unavailable("the client is closed")
+                if failure:
+                    self._report(failure)
+                    self._changed.wait_for(self._is_unneeded, self._pause)
+                    self._pause = min(self._pause * 2, PAUSE_SECONDS_MAX)
+                if not self._watches:
+                    self._is_running, self._pause = False, PAUSE_SECONDS
+                    return
+
+    def _is_unneeded(self) -> bool:
+        return not self._watches or self._transport.is_closed
+
+    def _report(self, failure: Exception) -> None:
+        if isinstance(failure, _NewToken):
+            self._transport.forget_token()
+        elif isinstance(failure, CallFailed) and self._may_recover(failure):
+            level = logging.WARNING if isinstance(failure, TlsFailed) else logging.INFO
+            log.log(level, "The watches resume after: %s", failure)
+            for watch in [*self._watches]:
+                watch.deliver(Resuming(watch.position, failure))
+        else:
+            for watch in [*self._watches]:
+                self._end(watch, failure)
+
+    def _may_recover(self, failure: CallFailed) -> bool:
+        if self._transport.is_closed or RESPONSE_DROPPED in failure.message:
+            return False
+        return is_member_at_fault(failure) or (
+            failure.code in (*TRANSIENT_CODES, Code.RESOURCE_EXHAUSTED)
+            and not isinstance(failure, Denied)
+        )
+
+    def _end(self, watch: _Subscription, error: Exception) -> None:
+        watch.is_ended = True
+        self.remove(watch)
+        watch.deliver(error)
+
+    def _read_stream(self) -> None:
+        self._transport.metadata()
+        endpoint = self.endpoint = run(self._transport.reachable())
         # A member without a leader receives no new events: an error is better, so that another
-        # member is tried (§7).
-        stream = self._stream = WatchStream(
-            self._transport, endpoint, needs_leader=True, probes_idle=True
+        # member is tried (spec/watch.md §7).
+        stream = WatchStream(
+            self._transport, endpoint, needs_leader=True, probes_idle=True, on_tick=self._tick
         )
         try:
-            if self._closed.is_set():  # before `close` could see this stream
-                return
-            self._create(stream)
-            skip, self._seen = self._delivered, 0
+            with self._changed:
+                self.stream, self._trusts_progress = stream, None
+                self._tick_at = monotonic() + PROGRESS_SECONDS
+                for watch in [*self._watches]:
+                    self._enqueue(watch)
+            handled_at = monotonic()
             for response in stream:
-                if response.created and response.canceled:
-                    raise cancellation_error(response, endpoint)
-                if response.created:
-                    self._check_backlog(endpoint, response.header.revision)
-                    yield Progress(self.next_revision)
-                elif response.compact_revision:
-                    yield Gap(self.next_revision, response.compact_revision, response.header)
-                    self.next_revision = response.compact_revision + 1
-                    self._delivered = skip = 0
-                    self._create(stream)
-                elif response.canceled:
-                    raise cancellation_error(response, endpoint)
-                elif response.events:
-                    skip = yield from self._deliver(response, skip)
-                else:  # progress: no events up to this revision (spec/watch.md W12)
-                    self.next_revision = max(self.next_revision, response.header.revision + 1)
-                    yield Progress(self.next_revision, is_progress=True)
-                if self._closed.is_set():
-                    return
+                self._handle(response, endpoint, monotonic() - handled_at)
+                handled_at = monotonic()
+            if not stream.is_closed:
+                raise self._transport.unavailable("the member ended the watch")
         except CallFailed as error:
-            if is_member_at_fault(error):  # a learner or a member without a leader answers probes
-                self._transport.mark_failed(endpoint)
+            if is_token_expired(error) and self._transport.config.user:
+                raise _NewToken from None
+            self._transport.mark_failed(endpoint)  # it may answer probes and serve no watch
             raise
         finally:
             stream.close()
 
-    def _check_backlog(self, endpoint: Endpoint, revision: int) -> None:
-        """etcd's gRPC proxy combines a watch with an equal one after the first batch of past
-        events, and drops the other batches."""
-        if revision - self.next_revision >= BATCH_REVISIONS:
-            refuse_proxy(self._transport, endpoint, self._request.key, self._request.range_end)
-
-    def _deliver(
-        self, response: rpc_pb2.WatchResponse, skip: int
-    ) -> Generator[WatchUpdate, None, int]:
-        events = list(response.events)
-        newest = events[-1].kv.mod_revision
-        if response.fragment:
-            if newest != self.next_revision:
-                self.next_revision, self._delivered, self._seen = newest, 0, 0
-            self._seen += sum(event.kv.mod_revision == newest for event in events)
-            self._delivered = max(self._delivered, self._seen)
+    def _handle(
+        self, response: rpc_pb2.WatchResponse, endpoint: Endpoint, silent_seconds: float
+    ) -> None:
+        if response.created:
+            self._on_created(response, endpoint)
+        elif response.watch_id == -1:
+            if response.canceled:
+                raise cancellation_error(response, endpoint)
+            # In a busy stream, the answer for the earlier watches can arrive after a new watch was
+            # created. It doesn't have a later revision then.
+            revision, is_fresh = response.header.revision, silent_seconds > PROGRESS_SECONDS / 2
+            for watch in [*self._by_id.values()]:
+                if is_fresh or revision > watch.created_revision or watch.wants_progress:
+                    watch.progress(revision, is_periodic=False)
+        elif (found := self._by_id.get(response.watch_id)) is None:
+            pass  # it was cancelled
+        elif response.compact_revision:
+            gap = Gap(found.position, response.compact_revision, response.header)
+            found.advance(gap.last)
+            found.deliver(gap)
+            with self._changed:
+                self._cancel(found)
+                self._enqueue(found)
+        elif response.canceled:
+            if self._may_recover(error := cancellation_error(response, endpoint)):
+                raise error
+            self._end(found, error)
+        elif response.events:
+            self._on_events(found, found.events(response))
         else:
-            self.next_revision, self._delivered, self._seen = newest + 1, 0, 0
-        if len(events) > skip:
-            yield Events(events[skip:], response.header)
-        return max(0, skip - len(events))
+            found.progress(response.header.revision, is_periodic=True)
 
-    def _create(self, stream: WatchStream) -> None:
-        request = rpc_pb2.WatchCreateRequest()
-        request.CopyFrom(self._request)
-        request.start_revision = self.next_revision
-        request.progress_notify = True
-        stream.create(request)
+    def _on_created(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
+        with self._changed:
+            watch = self._uncreated.popleft()
+            while self._uncreated and self._uncreated[0].is_ended:
+                self._uncreated.popleft()
+            if self._uncreated and self.stream:
+                self.stream.create(self._uncreated[0].create_request())
+            if not response.canceled:
+                watch.id, self._by_id[response.watch_id] = response.watch_id, watch
+            if watch.is_ended:
+                return self._cancel(watch)
+        try:
+            if response.canceled:
+                raise cancellation_error(response, endpoint)
+            self._check_history(watch, response.header)
+            # etcd's gRPC proxy combines a watch with an equal one after the first batch of past
+            # events, and drops the other batches.
+            if response.header.revision - watch.position >= BATCH_REVISIONS:
+                refuse_proxy(self._transport, endpoint, watch.request.key, watch.request.range_end)
+        except CallFailed as error:
+            # The stream has the token of its beginning. etcd 3.4 reports an expired one as a
+            # missing permission.
+            is_doubtful = isinstance(error, Denied) and not watch.was_denied
+            if self._transport.config.user and (is_doubtful or is_token_expired(error)):
+                watch.was_denied = True
+                raise _NewToken from None
+            if is_member_at_fault(error) or (self._may_recover(error) and not response.canceled):
+                raise
+            return self._end(watch, error)
+        self._pause = PAUSE_SECONDS
+        watch.was_denied, watch.created_revision = False, response.header.revision
+        watch.deliver(Progress(watch.position))
+
+    def _check_history(self, watch: _Subscription, header: rpc_pb2.ResponseHeader) -> None:
+        """Raise `Rewound` unless the member continues the history that the watch has seen."""
+        seen = watch.seen
+        if header.revision < seen.revision:  # the member may only be behind the others
+            request = rpc_pb2.RangeRequest(key=watch.request.key or b"\0", count_only=True)
+            header = run(self._transport.read(lambda s: s.kv.Range, request, CHECK_SECONDS)).header
+        if header.revision < seen.revision:
+            text = f"the cluster's revision went back from {seen.revision} to {header.revision}"
+        elif seen.cluster_id and header.cluster_id not in (0, seen.cluster_id):
+            text = f"the cluster's ID changed from {seen.cluster_id:x} to {header.cluster_id:x}"
+        else:
+            seen.revision, seen.cluster_id = header.revision, header.cluster_id or seen.cluster_id
+            return
+        raise Rewound(Code.OUT_OF_RANGE, text, str(self.endpoint), was_sent=True)
+
+    def _on_events(self, watch: _Subscription, update: Events) -> None:
+        if not update.events:
+            return watch.deliver(Progress(watch.position))
+        with self._changed:
+            watch.unread_bytes += update.size_bytes
+            watch.deliver(update)
+            if watch.unread_bytes <= UNREAD_BYTES_MAX:
+                return
+
+            def has_room() -> bool:
+                is_over = watch.is_ended or self._transport.is_closed
+                return is_over or watch.unread_bytes <= UNREAD_BYTES_MAX // 2
+
+            # While this thread waits, gRPC's flow control stops the member.
+            while not self._changed.wait_for(has_room, SLOW_READER_SECONDS):
+                if len(self._watches) > 1:
+                    watch.is_paused = True
+                    return self.remove(watch)
+
+
+class _NewToken(Exception):
+    """Ends a stream so that it is opened again with a new auth token."""

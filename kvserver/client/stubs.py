@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
+from google.protobuf.descriptor_pb2 import MethodDescriptorProto
+from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.waiting import in_thread
-from kvserver.proto import changes_pb2_grpc, clients_pb2_grpc, rpc_pb2_grpc
-
-GENERATED: Any = rpc_pb2_grpc
-GENERATED_CHANGES: Any = changes_pb2_grpc
-GENERATED_CLIENTS: Any = clients_pb2_grpc
+from kvserver.client.waiting import in_thread, is_blocking
+from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
 OPTIONS: tuple[tuple[str, Any], ...] = (
     # A member that comes back is found again within seconds, not within gRPC's two minutes.
@@ -28,25 +29,58 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
+_grpc_loop: asyncio.AbstractEventLoop | None = None
+
+
+def grpc_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the running event loop if the current coroutine can use `grpc.aio`, which is the
+    cheapest way to wait for a call there. It is reliable with only one running loop at a time, so
+    further loops wait for the futures of an ordinary channel."""
+    global _grpc_loop
+    if is_blocking.get():
+        return None
+    loop = asyncio.get_running_loop()
+    if _grpc_loop is not loop and _grpc_loop is not None and _grpc_loop.is_running():
+        return None
+    _grpc_loop = loop
+    return loop
+
 
 class Stubs:
-    """The gRPC stubs of one member's services."""
+    """The gRPC stubs of one member's services; with `is_asyncio`, those of `grpc.aio`."""
 
-    def __init__(self, endpoint: Endpoint, config: ClientConfig) -> None:
+    def __init__(self, endpoint: Endpoint, config: ClientConfig, is_asyncio: bool = False) -> None:
         self.endpoint = endpoint
-        self.channel = open_channel(endpoint, config)
-        self.kv: Any = GENERATED.KVStub(self.channel)
-        self.watch: Any = GENERATED.WatchStub(self.channel)
-        self.lease: Any = GENERATED.LeaseStub(self.channel)
-        self.keep_alive_once = _FirstResponse(self.lease.LeaseKeepAlive)
-        self.cluster: Any = GENERATED.ClusterStub(self.channel)
-        self.maintenance: Any = GENERATED.MaintenanceStub(self.channel)
-        self.auth: Any = GENERATED.AuthStub(self.channel)
-        self.changes: Any = GENERATED_CHANGES.ChangesStub(self.channel)
-        self.clients: Any = GENERATED_CLIENTS.ClientsStub(self.channel)
+        self.channel = _open_channel(grpc.aio if is_asyncio else grpc, endpoint, config)
+        self.well_until = 0.0
+        """The time until which a write needs no probe, because the member has just answered."""
+        self.kv = self._service(rpc_pb2, "KV")
+        self.watch = self._service(rpc_pb2, "Watch")
+        self.lease = self._service(rpc_pb2, "Lease")
+        self.cluster = self._service(rpc_pb2, "Cluster")
+        self.maintenance = self._service(rpc_pb2, "Maintenance")
+        self.auth = self._service(rpc_pb2, "Auth")
+        self.changes = self._service(changes_pb2, "Changes")
+        self.clients = self._service(clients_pb2, "Clients")
+        once = _FirstResponse(self.lease.LeaseKeepAlive)
+        self.keep_alive_once = once.on_loop if is_asyncio else once
 
-    def close(self) -> None:
-        self.channel.close()
+    def _service(self, module: Any, name: str) -> Any:
+        """Create a stub. The generated ones refuse to work with older releases of gRPC."""
+        service = module.DESCRIPTOR.services_by_name[name]
+        return SimpleNamespace(**{method.name: self._method(method) for method in service.methods})
+
+    def _method(self, method: Any) -> Any:
+        described = MethodDescriptorProto()
+        method.CopyToProto(described)
+        sides = described.client_streaming, described.server_streaming
+        create = getattr(self.channel, "_".join("stream" if s else "unary" for s in sides))
+        return create(
+            f"/{method.containing_service.full_name}/{method.name}",
+            GetMessageClass(method.input_type).SerializeToString,
+            GetMessageClass(method.output_type).FromString,
+            _registered_method=True,
+        )
 
 
 MethodSelector = Callable[[Stubs], Any]
@@ -54,7 +88,8 @@ MethodSelector = Callable[[Stubs], Any]
 
 
 class _FirstResponse:
-    """Makes a bidirectional method look like a unary one."""
+    """Makes a bidirectional method look like a unary one. The requests stay open, because etcd's
+    proxy doesn't answer after their end."""
 
     def __init__(self, method: Any) -> None:
         self._method = method
@@ -64,7 +99,7 @@ class _FirstResponse:
 
         def requests() -> Iterator[Any]:
             yield request
-            answered.wait()  # etcd's proxy doesn't answer after the end of the requests
+            answered.wait()
 
         stream = self._method(requests(), **options)
         try:
@@ -78,6 +113,19 @@ class _FirstResponse:
     def future(self, request: Any, **options: Any) -> Future[Any]:
         return in_thread(lambda: self(request, **options))
 
+    async def on_loop(self, request: Any, **options: Any) -> Any:
+        stream = self._method(**options)
+        try:
+            try:
+                await stream.write(request)
+            except (asyncio.InvalidStateError, grpc.RpcError):
+                await stream.code()  # the call has ended, and `read` raises its status
+            if (response := await stream.read()) is grpc.aio.EOF:
+                raise _NoResponse
+            return response
+        finally:
+            stream.cancel()
+
 
 class _NoResponse(grpc.RpcError):  # type: ignore[misc]
     def code(self) -> grpc.StatusCode:
@@ -87,7 +135,11 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
         return "the stream ended without an answer"
 
 
-def open_channel(endpoint: Endpoint, config: ClientConfig) -> grpc.Channel:
+def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
+        from grpc.experimental.gevent import init_gevent
+
+        init_gevent()  # without it, a call stops all greenlets
     options = (
         *OPTIONS,
         ("grpc.max_receive_message_length", config.receive_bytes_max),
@@ -97,10 +149,10 @@ def open_channel(endpoint: Endpoint, config: ClientConfig) -> grpc.Channel:
         *([("grpc.ssl_target_name_override", name)] if (name := config.tls_server_name) else []),
     )
     if not endpoint.is_tls:
-        return grpc.insecure_channel(endpoint.target, options=options)
+        return api.insecure_channel(endpoint.target, options=options)
     credentials = grpc.ssl_channel_credentials(
         root_certificates=config.tls_ca,
         private_key=config.tls_key,
         certificate_chain=config.tls_certificate,
     )
-    return grpc.secure_channel(endpoint.target, credentials, options=options)
+    return api.secure_channel(endpoint.target, credentials, options=options)

@@ -15,6 +15,8 @@ from kvserver.errors import Code
 
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 SETTINGS_FRAME = b"\4"
+SESSION_TICKET, CERTIFICATE_REQUEST = 4, 13
+"""Types of handshake messages. A server sends tickets only to a client that it has accepted."""
 CLIENT_REJECTED = "the client certificate is missing or was rejected"
 MAYBE_TLS = re.compile(
     "^failed to connect.*(Socket closed|reset|Broken pipe|TSI_|SSL|Verification|handshake|http/2)",
@@ -83,13 +85,17 @@ def _handshake(config: ClientConfig, endpoint: Endpoint, connection: socket.sock
     context = tls_context(config)
     context.set_alpn_protocols(["h2"])
     name = config.tls_server_name or endpoint.host
+    messages: list[int] = []
+    context._msg_callback = lambda *details: messages.append(details[4])  # type: ignore[attr-defined]
     with context.wrap_socket(connection, server_hostname=name) as tls:
-        # In TLS 1.3 the server checks the client's certificate after the client's handshake.
-        try:
+        # In TLS 1.3 the server checks the client's certificate after the client's handshake, and
+        # may then just close the connection. So does a proxy that can't reach its member.
+        is_checked_late = tls.version() == "TLSv1.3" and CERTIFICATE_REQUEST in messages
+        with suppress(ConnectionError, ssl.SSLEOFError):
             tls.sendall(HTTP2_PREFACE)
-            return None if tls.recv(1) else CLIENT_REJECTED
-        except (ConnectionError, ssl.SSLEOFError):
-            return CLIENT_REJECTED
+            if tls.recv(1):
+                return None
+    return CLIENT_REJECTED if is_checked_late and SESSION_TICKET not in messages else None
 
 
 def _offer_tls(connection: socket.socket) -> str:

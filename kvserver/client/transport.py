@@ -1,24 +1,31 @@
 """Chooses a member for each call, and keeps the channels and the auth token.
 
-If a member is slow to answer a read, the read is also sent to the next member (hedged_read.py). A
-write is sent at most once, to a member that has just answered a probe. An endpoint that has failed
-is tried last for some seconds."""
+A read goes to the member that answered last, in a plain call. If that fails or is slow, the read is
+sent to the other members (hedged_read.py). A write is sent to a member that has just answered, if
+necessary a probe, and again only if it has provably been refused. An endpoint that has failed is
+tried last for some seconds."""
 
 from __future__ import annotations
 
+import asyncio
+import math
+import os
 import sys
 import threading
+import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
 
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
     LEADER_CHANGED,
+    NO_CONNECTION,
+    NO_LEADER,
     NOT_FOR_LEARNER,
     CallFailed,
     TlsFailed,
@@ -27,20 +34,34 @@ from kvserver.client.errors import (
     is_token_expired,
     is_unreachable,
 )
-from kvserver.client.hedged_read import HedgedRead, StartCall, probe_succeeded
-from kvserver.client.stubs import MethodSelector, Stubs
+from kvserver.client.hedged_read import HedgedRead, probe_succeeded
+from kvserver.client.stubs import MethodSelector, Stubs, grpc_loop
 from kvserver.client.tls import explained, may_be_tls
-from kvserver.client.waiting import in_thread, is_blocking, monotonic, result_of, run, sleep
+from kvserver.client.waiting import (
+    has_ended,
+    in_thread,
+    is_blocking,
+    monotonic,
+    result_of,
+    run,
+    sleep,
+)
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
+T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
+Loop = asyncio.AbstractEventLoop | None
 
+REQUIRE_LEADER = (("hasleader", "true"),)
+"""With this metadata, a member without a leader refuses a call instead of holding it."""
 SIGN_IN_SECONDS_MAX = 3.0
 HEDGE_SECONDS = 0.5
-"""The delay before a read is also sent to the next endpoint. Nearly all responses are faster, and
-users don't notice it."""
-AGAIN_SECONDS = 2.0
+"""The delay before a read is sent to the next endpoint. Nearly all responses are faster, and users
+don't notice it."""
+WELL_SECONDS = 3.0
+"""For how long after its last response a member gets writes without a probe."""
+CALL_SECONDS_MIN = 0.05
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
 FAILED_ENDPOINT_SECONDS = 5.0
@@ -51,43 +72,68 @@ if the client has other endpoints."""
 
 
 class Transport:
-    """The connections to one cluster, with one lazily opened channel per endpoint. Thread-safe.
+    """The connections to one cluster, which are opened on demand. Thread-safe.
 
-    Failed calls raise `CallFailed`. Methods that aren't coroutines may block."""
+    Failed calls raise `CallFailed`. Methods that aren't coroutines may block. A deadline is a time
+    of `monotonic`."""
 
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
         self.is_closed = False
-        self._lock = threading.Lock()
-        self._stubs: dict[Endpoint, Stubs] = {}
         self._preferred = config.endpoints[0]
         self._failed_until: dict[Endpoint, float] = {}
         self._token: str | None = None
-        self._sign_in: Future[str | None] | None = None
+        self._auth_is_off_until = 0.0
+        self._begin_in_process()
+        _transports.add(self)
 
-    def close(self) -> None:
+    def _begin_in_process(self) -> None:
+        self._lock = threading.RLock()  # a finalizer may run while it is held
+        self._stubs: dict[tuple[Endpoint, Loop], Stubs] = {}
+        self._sign_in: Future[str | None] | None = None
+        self._shared = weakref.WeakValueDictionary[Callable[[Transport], Any], Any]()
+
+    def shared(self, kind: Callable[[Transport], T]) -> T:
+        """Return this transport's only object of a kind, which exists while it is in use."""
+        with self._lock:
+            found: T = self._shared.get(kind) or self._shared.setdefault(kind, kind(self))
+            return found
+
+    async def close(self) -> None:
         if sys.is_finalizing():  # gRPC's threads are frozen, and may hold its locks
             return
         with self._lock:
             self.is_closed = True
-            stubs, self._stubs = list(self._stubs.values()), {}
-        for channel_stubs in stubs:
-            channel_stubs.close()
+            opened, self._stubs = self._stubs, {}
+        for (_, loop), stubs in opened.items():
+            if loop is None:
+                stubs.channel.close()
+            elif not loop.is_running() or loop is asyncio._get_running_loop():
+                await stubs.channel.close()
+            else:
+                asyncio.run_coroutine_threadsafe(stubs.channel.close(), loop)
 
-    def stubs(self, endpoint: Endpoint) -> Stubs:
+    def stubs(self, endpoint: Endpoint, loop: Loop = None) -> Stubs:
+        """Return the stubs of an ordinary channel, or those of `grpc.aio` for the running loop."""
+        if stubs := self._stubs.get((endpoint, loop)):
+            return stubs
         with self._lock:
             if self.is_closed:
                 raise _closed(endpoint)
-            if endpoint not in self._stubs:
-                self._stubs[endpoint] = Stubs(endpoint, self.config)
-            return self._stubs[endpoint]
+            for key in [key for key in self._stubs if key[1] and key[1].is_closed()]:
+                del self._stubs[key]
+            if (endpoint, loop) not in self._stubs:
+                self._stubs[endpoint, loop] = Stubs(endpoint, self.config, loop is not None)
+            return self._stubs[endpoint, loop]
 
     @contextmanager
-    def _calling(self, endpoint: Endpoint, select_method: MethodSelector) -> Iterator[Any]:
-        """Provide a gRPC method. It raises ValueError if its channel is closed meanwhile."""
+    def _calling(
+        self, endpoint: Endpoint, select_method: MethodSelector, loop: Loop = None
+    ) -> Iterator[Any]:
+        """Provide a gRPC method, whose channel may be closed meanwhile."""
         try:
-            yield select_method(self.stubs(endpoint))
-        except ValueError:
+            yield select_method(self.stubs(endpoint, loop))
+        except (ValueError, grpc.aio.UsageError):
             if self.is_closed:
                 raise _closed(endpoint) from None
             raise
@@ -98,38 +144,14 @@ class Transport:
         """Send a request that may be repeated to one endpoint after another, and return the first
         response. An error that every member would return is raised at once."""
         deadline = monotonic() + seconds
-
-        def send(metadata: Metadata) -> Awaitable[Any]:
-            def start(endpoint: Endpoint) -> Any:
-                left = max(deadline - monotonic(), 0.1)
-                return self.start_call(endpoint, select_method, request, left, metadata)
-
-            return self._first_response(start)
-
-        return await self._when_ready(partial(self.with_token, send), deadline)
-
-    async def read_again(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """Like `read`, for a series of short reads. It first makes a plain call to the endpoint
-        that responded last, which needs no thread and much less processor time."""
-        with suppress(CallFailed):
-            first_seconds = min(seconds, AGAIN_SECONDS)
-            return await self.send_to(self._preferred, select_method, request, first_seconds)
-        return await self.read(select_method, request, seconds)
+        send = partial(self._first_response, select_method, request, deadline)
+        return (await self._when_ready(send, deadline))[1]
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """Send a write to the first reachable voter. It is never repeated after sending."""
+        """Send a write to a voter that has a leader. It is executed at most once."""
         deadline = monotonic() + seconds
-        learners: list[Endpoint] = []
-        while True:
-            endpoint = await self._when_ready(partial(self.reachable, learners), deadline)
-            try:
-                return await self.send_to(endpoint, select_method, request, seconds, is_write=True)
-            except CallFailed as failure:
-                if is_member_at_fault(failure):
-                    self.mark_failed(endpoint)  # it may answer probes and still have no leader
-                learners.append(endpoint)
-                if failure.message != NOT_FOR_LEARNER or {*learners} >= {*self.config.endpoints}:
-                    raise
+        send = partial(self._first_acceptance, select_method, request, deadline)
+        return await self._when_ready(send, deadline)
 
     async def send_to(
         self,
@@ -141,19 +163,12 @@ class Transport:
         is_write: bool = False,
     ) -> Any:
         """Send a request to one endpoint, at most once."""
-
-        async def send(metadata: Metadata) -> Any:
-            try:
-                with self._calling(endpoint, select_method) as method:
-                    if is_blocking.get():
-                        return method(request, timeout=seconds, metadata=metadata)
-                    call = method.future(request, timeout=seconds, metadata=metadata)
-                    return await result_of(call)
-            except grpc.RpcError as error:
-                failure = CallFailed.from_rpc(error, str(endpoint), is_write=is_write)
-            raise await self._tls_failure({endpoint: failure}) or failure
-
-        return await self.with_token(send)
+        deadline = monotonic() + seconds
+        send = partial(self._call, endpoint, select_method, request, deadline, is_write=is_write)
+        try:
+            return await self.with_token(send, deadline)
+        except Unavailable as failure:
+            raise await self._explained({endpoint: failure}, deadline) from None
 
     def start_call(
         self,
@@ -162,10 +177,19 @@ class Transport:
         request: Any,
         seconds: float,
         metadata: Metadata = (),
+        loop: Loop = None,
     ) -> Any:
-        """Start a call to one endpoint and return gRPC's future."""
-        with self._calling(endpoint, select_method) as method:
-            return method.future(request, timeout=seconds, metadata=metadata)
+        """Start a call to one endpoint and return gRPC's future, or a task of `loop`."""
+        with self._calling(endpoint, select_method, loop) as method:
+            if loop is None:
+                return method.future(request, timeout=seconds, metadata=metadata)
+
+        async def call() -> Any:
+            return await method(request, timeout=seconds, metadata=metadata)
+
+        task = loop.create_task(call())
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or it is logged
+        return task
 
     def stream(
         self,
@@ -180,63 +204,195 @@ class Transport:
         with self._calling(endpoint, select_method) as method:
             return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
 
-    async def _first_response(self, start_call: StartCall) -> Any:
-        failures: dict[Endpoint, CallFailed] = {}
-        with closing(self._hedged_read(start_call)) as read:
-            while outcome := await read.next():
+    async def _call(
+        self,
+        endpoint: Endpoint,
+        select_method: MethodSelector,
+        request: Any,
+        deadline: float,
+        metadata: Metadata,
+        is_write: bool = False,
+    ) -> Any:
+        """Make one call in the cheapest way: without a thread, a task or a future."""
+        loop = grpc_loop()
+        stubs = self.stubs(endpoint, loop)
+        method, seconds = select_method(stubs), _left(deadline)
+        try:
+            if loop:
+                response = await method(request, timeout=seconds, metadata=metadata)
+            elif is_blocking.get():
+                response = method(request, timeout=seconds, metadata=metadata)
+            else:
+                response = await result_of(
+                    method.future(request, timeout=seconds, metadata=metadata)
+                )
+        except grpc.RpcError as error:
+            stubs.well_until = 0.0
+            failure = CallFailed.from_rpc(error, str(endpoint), is_write=is_write)
+            if failure.message.startswith("etcdserver: ") and not is_member_at_fault(failure):
+                stubs.well_until = monotonic() + WELL_SECONDS
+            raise failure from None
+        except (ValueError, grpc.aio.UsageError):
+            if self.is_closed:
+                raise _closed(endpoint) from None
+            raise
+        except asyncio.CancelledError:  # `grpc.aio` ends the calls of a closed channel with it
+            if self.is_closed and (task := asyncio.current_task()) and not task.cancelling():
+                raise _closed(endpoint, is_sent_write=is_write) from None
+            raise
+        stubs.well_until = monotonic() + WELL_SECONDS
+        return response
+
+    async def _first_response(
+        self,
+        select_method: MethodSelector,
+        request: Any,
+        deadline: float,
+        metadata: Metadata,
+        skipped: Collection[Endpoint] = (),
+    ) -> tuple[Endpoint, Any]:
+        hedged = partial(self._hedged, select_method, request, deadline, metadata)
+        first, is_alone = self._preferred, len(self.config.endpoints) == 1
+        if skipped or (self._failed_until and self._has_failed(first)):
+            return await hedged(self._in_order(skipped), {})
+        # A busy member gets the whole time if there is no other.
+        limit = deadline if is_alone else min(deadline, monotonic() + HEDGE_SECONDS)
+        try:
+            return first, await self._call(first, select_method, request, limit, metadata)
+        except CallFailed as error:
+            if not is_member_at_fault(failure := error):
+                raise
+        is_slow = failure.code is Code.DEADLINE_EXCEEDED and not is_alone
+        if monotonic() < deadline and (is_slow or failure.message == LEADER_CHANGED):
+            return await hedged([*self._in_order([first]), first], {})
+        self.mark_failed(first)
+        return await hedged(self._in_order([first]), {first: failure})
+
+    async def _hedged(
+        self,
+        select_method: MethodSelector,
+        request: Any,
+        deadline: float,
+        metadata: Metadata,
+        endpoints: list[Endpoint],
+        failures: dict[Endpoint, CallFailed],
+    ) -> tuple[Endpoint, Any]:
+        loop = grpc_loop()
+
+        def start(endpoint: Endpoint) -> Any:
+            seconds = _left(deadline)
+            if select_method is _status:
+                seconds = min(seconds, self._probe_seconds(endpoint))
+            return self.start_call(endpoint, select_method, request, seconds, metadata, loop)
+
+        needs_probes = select_method is not _status and len(self.config.endpoints) > 1
+        read = HedgedRead(
+            endpoints,
+            start,
+            hedge_seconds=0.0 if all(map(self._has_failed, endpoints)) else HEDGE_SECONDS,
+            probe=partial(self._probe, loop=loop) if needs_probes else None,
+        )
+        with closing(read):
+            while not (failures and monotonic() >= deadline) and (outcome := await read.next()):
                 endpoint, call = outcome
+                if self.is_closed:
+                    raise _closed(endpoint)
                 try:
                     response = call.result()
                 except grpc.RpcError as error:
-                    failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
+                    failed = CallFailed.from_rpc(error, str(endpoint), is_write=False)
                 else:
-                    self._mark_healthy(endpoint)
-                    return response
-                if not is_member_at_fault(failure):
-                    raise failure
-                failures[endpoint] = failure
-                if failure.message == LEADER_CHANGED:
+                    self._mark_healthy(endpoint, loop)
+                    return endpoint, response
+                if not is_member_at_fault(failed):
+                    self._mark_healthy(endpoint, loop)
+                    raise failed
+                failures.pop(endpoint, None)
+                failures[endpoint] = failed
+                if failed.message == LEADER_CHANGED:
                     read.retry(endpoint, LEADER_CHANGE_RETRY_SECONDS)
                 else:
                     self.mark_failed(endpoint)
-        raise await self._tls_failure(failures) or failure
+        raise await self._explained(failures, deadline) if failures else self.unavailable()
 
-    async def _when_ready(self, attempt: Callable[[], Awaitable[Any]], deadline: float) -> Any:
-        """With `waits_for_ready`, repeat `attempt` until the deadline while no member is
-        reachable."""
+    async def _first_acceptance(
+        self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
+    ) -> Any:
+        """Send a write to one endpoint after another, for as long as they refuse it."""
+        refusals: dict[Endpoint, CallFailed] = {}
+        while True:
+            endpoint = self._preferred
+            if refusals or monotonic() >= self.stubs(endpoint, grpc_loop()).well_until:
+                try:
+                    endpoint = await self.reachable(refusals, deadline)
+                except Unavailable:
+                    are_learners = all(f.message == NOT_FOR_LEARNER for f in refusals.values())
+                    if are_learners and {*refusals} != {*self.config.endpoints}:
+                        raise
+                    raise await self._explained(refusals, deadline) from None
+            try:
+                return await self._call(
+                    endpoint, select_method, request, deadline, metadata + REQUIRE_LEADER, True
+                )
+            except CallFailed as failure:
+                if is_member_at_fault(failure):
+                    self.mark_failed(endpoint)
+                if not failure.message.startswith((NO_CONNECTION, NO_LEADER, NOT_FOR_LEARNER)):
+                    raise
+                refusals[endpoint] = CallFailed(
+                    failure.code, failure.message, failure.endpoint, was_sent=False
+                )
+
+    async def _when_ready(self, send: Callable[[Metadata], Awaitable[T]], deadline: float) -> T:
+        """Repeat `send` until the deadline while there is no leader, and with `waits_for_ready`
+        also while no member is reachable."""
         while True:
             try:
-                return await attempt()
+                return await self.with_token(send, deadline)
             except Unavailable as failure:
-                may_recover = is_unreachable(failure) and not isinstance(failure, TlsFailed)
-                if not (self.config.waits_for_ready and may_recover and monotonic() < deadline):
+                may_recover = failure.message == NO_LEADER or (
+                    self.config.waits_for_ready
+                    and is_unreachable(failure)
+                    and not (isinstance(failure, TlsFailed) and failure.affects_all)
+                )
+                if not may_recover or monotonic() + RECONNECT_SECONDS >= deadline:
                     raise
             await sleep(RECONNECT_SECONDS)
 
-    async def _tls_failure(self, failures: Mapping[Endpoint, CallFailed]) -> TlsFailed | None:
+    async def _explained(
+        self, failures: Mapping[Endpoint, CallFailed], deadline: float
+    ) -> CallFailed:
+        """Choose the most telling of some failures: a TLS problem, or else the last one."""
+        found = []
         for endpoint, failure in failures.items():
             if may_be_tls(endpoint, failure):
-                found = await result_of(
-                    in_thread(partial(explained, self.config, endpoint, failure))
-                )
-                if isinstance(found, TlsFailed):
-                    return found
-        return None
+                cause = in_thread(partial(explained, self.config, endpoint, failure))
+                failure = cause.result() if await has_ended(cause, deadline) else failure
+            found.append(failure)
+        if tls := [failure for failure in found if isinstance(failure, TlsFailed)]:
+            tls[0].affects_all = len(tls) >= len({*self.config.endpoints})
+            return tls[0]
+        ranks = {NO_LEADER: 1, NOT_FOR_LEARNER: -1}  # waiting helps with the first
+        return max(reversed(found), key=lambda failure: ranks.get(failure.message, 0))
 
     # Endpoints
 
-    async def reachable(self, skipped: Collection[Endpoint] = ()) -> Endpoint:
+    async def reachable(
+        self, skipped: Collection[Endpoint] = (), deadline: float = math.inf
+    ) -> Endpoint:
         """Return an endpoint that responds to a probe, if possible the last working one."""
-        failures: dict[Endpoint, CallFailed] = {}
-        with closing(self._hedged_read(self._probe, skipped, probes_idle=False)) as probes:
-            while outcome := await probes.next():
-                endpoint, probe = outcome
-                if probe_succeeded(probe):
-                    self._mark_healthy(endpoint)
-                    return endpoint
-                self.mark_failed(endpoint)
-                failures[endpoint] = CallFailed.from_rpc(probe, str(endpoint), is_write=False)
-        raise await self._tls_failure(failures) or self.unavailable()
+        if len(self.config.endpoints) == 1:
+            deadline = min(deadline, monotonic() + self.config.connect_seconds)
+        request, metadata = rpc_pb2.StatusRequest(), self._token_metadata()
+        try:
+            return (await self._first_response(_status, request, deadline, metadata, skipped))[0]
+        except CallFailed as failure:
+            if self.is_closed or isinstance(failure, TlsFailed):
+                raise
+            if is_member_at_fault(failure):
+                raise self.unavailable(f"no endpoint answers: {failure.message}") from None
+            # A rejection is an answer too.
+            return next(e for e in self.config.endpoints if str(e) == failure.endpoint)
 
     def reachable_endpoints(self) -> Iterator[Endpoint]:
         """Yield each endpoint that responds to a probe. Raises `Unavailable` if none does."""
@@ -255,108 +411,133 @@ class Transport:
         tried = ", ".join(map(str, self.config.endpoints))
         return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)
 
-    def _hedged_read(
-        self, start_call: StartCall, skipped: Collection[Endpoint] = (), *, probes_idle: bool = True
-    ) -> HedgedRead:
-        """Create a read that tries further endpoints while earlier ones are slow or fail. The last
-        working endpoint comes first, and recently failed ones come last."""
-        first = self.config.endpoints.index(self._preferred)
-        rotated = self.config.endpoints[first:] + self.config.endpoints[:first]
-        endpoints = sorted((e for e in rotated if e not in skipped), key=self._has_failed)
-        return HedgedRead(
-            endpoints,
-            start_call,
-            hedge_seconds=0.0 if all(map(self._has_failed, endpoints)) else HEDGE_SECONDS,
-            # There is no other endpoint, so a busy member gets the whole time.
-            probe=self._probe if probes_idle and len(endpoints) > 1 else None,
-        )
+    def mark_failed(self, endpoint: Endpoint) -> None:
+        """Try this endpoint last for some seconds."""
+        self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
+        for (other, _), stubs in self._stubs.copy().items():
+            if other == endpoint:
+                stubs.well_until = 0.0
+
+    def _mark_healthy(self, endpoint: Endpoint, loop: Loop) -> None:
+        self._failed_until.pop(endpoint, None)
+        self._preferred = endpoint
+        self.stubs(endpoint, loop).well_until = monotonic() + WELL_SECONDS
 
     def _has_failed(self, endpoint: Endpoint) -> bool:
         return self._failed_until.get(endpoint, 0.0) > monotonic()
 
-    def _mark_healthy(self, endpoint: Endpoint) -> None:
-        self._failed_until.pop(endpoint, None)
-        self._preferred = endpoint
+    def _in_order(self, skipped: Collection[Endpoint]) -> list[Endpoint]:
+        """List the endpoints: the last working one first, and recently failed ones last."""
+        first = self.config.endpoints.index(self._preferred)
+        rotated = self.config.endpoints[first:] + self.config.endpoints[:first]
+        return sorted((e for e in rotated if e not in skipped), key=self._has_failed)
 
-    def mark_failed(self, endpoint: Endpoint) -> None:
-        """Try this endpoint last for some seconds."""
-        self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
+    def _probe(self, endpoint: Endpoint, loop: Loop = None) -> Any:
+        """Start a Status call to check whether `endpoint` is reachable, and return its future."""
+        request, seconds = rpc_pb2.StatusRequest(), self._probe_seconds(endpoint)
+        return self.start_call(endpoint, _status, request, seconds, self._token_metadata(), loop)
 
-    def _probe(self, endpoint: Endpoint) -> Any:
-        """Start a Status call to check whether `endpoint` is reachable, and return its future.
-
-        gRPC's `channel_ready_future` isn't used, because it fails if the channel is closed
-        meanwhile."""
-        timeout = self.config.connect_seconds
+    def _probe_seconds(self, endpoint: Endpoint) -> float:
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
-            timeout = min(timeout, FAILED_PROBE_SECONDS)
-        request = rpc_pb2.StatusRequest()
-        return self.start_call(endpoint, lambda s: s.maintenance.Status, request, timeout)
+            return min(self.config.connect_seconds, FAILED_PROBE_SECONDS)
+        return self.config.connect_seconds
 
     # Authentication
 
     def metadata(self, *, signs_in: bool = True) -> Metadata:
         """Return the gRPC metadata with the auth token. If there is no token yet and `signs_in` is
         set, log in first, which needs a quorum."""
-        return run(self._metadata(signs_in=signs_in))
+        if signs_in and self.config.user and not self._token_metadata():
+            return run(self._signed_in(math.inf))
+        return self._token_metadata()
 
     def forget_token(self) -> None:
         """Discard the auth token, so that the next call logs in again."""
         with self._lock:
             self._token = self._sign_in = None
+            self._auth_is_off_until = 0.0
 
-    async def _metadata(self, *, signs_in: bool = True) -> Metadata:
-        token = self.config.token or self._token
-        if not token and self.config.user and signs_in:
-            token = await result_of(self._shared_sign_in())
-        return (("token", token),) if token else ()
-
-    def _shared_sign_in(self) -> Future[str | None]:
-        """Start a sign-in, unless one is running. A member checks only a few passwords per second,
-        so concurrent calls would time out if each of them signed in."""
-
-        def sign_in() -> str | None:
-            token = self._token = run(self._authenticate())
-            return token
-
-        with self._lock:
-            if self._sign_in is None or (self._sign_in.done() and not self._token):
-                self._sign_in = in_thread(sign_in)
-            return self._sign_in
-
-    async def with_token(self, send: Callable[[Metadata], Awaitable[Any]]) -> Any:
+    async def with_token(
+        self, send: Callable[[Metadata], Awaitable[T]], deadline: float = math.inf
+    ) -> T:
         """Call `send`, and again with a new auth token if the member rejects the old one. That is
         safe for writes too, because a rejected request wasn't executed."""
-        metadata = await self._metadata()
+        metadata = self._token_metadata()
+        if self.config.user and not metadata and monotonic() >= self._auth_is_off_until:
+            metadata = await self._signed_in(deadline)
         try:
             return await send(metadata)
         except CallFailed as error:
             if not self.config.user or not is_token_expired(error):
                 raise
         with self._lock:
-            if metadata == (("token", self._token),):  # no other call has replaced it
-                self._token = self._sign_in = None
-        return await send(await self._metadata())
+            if metadata == self._token_metadata():  # no other call has replaced it
+                self.forget_token()
+        return await send(await self._signed_in(deadline))
 
-    async def _authenticate(self) -> str | None:
+    def _token_metadata(self) -> Metadata:
+        token = self.config.token or self._token
+        return (("token", token),) if token else ()
+
+    async def _signed_in(self, deadline: float) -> Metadata:
+        """Wait for a sign-in, and start one unless one is running. A member checks only a few
+        passwords per second, so concurrent calls would time out if each of them signed in."""
+        with self._lock:
+            if metadata := self._token_metadata():
+                return metadata
+            if self._sign_in is None or self._sign_in.done():
+                self._sign_in = in_thread(self._authenticate)
+            sign_in = self._sign_in
+        if not await has_ended(sign_in, deadline):
+            raise self.unavailable("signing in takes too long")
+        return (("token", token),) if (token := sign_in.result()) else ()
+
+    def _authenticate(self) -> str | None:
         """Log in at any member and return the auth token, which all members accept; None while
         authentication is off."""
         request = rpc_pb2.AuthenticateRequest(
             name=self.config.user or "", password=self.config.password or ""
         )
-
-        def start(endpoint: Endpoint) -> Any:
-            return self.start_call(
-                endpoint, lambda s: s.auth.Authenticate, request, SIGN_IN_SECONDS_MAX
-            )
-
+        deadline = monotonic() + SIGN_IN_SECONDS_MAX + HEDGE_SECONDS * len(self.config.endpoints)
         try:
-            return str((await self._first_response(start)).token)
+            _, response = run(
+                self._first_response(lambda s: s.auth.Authenticate, request, deadline, ())
+            )
         except CallFailed as error:
-            if "authentication is not enabled" in error.message:
-                return None
-            raise
+            if "authentication is not enabled" not in error.message:
+                raise
+            self._auth_is_off_until = monotonic() + WELL_SECONDS
+            return None
+        token = self._token = str(response.token)
+        return token
 
 
-def _closed(endpoint: Endpoint) -> CallFailed:
-    return CallFailed(Code.CANCELLED, "the client is closed", str(endpoint), was_sent=False)
+def _status(stubs: Stubs) -> Any:
+    """Select the method of a probe."""
+    return stubs.maintenance.Status
+
+
+def _left(deadline: float) -> float:
+    return max(deadline - monotonic(), CALL_SECONDS_MIN)
+
+
+def _closed(endpoint: Endpoint, *, is_sent_write: bool = False) -> CallFailed:
+    text = "the client is closed"
+    return CallFailed(
+        Code.CANCELLED, text, str(endpoint), was_sent=is_sent_write, is_write=is_sent_write
+    )
+
+
+_transports = weakref.WeakSet[Transport]()
+_inherited: list[object] = []
+
+
+def _after_fork() -> None:
+    """Give a child process new connections. The parent's are kept, because closing them hangs."""
+    for transport in _transports:
+        _inherited.append((transport._stubs, [*transport._shared.values()]))
+        transport._begin_in_process()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_after_fork)

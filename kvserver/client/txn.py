@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from typing import NamedTuple
+from typing import Literal, NamedTuple, NoReturn
 
 from kvserver.client.key_ranges import Text, bounds, to_bytes
 from kvserver.proto import rpc_pb2
+
+Target = Literal["value", "version", "create", "mod", "lease"]
+Sign = Literal["=", "!=", "<", ">"]
 
 COMPARE_RESULTS = {
     "=": rpc_pb2.Compare.EQUAL,
@@ -27,16 +30,19 @@ class Compare:
     every key in `[key, end)` (spec/kv.md C4)."""
 
     key: bytes
-    target: str
-    sign: str
+    target: Target
+    sign: Sign
     given: int | bytes
     end: bytes
 
     def __init__(
-        self, key: Text, target: str, sign: str, given: int | Text, end: Text = b""
+        self, key: Text, target: Target, sign: Sign, given: int | Text, end: Text = b""
     ) -> None:
         given = given if isinstance(given, int) else to_bytes(given)
         _set(self, to_bytes(key), target, sign, given, to_bytes(end))
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("only the cluster can evaluate a comparison: pass it to `txn`")
 
 
 @dataclass(frozen=True, slots=True, init=False)

@@ -1,31 +1,41 @@
 """Lets one coroutine serve both the blocking and the asyncio client.
 
-The client's logic is written once, as coroutines that wait only for an `Inbox`. Awaited on an event
-loop, they suspend there. Started by `run`, they block the thread instead, and need no event loop.
+The client's logic is written once, as coroutines that wait only for an `Inbox` or a gRPC call.
+Awaited on an event loop, they suspend there. Started by `run`, they block the thread instead, and
+need no event loop. `run` can't drive an asynchronous generator, because a running loop would adopt
+the generator and close it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from kvserver.platform.clock import SystemClock
 
 T = TypeVar("T")
 
-monotonic = SystemClock().monotonic
+monotonic: Callable[[], float] = partial(SystemClock.monotonic)
+"""The clock. It is wrapped so that freezegun doesn't find and stop it."""
 
 SECONDS_MAX = 1e8
 """The longest timeout, about three years. gRPC and `threading` overflow with much longer ones."""
 
 is_blocking = ContextVar("is_blocking", default=False)
 """Whether the current coroutine was started by `run`."""
+
+
+def deadline_in(seconds: float | None) -> float:
+    """Return the `monotonic` time after `seconds`; infinity for None."""
+    return math.inf if seconds is None else monotonic() + seconds
 
 
 class Inbox(Generic[T]):
@@ -41,28 +51,37 @@ class Inbox(Generic[T]):
             with suppress(RuntimeError):  # the waiter's event loop is closed
                 wake()
 
-    async def wait(self, seconds: float | None = None) -> bool:
-        """Wait until there is an item, for at most `seconds`. Return whether there is one."""
-        if is_blocking.get():
-            event = threading.Event()
-            with self._waking(event.set):
-                return bool(self.items) or event.wait(seconds and min(seconds, SECONDS_MAX))
-        loop, filled = asyncio.get_running_loop(), asyncio.Event()
-        with self._waking(lambda: loop.call_soon_threadsafe(filled.set)), suppress(TimeoutError):
-            if not self.items:
-                async with asyncio.timeout(seconds):
-                    await filled.wait()
+    async def wait(self, deadline: float = math.inf) -> bool:
+        """Wait until there is an item, at most until `deadline`. Return whether there is one."""
+        while not self.items and (left := deadline - monotonic()) > 0:
+            if is_blocking.get():
+                self._block(min(left, SECONDS_MAX))
+            else:
+                await self._suspend(min(left, SECONDS_MAX))
         return bool(self.items)
 
-    async def take(self, seconds: float | None = None) -> T | None:
-        """Remove and return the oldest item; None if there is none within `seconds`."""
-        deadline = None if seconds is None else monotonic() + seconds
-        while not self.items:
-            left = None if deadline is None else deadline - monotonic()
-            if left is not None and left <= 0:
-                return None
-            await self.wait(left)
-        return self.items.popleft()
+    async def take(self, deadline: float = math.inf) -> T | None:
+        """Remove and return the oldest item; None if there is none until `deadline`."""
+        while await self.wait(deadline):
+            with suppress(IndexError):  # another thread was faster
+                return self.items.popleft()
+        return None
+
+    def _block(self, seconds: float) -> None:
+        filled = threading.Event()
+        with self._waking(filled.set):
+            if not self.items:
+                filled.wait(seconds)
+
+    async def _suspend(self, seconds: float) -> None:
+        loop, filled = asyncio.get_running_loop(), asyncio.Event()
+        timer = loop.call_later(seconds, filled.set)
+        try:
+            with self._waking(lambda: loop.call_soon_threadsafe(filled.set)):
+                if not self.items:
+                    await filled.wait()
+        finally:
+            timer.cancel()
 
     @contextmanager
     def _waking(self, wake: Callable[[], object]) -> Iterator[None]:
@@ -74,15 +93,20 @@ class Inbox(Generic[T]):
 
 
 async def sleep(seconds: float) -> None:
-    await Inbox[None]().wait(seconds)
+    await Inbox[None]().wait(deadline_in(seconds))
+
+
+async def has_ended(future: Any, deadline: float = math.inf) -> bool:
+    """Wait for a future of gRPC or of a thread, at most until `deadline`."""
+    ended = Inbox[Any]()
+    future.add_done_callback(ended.put)
+    return await ended.wait(deadline)
 
 
 async def result_of(future: Any) -> Any:
     """Wait for a future of gRPC or of a thread. It is cancelled if the waiting is."""
-    ended = Inbox[Any]()
-    future.add_done_callback(ended.put)
     try:
-        await ended.take()
+        await has_ended(future)
     finally:
         future.cancel()
     return future.result()
@@ -114,26 +138,3 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     finally:
         is_blocking.reset(token)
     raise AssertionError("a coroutine of the client waited for something other than an Inbox")
-
-
-def run_generator(items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-    """The blocking form of one of the client's asynchronous generators."""
-    try:
-        while True:
-            yield run(items.asend(None))
-    except StopAsyncIteration:
-        return
-    finally:
-        run(items.aclose())
-
-
-@contextmanager
-def run_context(manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
-    """The blocking form of one of the client's context managers, which suppress no exception."""
-    value = run(manager.__aenter__())
-    try:
-        yield value
-    except BaseException as error:
-        run(manager.__aexit__(type(error), error, error.__traceback__))
-        raise
-    run(manager.__aexit__(None, None, None))

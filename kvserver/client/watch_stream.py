@@ -6,15 +6,15 @@ Iterate over a `WatchStream` from one thread; `close` it from any.
 from __future__ import annotations
 
 import queue
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from typing import Any
 
 import grpc
 
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
-from kvserver.client.transport import Transport
+from kvserver.client.transport import REQUIRE_LEADER, Transport
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -55,9 +55,11 @@ class WatchStream:
         seconds: float | None = None,
         needs_leader: bool = False,
         probes_idle: bool = False,
+        on_tick: Callable[[], None] = lambda: None,
     ) -> None:
         """Open the stream. With `probes_idle`, it fails if it is idle and a probe gets no
-        response."""
+        response. `on_tick` is called in a thread of gRPC, at least every `PROGRESS_SECONDS`."""
+        self._on_tick = on_tick
         self.endpoint = endpoint
         self._transport = transport
         self._probes_idle = probes_idle
@@ -65,8 +67,8 @@ class WatchStream:
         self._last_response_at = monotonic()
         self.polls_progress = False
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
-        self._is_closed = self._chooses_ids = False
-        extra = (("hasleader", "true"),) if needs_leader else ()
+        self.is_closed = self._chooses_ids = False
+        extra = REQUIRE_LEADER if needs_leader else ()
         self._call: Any = transport.stream(
             endpoint, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
         )
@@ -86,7 +88,7 @@ class WatchStream:
         self._requests.put(request)
 
     def close(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         self._requests.put(None)
         self._call.cancel()
 
@@ -103,7 +105,7 @@ class WatchStream:
                 raise CallFailed(
                     Code.UNAVAILABLE, text, str(self.endpoint), was_sent=True
                 ) from None
-            if not self._is_closed:
+            if not self.is_closed:
                 raise CallFailed.from_rpc(error, str(self.endpoint), is_write=False) from None
 
     def _check_id(self, response: rpc_pb2.WatchResponse) -> None:
@@ -113,10 +115,11 @@ class WatchStream:
     def _outgoing(self) -> Iterator[rpc_pb2.WatchRequest]:
         """Yield the requests to send. Runs in a gRPC thread, which ends with the call."""
         while True:
+            self._on_tick()
             try:
                 request = self._requests.get(timeout=PROGRESS_SECONDS)
             except queue.Empty:
-                if self._is_closed or not self._call_is_active():
+                if self.is_closed or not self._call_is_active():
                     return
                 if self._probes_idle and not self._check_member():
                     return
@@ -131,8 +134,9 @@ class WatchStream:
         if monotonic() - self._last_response_at < IDLE_SECONDS:
             return True
         self._last_response_at = monotonic()
-        if self._transport.is_reachable(self.endpoint):
-            return True
+        with suppress(CallFailed):  # the client is closed
+            if self._transport.is_reachable(self.endpoint):
+                return True
         self._is_lost = True
         self._call.cancel()
         return False

@@ -6,27 +6,30 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
 
-from kvserver.client import AsyncClient, Client, Watch
+from kvserver.client import AsyncClient, AsyncLease, AsyncWatch, Client
+from kvserver.client.transport import Transport
 
 Connect = Callable[..., Client]
 
 
 class OnLoop:
-    """Presents an `AsyncClient` or a `Watch` as blocking, by awaiting its results on a real event
+    """Presents an object of the asyncio client as blocking, by awaiting its results on a real event
     loop in another thread."""
 
     def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
         self._target, self._loop = target, loop
 
     def __getattr__(self, name: str) -> Any:
-        is_watch = isinstance(self._target, Watch)
-        found = getattr(self._target, "aget" if is_watch and name == "get" else name)
+        found = getattr(self._target, name)
         return (lambda *a, **k: self._adapt(found(*a, **k))) if callable(found) else found
+
+    def __bool__(self) -> bool:
+        return bool(self._target)
 
     def __enter__(self) -> OnLoop:
         self._await(self._target.__aenter__())
@@ -45,20 +48,11 @@ class OnLoop:
             raise StopIteration from None
 
     def _adapt(self, result: Any) -> Any:
-        if isinstance(result, AsyncClient | Watch) or inspect.isasyncgen(result):
+        if isinstance(result, AsyncClient | AsyncLease | AsyncWatch) or inspect.isasyncgen(result):
             return OnLoop(result, self._loop)
-        if isinstance(result, AbstractAsyncContextManager):
-            return self._entered(result)
         if inspect.isawaitable(result):
             return self._await(result)
         return result
-
-    @contextmanager
-    def _entered(self, manager: AbstractAsyncContextManager[Any]) -> Iterator[Any]:
-        with ExitStack() as stack:
-            value = self._await(manager.__aenter__())
-            stack.push(lambda *error: self._await(manager.__aexit__(*error)))
-            yield value
 
     def _await(self, awaitable: Any) -> Any:
         async def wait() -> Any:
@@ -84,3 +78,17 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
             return stack.enter_context(OnLoop(AsyncClient(*arguments, **options), loop))
 
         yield create
+
+
+@pytest.fixture
+def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The types of the requests that clients send in plain calls, which are the first attempts."""
+    sent: list[str] = []
+    real = Transport._call
+
+    def record(self: Transport, endpoint: Any, method: Any, request: Any, *rest: Any, **named: Any):
+        sent.append(type(request).__name__)
+        return real(self, endpoint, method, request, *rest, **named)
+
+    monkeypatch.setattr(Transport, "_call", record)
+    return sent

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -47,6 +48,25 @@ def test_endpoint_without_a_scheme_uses_tls_if_another_one_does() -> None:
     """Otherwise a failover would send the password in plain text."""
     endpoints = ClientConfig.of("a:1, https://b:1,http://c:1").endpoints
     assert [endpoint.is_tls for endpoint in endpoints] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "options", "text"),
+    [
+        ("h:1", {"timeout_seconds": None}, "positive number"),
+        ("h:1", {"timeout_seconds": 0}, "positive number"),
+        ("h:1", {"receive_bytes_max": 2**31}, "below 2 GiB"),
+        ("h:1", {"password": "pw"}, "given together"),
+        ("h:1", {"user": "ada"}, "given together"),
+        ("h:1", {"user": "ada", "password": "pw", "token": "t"}, "either"),
+        ("http://ada:pw@h:1", {}, "can't contain credentials"),
+        ("http://h:1/app", {}, "only scheme, host and port"),
+        ("http://h:1", {"server_name": "db"}, "options for TLS"),
+    ],
+)
+def test_options_that_would_be_ignored_are_rejected(endpoint: str, options, text: str) -> None:
+    with pytest.raises(ValueError, match=text):
+        Client(endpoint, **options)
 
 
 @pytest.fixture(scope="module", params=kinds())
@@ -106,8 +126,31 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead: Endpoint) -
     with pytest.raises(CallFailed) as caught:
         client.write(lambda s: s.kv.Put, put(b"k"), SECONDS_MAX)
     assert caught.value.code is Code.UNAVAILABLE
+    assert "Connection refused" in caught.value.message
     assert not caught.value.is_outcome_unknown
     client.close()
+
+
+def test_calls_to_a_member_that_is_well_need_no_probe_and_no_thread(
+    server: ServerProcess, dead: Endpoint, connect, calls: list[str], monkeypatch
+) -> None:
+    for name in ("WELL_SECONDS", "HEDGE_SECONDS"):
+        monkeypatch.setattr(f"kvserver.client.transport.{name}", SECONDS_MAX)
+    etcd = connect([server.client_url, str(dead)])
+    etcd.put("k", "v")
+    assert calls == ["StatusRequest", "PutRequest"]
+    monkeypatch.setattr(threading.Thread, "start", None)
+    etcd.put("k", "v")
+    etcd.get("k")
+    assert calls[2:] == ["PutRequest", "RangeRequest"]
+
+
+def test_endpoint_that_accepts_and_never_answers_is_skipped(server: ServerProcess, connect) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        etcd = connect([f"127.0.0.1:{silent.getsockname()[1]}", server.client_url])
+        with etcd.watch("skipped") as events:
+            etcd.put("skipped", "v")
+            assert events.get(SECONDS_MAX)
 
 
 def test_request_to_all_members_returns_one_result_per_member(

@@ -33,6 +33,9 @@ class Failed(grpc.RpcError):
     def code(self) -> grpc.StatusCode:
         return self._code
 
+    def details(self) -> str:
+        return ""
+
 
 class Members:
     """Fake members. Each returns a given response or error, or never responds."""

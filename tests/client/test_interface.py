@@ -12,6 +12,7 @@ import threading
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -30,6 +31,7 @@ from kvserver.client import (
     LockLost,
     Put,
 )
+from kvserver.client.waiting import run
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.clusters import running_cluster
@@ -119,6 +121,13 @@ def test_iteration_that_is_compacted_raises(etcd: Client, key: str) -> None:
     assert (type(copy), str(copy)) == (Compacted, str(caught.value))
 
 
+def test_iteration_reads_values_that_exceed_a_response(server, connect, key: str) -> None:
+    etcd = connect(server.client_url, receive_bytes_max=100_000)
+    sizes = [1] * 30 + [60_000] * 3 + [1] * 5
+    etcd.txn(then=[Put(f"{key}/{n:02}", bytes(size)) for n, size in enumerate(sizes)])
+    assert [len(kv.value) for kv in etcd.iterate(key)] == sizes
+
+
 def test_transaction_runs_one_branch(etcd: Client, key: str) -> None:
     def create(value: str):
         return etcd.txn([Compare(key, "version", "=", 0)], [Put(key, value)], [Get(key)])
@@ -182,7 +191,7 @@ def test_closing_the_client_ends_watches_and_calls(etcd: Client, key: str) -> No
 @pytest.mark.parametrize("method", ["read", "write"])
 def test_call_that_races_with_close_raises_call_failed(etcd: Client, method: str) -> None:
     def close_and_select(stubs):
-        etcd.transport.close()
+        run(etcd.transport.close())
         return stubs.kv.Range
 
     with pytest.raises(CallFailed, match="the client is closed") as caught:
@@ -244,28 +253,28 @@ def test_lock_that_times_out_leaves_the_queue(etcd: Client, key: str) -> None:
     with etcd.lock(key, ttl_seconds=60):
         with pytest.raises(TimeoutError), etcd.lock(key, timeout_seconds=0):
             pytest.fail("the lock is held twice")
-        assert etcd.range(key, prefix=True).count == 1
+        wait_until(lambda: etcd.range(key, prefix=True).count == 1, SECONDS_MAX, "it leaves")
 
 
 def test_lock_whose_key_is_deleted_is_lost(etcd: Client, key: str) -> None:
     with pytest.raises(LockLost), etcd.lock(key, ttl_seconds=600) as lock:
-        assert etcd.txn([lock.is_held]).succeeded
+        assert etcd.txn([lock.guard]).succeeded
         etcd.delete(lock.key)
-        noticed = lock.wait_lost(SECONDS_MAX), etcd.txn([lock.is_held]).succeeded
+        noticed = lock.wait_lost(SECONDS_MAX), etcd.txn([lock.guard]).succeeded
     assert noticed == (True, False)
 
 
-def test_waiter_whose_key_is_deleted_does_not_get_the_lock(etcd: Client, key: str) -> None:
-    def wait() -> None:
-        with etcd.lock(key, ttl_seconds=600):
-            pytest.fail("the lock is held without a key")
+def test_waiter_whose_key_is_deleted_joins_the_queue_again(etcd: Client, key: str) -> None:
+    def wait() -> bytes:
+        with etcd.lock(key, ttl_seconds=600) as lock:
+            return etcd.get(lock.key).key
 
     with ThreadPoolExecutor() as pool:
         with etcd.lock(key, ttl_seconds=600):
             waiter = pool.submit(wait)
             wait_until(lambda: etcd.range(key, prefix=True).count == 2, SECONDS_MAX, "it waits")
-            etcd.delete(etcd.range(key, prefix=True, sort_by="create").kvs[1].key)
-        assert isinstance(waiter.exception(SECONDS_MAX), LockLost)
+            etcd.delete(deleted := etcd.range(key, prefix=True, sort_by="create").kvs[1].key)
+        assert waiter.result(SECONDS_MAX) != deleted
 
 
 def test_election_passes_to_the_next_candidate(etcd: Client, key: str) -> None:
@@ -275,18 +284,20 @@ def test_election_passes_to_the_next_candidate(etcd: Client, key: str) -> None:
         with etcd.election(key, "second", ttl_seconds=60):
             observed.wait(SECONDS_MAX)
 
-    assert etcd.leader(key) is None
+    leaders = etcd.observe(key)
+    assert next(leaders) is etcd.leader(key) is None
     with ThreadPoolExecutor() as pool:
         with etcd.election(key, "first", ttl_seconds=60) as leadership:
-            leaders = etcd.observe(key)
             assert next(leaders).value == etcd.leader(key).value == b"first"
             pool.submit(campaign)
-            etcd.proclaim(leadership, "changed")
+            wait_until(lambda: etcd.range(key, prefix=True).count == 2, SECONDS_MAX, "it waits")
+            leadership.proclaim("changed")
             assert next(leaders).value == b"changed"
         assert next(leaders).value == b"second"
         observed.set()
+    assert next(leaders) is None
     with pytest.raises(LockLost):
-        etcd.proclaim(leadership, "too late")
+        leadership.proclaim("too late")
 
 
 def test_members_are_added_changed_and_removed(etcd: Client) -> None:
@@ -355,13 +366,53 @@ async def test_cancelled_tasks_lose_no_event_and_leave_no_lock(server, key: str)
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        assert (await etcd.range(key, prefix=True)).count == 0
+        assert [(await anext(events)).type for _ in tasks] == [Event.DELETE] * 2
 
 
-async def test_blocking_client_works_while_an_event_loop_runs(server, key: str) -> None:
-    with Client(server.client_url) as etcd:
-        etcd.put(key, "v")
-        assert [kv.value for kv in etcd.iterate(key)] == [b"v"]
+def test_blocking_objects_outlive_the_event_loop_that_began_them(server, key: str) -> None:
+    async def begin() -> None:
+        stack.enter_context(lock)
+        next(keys), next(leaders)
+
+    with Client(server.client_url) as etcd, ExitStack() as stack:
+        etcd.txn(then=[Put(f"{key}-1", ""), Put(f"{key}-2", "")])
+        lock, keys = etcd.election(key, "first"), etcd.iterate(f"{key}-", page_keys=1)
+        leaders = etcd.observe(key)
+        asyncio.run(begin())
+        lock.proclaim("second")
+        assert (next(leaders).value, len(list(keys))) == (b"second", 1)
+
+
+def test_asyncio_client_works_on_successive_and_concurrent_loops(server, key: str) -> None:
+    async def use(_: object = None) -> None:
+        await etcd.put(key, "")
+        await asyncio.to_thread(together.wait, SECONDS_MAX)
+        assert (await etcd.renew_lease(77)).TTL == 0
+
+    etcd, together = AsyncClient(server.client_url), threading.Barrier(3)
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda _: asyncio.run(use()), range(6)))
+    asyncio.run(etcd.close())
+
+
+def test_child_process_connects_again_and_leaves_the_lock_alone(server, key: str) -> None:
+    program = f"""
+import os, kvserver.client
+etcd = kvserver.client.Client({server.client_url!r}, timeout_seconds=60)
+with etcd.lock({key!r}, ttl_seconds=60) as lock, etcd.watch({key!r}) as events:
+    if os.fork() == 0:
+        assert lock.is_lost and not lock.release()
+        with etcd.watch({key!r}) as own, etcd.lease():
+            etcd.put({key!r}, "child")
+            assert next(own)
+        try:
+            events.get()
+        except RuntimeError:
+            os._exit(0)
+    assert os.wait()[1] == 0 and next(events).kv.value == b"child"
+    assert etcd.get(lock.key)
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
 def test_error_has_the_servers_code_and_text(etcd: Client, key: str) -> None:

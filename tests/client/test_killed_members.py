@@ -12,13 +12,16 @@ from itertools import count, takewhile
 import pytest
 
 from kvserver.client import Client, LockLost, OutcomeUnknown, Unavailable
+from kvserver.client.transport import Transport
+from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
-from tests.support.clusters import Cluster, cluster_of
+from tests.support.clusters import Cluster, cluster_of, retry_during_elections
 from tests.support.peer_proxy import PeerProxy, apart
 from tests.support.servers import kinds, program, wait_until
 
 SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
+HOLDER = rpc_pb2.DeleteRangeRequest(key=b"steps/holder")
 
 
 @pytest.fixture(scope="module", params=kinds())
@@ -96,8 +99,47 @@ def test_without_members_the_lock_is_lost_and_calls_wait(three: Cluster, urls, c
         assert read.result() is None
 
 
+@pytest.mark.integration
+def test_lock_survives_a_killed_leader_at_each_step(three: Cluster, urls, monkeypatch) -> None:
+    """The steps are the grant, joining the queue, the check after the wait, and the release."""
+    steps = ["LeaseGrantRequest", "TxnRequest", "TxnRequest", "LeaseRevokeRequest"]
+    real = Transport._call
+
+    def call(self, endpoint, method, request, *rest):
+        if self is etcd.transport and steps[:1] == [type(request).__name__] and not is_repeated:
+            is_repeated.append(steps.pop(0))
+            three.start()
+            three.leader().process.kill()
+        return real(self, endpoint, method, request, *rest)
+
+    async def write(self, method, request, seconds):
+        response = await real_write(self, method, request, seconds)
+        is_repeated.clear()
+        return response
+
+    is_repeated: list[str] = []
+    real_write = Transport.write
+    with Client(urls, timeout_seconds=SECONDS_MAX) as etcd, Client(urls) as other:
+        other.put("steps/holder", "")
+        monkeypatch.setattr(Transport, "_call", call)
+        monkeypatch.setattr(Transport, "write", write)
+        lock = etcd.lock("steps", ttl_seconds=600)
+        with ThreadPoolExecutor() as pool:
+            waiter = pool.submit(lock.acquire)
+            wait_until(lambda: len(steps) == 2 and not is_repeated, SECONDS_MAX, "it waits")
+            three.start()
+            retry_during_elections(lambda: three.leader().kv.DeleteRange(HOLDER, SECONDS_MAX))
+            assert waiter.result(SECONDS_MAX)
+        is_repeated.clear()
+        assert lock.release()
+        assert (steps, etcd.range("steps/", prefix=True).count) == ([], 0)
+        assert etcd.get_lease(lock.id).TTL == -1
+
+
 @pytest.mark.parametrize("kind", kinds())
-def test_watch_leaves_a_member_that_is_cut_off_from_the_others(kind: str, tmp_path) -> None:
+def test_watch_and_writes_leave_a_member_that_is_cut_off_from_the_others(
+    kind: str, tmp_path
+) -> None:
     """That member still answers the client's probes."""
     with (
         closing(PeerProxy(lambda: {p.name: p.pid for p in processes if p.process})) as proxy,
@@ -118,3 +160,6 @@ def test_watch_leaves_a_member_that_is_cut_off_from_the_others(kind: str, tmp_pa
             revision = leader.put(b"key", b"after")
             changes = iter(lambda: events.get(SECONDS_MAX), None)
             assert any(event.kv.mod_revision == revision for event in changes)
+        wait_until(lambda: cut.status().leader == 0, SECONDS_MAX, "it has no leader")
+        with Client(urls, timeout_seconds=SECONDS_MAX) as etcd:
+            assert etcd.put("key", "new client").header.revision > revision

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import socket
+import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvserver.client import Client, TlsFailed
+from kvserver.client import Client, ClientConfig, TlsFailed
+from kvserver.client.tls import tls_problem
 from tests.support.certificates import Authority
 from tests.support.clusters import running_cluster
 from tests.support.servers import kinds
@@ -96,6 +100,28 @@ def test_tls_to_a_plain_port_names_its_cause(kind, tmp_path) -> None:
         pytest.raises(TlsFailed, match="doesn't use TLS; try http://"),
     ):
         etcd.get("k")
+
+
+@pytest.mark.parametrize("checks_clients", [False, True])
+def test_proxy_that_closes_the_connection_is_no_tls_error(checks_clients: bool, tmp_path) -> None:
+    """A proxy that terminates TLS does this while its member restarts."""
+    authority = Authority()
+    (ca_file := tmp_path / "ca.crt").write_bytes(authority.certificate)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca_file)
+    context.load_cert_chain(*authority.issue("proxy", "127.0.0.1").write(tmp_path, "proxy"))
+    context.verify_mode = ssl.CERT_REQUIRED if checks_clients else ssl.CERT_NONE
+    cert_file, key_file = authority.issue("ada").write(tmp_path, "ada")
+
+    def serve() -> None:
+        with context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            connection.recv(100)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        url = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        config = ClientConfig.of(url, ca_file=ca_file, cert_file=cert_file, key_file=key_file)
+        served = pool.submit(serve)
+        assert tls_problem(config, config.endpoints[0]) is None
+        served.result()
 
 
 def test_unusable_files_are_rejected_before_connecting(tmp_path) -> None:

@@ -59,7 +59,7 @@ def test_watch_that_resumes_renews_the_token(server: ServerProcess, root: Client
         other.put("key", "before")
         assert events.get(SECONDS_MAX).kv.value == b"before"
         invalidate_tokens(server)
-        events._reader._watch._stream.close()  # as if the connection had failed
+        events._updates._shared.stream.close()  # as if the connection had failed
         other.put("key", "after")
         assert events.get(SECONDS_MAX).kv.value == b"after"
 

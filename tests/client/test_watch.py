@@ -12,6 +12,7 @@ import pytest
 from kvserver.admin.replay import Replay
 from kvserver.client import CallFailed, Client
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
+from kvserver.client.transport import Transport
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import enable_auth
@@ -258,12 +259,16 @@ def test_watch_resumes_within_the_second_of_two_fragmented_revisions(monkeypatch
 
     first = [response(2, "ab", fragment=True), response(2, "c", fragment=False)]
     second = [response(3, "d", fragment=True), response(3, "efg", fragment=False)]
-    streams = [MagicMock(__iter__=lambda _, r=r: iter(r)) for r in ([*first, second[0]], second)]
-    monkeypatch.setattr("kvserver.client.resumable_watch.WatchStream", Mock(side_effect=streams))
+    created = rpc_pb2.WatchResponse(created=True, header={"revision": 3})
+    streams = [
+        MagicMock(__iter__=lambda _, r=r: iter([created, *r]), is_closed=True)
+        for r in ([*first, second[0]], second)
+    ]
+    opened = Mock(side_effect=[*streams, ValueError("there are no more streams")])
+    monkeypatch.setattr("kvserver.client.resumable_watch.WatchStream", opened)
+    monkeypatch.setattr(Transport, "reachable", AsyncMock())
     received = b""
-    for update in ResumableWatch(
-        Mock(reachable=AsyncMock(), is_closed=False), rpc_pb2.WatchCreateRequest(), start=2
-    ):
+    for update in ResumableWatch(Client().transport, rpc_pb2.WatchCreateRequest(), start=2):
         if isinstance(update, Events):
             received += b"".join(event.kv.key for event in update.events)
         if received.endswith(b"g"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import cast
 
 from console.domain.byte_text import parse
 from console.domain.keys.draft import lease_error
@@ -11,7 +12,7 @@ from console.domain.keys.txn import SIGNS, TARGETS
 from console.domain.records import INT64_MAX
 from console.domain.values.decoders import submitted_bytes
 from kvserver.client.key_ranges import FROM_NUL, prefix_range
-from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn
+from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Sign, Target, Txn
 
 ROWS_MAX = 128
 GET_LIMIT = 100
@@ -102,7 +103,8 @@ def _read(row: Row, parse_row: Callable[[dict[str, str]], object]) -> object:
 
 
 def _guard(fields: dict[str, str]) -> Compare:
-    target, sign, text = fields["target"], fields["sign"], fields["given"].strip()
+    target, sign = cast(Target, fields["target"]), cast(Sign, fields["sign"])
+    text = fields["given"].strip()
     if target not in TARGETS or sign not in SIGNS:
         raise ValueError("unknown comparison")
     key = parse(fields["key"])

@@ -20,10 +20,9 @@ from console.domain.keys.tree import (
     read_branch,
 )
 from console.domain.keys.view_options import ViewOptions
-from console.domain.records import Part
 from console.models import Cluster
 from console.web.key_urls import list_url, page_url
-from kvserver.client.key_ranges import KeyRange, prefix_range
+from kvserver.client.key_ranges import prefix_range
 
 LEVEL_SECONDS_MAX = 2.0
 """Time limit for reading one level of the tree. The user can load the rest with a click.
@@ -67,16 +66,11 @@ def read_tree(
     This takes at most tree.CALLS_MAX + DEPTH_MAX requests, regardless of the number of keys.
     """
     deadline = time.monotonic() + LEVEL_SECONDS_MAX
-    series = reader.in_series()
-
-    def read(keys: KeyRange, limit: int, revision: int) -> Part:
-        return (series if revision else reader).part(keys, limit, revision)
-
     parents = folders_of(prefix, view_options.separator) if has_parents else []
     shown = parents[-DEPTH_MAX:]
     try:
         branch = read_branch(
-            read,
+            reader.part,
             prefix,
             view_options.separator,
             start=start,
@@ -89,7 +83,7 @@ def read_tree(
                 path,
                 path[len(base_of(path[:-1], view_options.separator)) :],
                 is_folder=True,
-                count=_count(series, path, branch, deadline, is_level=path == prefix and not start),
+                count=_count(reader, path, branch, deadline, is_level=path == prefix and not start),
             )
             for path in shown
         )

@@ -54,7 +54,7 @@ def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     if not arguments:
         bad_arguments("lock takes a lock name argument and an optional command to execute")
     name, *program = arguments
-    hold(Connection(settings), name, b"", ttl, "session expired", program)
+    hold(Connection(settings), name, b"", max(ttl, 1), "session expired", program)
 
 
 def hold(
@@ -74,7 +74,7 @@ def hold(
                 _run_with_lock(program, held.key, owned.header.revision)
             else:
                 _show(connection, owned)
-                await held.await_lost()
+                await held.wait_lost()
 
     try:
         until_signal(connection, work)
@@ -167,6 +167,8 @@ def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> No
         name = os.fsencode(arguments[0])
         header = (await client.range(name + b"/", count_only=True)).header
         async for leader in client.observe(name):
+            if leader is None:
+                continue
             header.revision = max(header.revision, leader.mod_revision)
             _show(connection, rpc_pb2.RangeResponse(header=header, kvs=[leader]))
 

@@ -8,7 +8,6 @@ import json
 import re
 from collections import Counter
 from importlib import import_module
-from types import SimpleNamespace
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -25,6 +24,7 @@ from console.pages.watch import consumer, views, views_export
 from console.pages.watch.context import url
 from console.web import live
 from console.web.key_urls import query_url
+from kvserver.client import Client
 from kvserver.client.key_ranges import KeyRange, prefix_range
 from kvserver.client.resumable_watch import Events
 from kvserver.proto import kv_pb2
@@ -533,7 +533,7 @@ def event(revision: int, size: int = 1) -> kv_pb2.Event:
 
 def feed_with(*events: kv_pb2.Event, **options) -> Feed:
     """Return a feed of one range that has received `events`."""
-    client, starts = SimpleNamespace(transport=None), [(KeyRange(b"k", b"l"), 1)]
+    client, starts = Client(), [(KeyRange(b"k", b"l"), 1)]
     feed = feed_of(client, starts, puts=True, deletes=True, **{"kept_max": 10, **options})
     [part] = feed.parts
     for first in range(0, len(events), 100):

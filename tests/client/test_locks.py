@@ -1,0 +1,185 @@
+"""Locks and leases as objects: their uses, their misuses, and requests that fail."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvserver.client import AsyncClient, CallFailed, Client, Code, LockLost, Unavailable
+from kvserver.client.transport import Transport
+from kvserver.testing import Member, running_member
+from tests.support.servers import wait_until
+
+SECONDS_MAX = 60.0
+"""A timeout that only a hanging test reaches."""
+
+
+@pytest.fixture(scope="module")
+def member() -> Iterator[Member]:
+    with running_member() as member:
+        yield member
+
+
+@pytest.fixture
+def etcd(member: Member, connect) -> Client:
+    return connect(member.endpoint)
+
+
+@pytest.fixture
+def other(member: Member) -> Iterator[Client]:
+    with Client(member.endpoint, timeout_seconds=SECONDS_MAX) as client:
+        yield client
+
+
+@pytest.fixture
+def name() -> str:
+    return str(uuid.uuid4())
+
+
+@pytest.fixture(autouse=True)
+def patient_attempts(monkeypatch) -> None:
+    monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", SECONDS_MAX)
+
+
+def queue_length(client: Client, name: str) -> int:
+    return client.range(f"{name}/", prefix=True).count
+
+
+def test_lock_is_acquired_released_and_used_again(etcd: Client, other: Client, name: str) -> None:
+    lock = etcd.lock(name, ttl_seconds=600)
+    assert (lock.is_lost, lock.release()) == (True, False)
+    with pytest.raises(RuntimeError, match="hasn't been acquired"):
+        etcd.put(name, "", lease=lock.id)
+    assert lock.acquire()
+    first = lock.revision
+    assert not other.lock(name).acquire(0)
+    with other.lock(f"{name}-own") as own, pytest.raises(RuntimeError, match="isn't reentrant"):
+        own.acquire()
+    assert (lock.release(), lock.release()) == (True, False)
+    with lock:
+        assert lock.revision > first
+    assert other.get(lock.key) is None
+
+
+def test_lost_lock_is_false_and_its_guard_is_no_boolean(etcd: Client, name: str) -> None:
+    with pytest.raises(LockLost), etcd.election(name, "me", ttl_seconds=600) as lock:
+        assert lock
+        with pytest.raises(TypeError, match="pass it to `txn`"):
+            bool(lock.guard)
+        etcd.revoke_lease(lock.id)
+        is_noticed = lock.wait_lost(SECONDS_MAX) and not lock
+    assert is_noticed
+
+
+def test_lost_lock_is_acquired_again_without_a_release(other: Client, name: str) -> None:
+    lock = other.lock(name, ttl_seconds=600)
+    lock.acquire()
+    other.delete(lock.key)
+    assert lock.wait_lost(SECONDS_MAX) and lock.acquire() and lock.release()
+
+
+def test_threads_that_share_a_lock_or_a_decorator_take_turns(other: Client, name: str) -> None:
+    lock, inside = other.lock(name, ttl_seconds=600), threading.Lock()
+
+    def work() -> None:
+        assert inside.acquire(blocking=False)
+        other.get(name)
+        inside.release()
+
+    def in_block() -> None:
+        with lock:
+            work()
+
+    with ThreadPoolExecutor(4) as pool:
+        for call in [pool.submit(function) for function in [lock(work), in_block] * 4]:
+            call.result()
+
+
+def test_release_after_a_failed_acquire_leaves_the_holder_alone(other: Client, name: str) -> None:
+    with other.lock(name, ttl_seconds=600) as lock, ThreadPoolExecutor() as pool:
+        assert pool.submit(lambda: (lock.acquire(0), lock.release())).result() == (False, False)
+        assert not lock.is_lost
+
+
+async def test_decorator_needs_the_matching_kind_of_function(member, other, name: str) -> None:
+    async def count() -> int:
+        return queue_length(other, name)
+
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        decorated = etcd.lock(name, ttl_seconds=600)(count)
+        assert [await decorated(), await decorated(), await count()] == [1, 1, 0]
+        for lock, function in [
+            (etcd.lock(name), lambda: None),
+            (other.lock(name), count),
+            (other.lock(name), lambda: (yield)),
+        ]:
+            with pytest.raises(TypeError):
+                lock(function)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_each_request_of_a_lock_is_repeated(
+    etcd: Client, other: Client, name: str, is_applied: bool, monkeypatch
+) -> None:
+    """Every request fails at first, before or after the member has executed it."""
+    real, failed = Transport._call, set()
+
+    async def call(self, endpoint, method, request, *rest):
+        kind = request.SerializeToString(), type(request)
+        if self is other.transport or kind in failed or not kind[0]:
+            return await real(self, endpoint, method, request, *rest)
+        failed.add(kind)
+        if is_applied:
+            await real(self, endpoint, method, request, *rest)
+        text, is_write = "etcdserver: request timed out", rest[-1] is True
+        raise CallFailed(Code.UNAVAILABLE, text, "", was_sent=True, is_write=is_write)
+
+    leases = other.list_leases().leases
+    monkeypatch.setattr(Transport, "_call", call)
+    with other.lock(name, ttl_seconds=600):
+        assert not etcd.lock(name, ttl_seconds=600).acquire(0)
+        wait_until(lambda: queue_length(other, name) == 1, SECONDS_MAX, "the waiter leaves")
+    with etcd.lock(name, ttl_seconds=600) as lock:
+        assert other.get(lock.key).create_revision == lock.revision
+    assert {lease.ID for lease in other.list_leases().leases} <= {lease.ID for lease in leases}
+
+
+async def test_paused_member_delays_neither_timeouts_nor_cancellation(
+    member: Member, other: Client, name: str, monkeypatch
+) -> None:
+    """The client's timeout exceeds the test's, and the release continues afterwards."""
+    async with AsyncClient(member.endpoint, timeout_seconds=3600) as etcd:
+        try:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(None) as limit, etcd.lock(name, ttl_seconds=3600):
+                    member.pause()
+                    limit.reschedule(0)
+                    await asyncio.Event().wait()
+            monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.1)
+            with pytest.raises(Unavailable):
+                await etcd.lock(name, ttl_seconds=3600).acquire(0)
+        finally:
+            member.resume()
+    assert queue_length(other, name) == 0
+
+
+async def test_many_waiters_and_watches_share_a_few_threads(member: Member, name: str) -> None:
+    async def hold() -> None:
+        async with etcd.lock(name, ttl_seconds=600), etcd.watch(name):
+            pass
+
+    before = set(threading.enumerate())
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        watches = [await etcd.watch(f"{name}/", prefix=True).__aenter__() for _ in range(30)]
+        async with etcd.lock(name, ttl_seconds=600):
+            tasks = [asyncio.create_task(hold()) for _ in range(30)]
+            for _ in range(31):
+                await anext(watches[-1])
+            assert len(set(threading.enumerate()) - before) <= 10
+        await asyncio.gather(*tasks)
+    wait_until(lambda: set(threading.enumerate()) <= before, SECONDS_MAX, "the threads end")
