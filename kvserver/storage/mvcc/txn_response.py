@@ -32,8 +32,6 @@ READ_COST: Final = 50
 """The estimated microseconds that a read takes in addition to those for its keys."""
 SMALL_BYTES: Final = 16 * 1024
 """The size up to which the result of an operation doesn't count as repeated."""
-SHORT_READS_MAX: Final = 2
-"""A response with more reads than this counts as a long read, whatever they read."""
 
 
 class TxnResponse(Cursor):
@@ -50,11 +48,13 @@ class TxnResponse(Cursor):
 
     def is_long(self) -> bool:
         """Whether the response may be as large as that of a long Range."""
-        reads = [_read_of(kind, request) for kind, request in self._path]
-        found = [read for read in reads if read is not None]
-        if len(found) > SHORT_READS_MAX or self._changes[-1] > PAGE_KEYS:
-            return bool(found)
-        return any(is_long_range(self._store, read) for read in found)
+        for kind, request in self._path:
+            read = _read_of(kind, request)
+            if read is None or not read.range_end:
+                continue
+            if self._changes[-1] > PAGE_KEYS or is_long_range(self._store, read):
+                return True
+        return False
 
     def response(self, header: bytes) -> list[bytes]:
         """Return the encoded response after `header`, in parts if it is large."""

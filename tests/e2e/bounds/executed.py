@@ -206,6 +206,18 @@ CASES = [
         held_bytes=HELD_BYTES_MAX,
     ),
     unary(KV + "Txn", "reads of all data", txn(*[read(LARGE)] * 128), error=REPEATS),
+    replace(
+        unary(
+            KV + "Txn",
+            "many with a put and reads",
+            txn(PUT, *[rpc.RangeRequest(key=ONE_LARGE)] * 127),
+            "writer",
+            REPEATS,
+            times=10,
+        ),
+        only_user="writer",
+        held_bytes=HELD_BYTES_MAX,
+    ),
     unary(KV + "Txn", "a put and reads", txn(PUT, *[read(LARGE)] * 127), "writer", REPEATS),
     unary(
         KV + "Txn",
