@@ -4,8 +4,9 @@ Each transaction (batch) writes nothing if one of its keys has changed since it 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
@@ -42,6 +43,34 @@ class Change:
         if self.value is None:
             return Delete(self.key)
         return Put(self.key, self.value, self.lease, self.keeps_lease)
+
+
+class Leased(StrEnum):
+    """What a restore does with a key that had a lease. Such a key is often a lock or a service's
+    registration, which would then stay for ever, or for as long as its old owner runs."""
+
+    SKIP = "skip"
+    """Don't create it."""
+    ATTACH = "attach"
+    """Attach the lease if it still exists; otherwise don't create the key."""
+    PERMANENT = "permanent"
+    """Create it without a lease."""
+
+    @classmethod
+    def _missing_(cls, value: object) -> Leased:
+        return cls.SKIP
+
+    def change(
+        self, key: bytes, value: bytes, lease: int, base: int, exists: Callable[[int], bool]
+    ) -> Change | None:
+        """Return the change that brings back a key with its old `value` and `lease`, or None if it
+        is left out. A key that exists, with the mod_revision `base`, keeps its lease unless the old
+        one is attached. `exists` says whether a lease does."""
+        if lease and self is Leased.ATTACH and exists(lease):
+            return Change(key, base, value, lease)
+        if lease and not base and self is not Leased.PERMANENT:
+            return None
+        return Change(key, base, value, keeps_lease=base > 0)
 
 
 def batched(

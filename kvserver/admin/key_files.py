@@ -1,8 +1,8 @@
 """Reads and writes the NDJSON and YAML files that the console and `kvctl` use to export keys.
 
 Bytes that aren't UTF-8 are written in base64, as `key_base64` and `value_base64`. Lease IDs are
-written in hexadecimal. They are valid only in the original cluster, so an import ignores them by
-default."""
+written in hexadecimal. They are valid only in the original cluster; see `Leased` in
+batches.py."""
 
 from __future__ import annotations
 

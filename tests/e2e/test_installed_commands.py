@@ -251,7 +251,7 @@ def test_continuous_backup_restores_the_newest_state(shell: Shell) -> None:
     shell.repeat("kvctl backup list backup", "revisions 1 to 2")
     runner.interrupt()
     shell.run("kvutl snapshot restore backup", "restored revision 2")
-    shell.run("kvctl backup verify backup", "Restored revision 2 with 1 key")
+    shell.run("kvctl backup verify backup", "state of .* 1 key")
     shell.run("kvctl backup download backup newest.db", "Revision 2 saved")
     shell.run("kvctl get color --backup backup", "^red$")
     shell.serve("default.etcd")

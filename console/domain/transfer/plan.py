@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
+from console.domain.byte_text import show
 from console.domain.values.masking import labelled
 from kvserver.admin.batches import Change
 
@@ -28,13 +29,13 @@ class SampledKey:
 @dataclass(slots=True)
 class Plan:
     """The preview of an import or a rollback of keys, computed at revision `base`. `counts` has the
-    number of keys for each outcome: create, change, delete, same and skipped."""
+    number of keys for each outcome: create, change, delete, same, skipped and leased."""
 
     base: int
     counts: Counter[str] = field(default_factory=Counter)
     sample: list[SampledKey] = field(default_factory=list)
-    with_lease: int = 0
-    """The number of entries in the imported file that have a lease."""
+    leased: list[str] = field(default_factory=list)
+    """The first of the missing keys that are left out because they had a lease, as byte text."""
 
     @property
     def changes(self) -> int:
@@ -44,6 +45,10 @@ class Plan:
         self.counts[kind] += 1
         if len(self.sample) < SAMPLE:
             self.sample.append(SampledKey(key, kind, change))
+
+    def leave_out(self, key: bytes) -> None:
+        self.counts["leased"] += 1
+        self.leased += [show(key)][: SAMPLE - len(self.leased)]
 
     @property
     def first_batch(self) -> list[Change]:
@@ -60,7 +65,7 @@ class Plan:
         return {
             "base": str(self.base),  # JSON may round 64-bit numbers
             "counts": dict(self.counts),
-            "with_lease": self.with_lease,
+            "leased": self.leased,
             "sample": [_sampled_to_json(sampled) for sampled in self.sample],
         }
 
@@ -70,7 +75,7 @@ class Plan:
             int(data["base"]),
             Counter(data["counts"]),
             [_sampled_from_json(sampled) for sampled in data["sample"]],
-            data["with_lease"],
+            data["leased"],
         )
 
 

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import chain, islice
 from typing import Any, Protocol
 
 from console.domain.byte_text import describe_range, parse, show
 from console.domain.records import Event, Key, LeaseTime, Part, ReadPart, read_parts
-from kvserver.admin.batches import Change
+from kvserver.admin.batches import Change, Leased
 from kvserver.client.key_ranges import KeyRange
 
 KEYS_PER_CALL = 1000
@@ -97,17 +98,9 @@ class Rewind:
         read = values.part
         return differences(walk(read, self.keys, self.to), walk(read, self.keys, base))
 
-    def changes(self, values: Values, base: int, *, takes_leases: bool) -> Iterator[Change]:
-        """Yield the changes that restore the range. A key keeps its current lease, unless
-        `takes_leases` is set and its old lease still exists."""
-        alive: dict[int, bool] = {}
-
-        def lease_of(old: Key) -> int:
-            lease = old.lease if takes_leases else 0
-            if lease and lease not in alive:
-                alive[lease] = not values.lease_time(lease).is_gone
-            return lease if alive.get(lease) else 0
-
+    def changes(self, values: Values, base: int, leased: Leased) -> Iterator[Change]:
+        """Yield the changes that restore the range."""
+        exists = cache(lambda lease: not values.lease_time(lease).is_gone)
         changed = (
             difference
             for difference in self.differences(values, base)
@@ -121,9 +114,14 @@ class Rewind:
                 old_kv = old.get(difference.key)
                 if old_kv is None:
                     yield Change(difference.key, now, None)
-                    continue
-                lease = lease_of(old_kv)
-                # Always keep the lease of an existing key: the listing may not show it, because
-                # from 3.7 on keys without values are returned without their lease (spec/kv.md R11).
-                keeps = difference.now is not None and not lease
-                yield Change(difference.key, now, old_kv.value, lease, keeps_lease=keeps)
+                elif change := leased.change(
+                    old_kv.key, old_kv.value or b"", old_kv.lease, now, exists
+                ):
+                    yield change
+
+    def left_out(self, values: Values, block: Sequence[Difference | None]) -> set[bytes]:
+        """Return the keys that aren't restored by default. They are read with their values, because
+        from 3.7 on a listing doesn't show leases (spec/kv.md R11)."""
+        missing = [found.key for found in block if found and found.kind == "create"]
+        old = filter(None, values.keys_at(missing, self.to) if missing else ())
+        return {kv.key for kv in old if not Leased.SKIP.change(kv.key, b"", kv.lease, 0, bool)}

@@ -10,6 +10,7 @@ import secrets
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 from hashlib import blake2b
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from console.cluster_api import Reader, snapshots
 from console.domain.byte_text import parse
 from console.domain.records import Key, read_parts
 from console.domain.transfer.rewind import walk
-from kvserver.admin.batches import Change
+from kvserver.admin.batches import Change, Leased
 from kvserver.admin.key_files import KeyFileEntry, KeyFileError, encode_entry, read_entries
 from kvserver.client.key_ranges import prefix_range
 
@@ -37,11 +38,13 @@ class Source:
     kind: str
     name: str
     only_new: bool = False
-    takes_leases: bool = False
+    leased: str = Leased.SKIP
     deletes_under: str | None = None
     """The prefix under which keys that aren't in the file are deleted, as byte text."""
     is_copy: bool = False
     """Whether the keys come from a cluster or a backup, and the user selects among them."""
+    warning: str = ""
+    """Why the keys may not be those that the user asked for."""
 
     @property
     def path(self) -> Path:
@@ -81,12 +84,16 @@ def _directory() -> Path:
     return Path(settings.CONSOLE_DIR) / "imports"
 
 
-def first_entry(source: Source) -> KeyFileEntry:
-    """Read the first entry of the file. Raises `KeyFileError` if there is none."""
+def first_key(source: Source) -> bytes:
+    """Return a key that the import reads. Raises `KeyFileError` if there is nothing to compare."""
     with source.path.open("rb") as file:
         for entry in read_entries(file, source.kind):
-            return entry
-    raise KeyFileError("the file has no entries")
+            return entry.key
+    if source.deletes_under is None:
+        raise KeyFileError(
+            "there are no keys under this prefix" if source.is_copy else "the file has no entries"
+        )
+    return prefix_range(parse(source.deletes_under)).start
 
 
 def lines(source: Source) -> int:
@@ -103,32 +110,29 @@ def compared(
 ) -> Iterator[tuple[KeyFileEntry, Key | None, Change | None]]:
     """Compare an import file with the cluster at revision `base`. Yield (file entry, existing key
     or None, needed change or None). Raises `KeyFileError`."""
-    alive: dict[int, bool] = {}
+    exists = cache(lambda lease: not reader.lease_time(lease).is_gone)
     seen: set[bytes] = set()
     with source.path.open("rb") as file:
         for block in _blocks(read_entries(file, source.kind), seen):
             current = reader.keys_at([entry.key for entry in block], base)
             for entry, now in zip(block, current, strict=True):
-                lease = entry.lease if source.takes_leases else 0
-                if lease and lease not in alive:
-                    alive[lease] = not reader.lease_time(lease).is_gone
-                lease = lease if alive.get(lease) else 0
-                yield entry, now, _change(entry, now, lease, source.only_new)
+                revision = now.mod_revision if now else 0
+                change = Leased(source.leased).change(
+                    entry.key, entry.value, entry.lease, revision, exists
+                )
+                yield entry, now, _needed(change, now, source.only_new) if change else None
     if source.deletes_under is not None:
         for key in walk(reader.part, prefix_range(parse(source.deletes_under)), base):
             if _key_digest(key.key) not in seen:
                 yield KeyFileEntry(key.key, b"", 0, 0), key, Change(key.key, key.mod_revision, None)
 
 
-def _change(entry: KeyFileEntry, now: Key | None, lease: int, only_new: bool) -> Change | None:
+def _needed(change: Change, now: Key | None, only_new: bool) -> Change | None:
     if now is None:
-        return Change(entry.key, 0, entry.value, lease)
-    is_same = now.value == entry.value and (not lease or lease == now.lease)
-    if only_new or is_same:
+        return change
+    if only_new or (now.value == change.value and change.lease in (0, now.lease)):
         return None
-    # A key keeps its lease unless the lease from the file is used.
-    keeps = bool(now.lease) and not lease
-    return Change(entry.key, now.mod_revision, entry.value, lease, keeps_lease=keeps)
+    return replace(change, keeps_lease=change.keeps_lease and bool(now.lease))
 
 
 def _key_digest(key: bytes) -> bytes:
@@ -186,14 +190,11 @@ def source_of(keys: Iterable[Key], prefix: bytes, target: bytes, name: str) -> S
     `KeyFileError`."""
 
     def lines() -> Iterator[bytes]:
-        count = 0
         for count, key in enumerate(keys, 1):
             if count > ENTRIES_MAX:
                 raise KeyFileError(
                     f"there are more than {ENTRIES_MAX} keys: choose a longer prefix"
                 )
             yield encode_entry(replace(key, key=target + key.key[len(prefix) :]), "ndjson")
-        if not count:
-            raise KeyFileError("there are no keys under this prefix")
 
     return replace(keep(lines(), "ndjson", name), is_copy=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, ClassVar
 
 from console.cluster_api import ClusterError, Reader, Unreachable, Writer
@@ -18,14 +19,14 @@ from console.domain.transfer.batches import BatchResult, already_applied
 from console.domain.transfer.move import Move
 from console.domain.transfer.plan import Plan
 from console.domain.transfer.revert import Revert, rewind_of
-from console.domain.transfer.rewind import Rewind
+from console.domain.transfer.rewind import VALUES_AT_ONCE, Rewind
 from console.encryption import decrypt, encrypt
 from console.jobs.transfer import differences, import_file
 from console.jobs.transfer.import_file import Source
 from console.jobs.transfer.write_batch import write_batch
 from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import Job, JobBatch
-from kvserver.admin.batches import Change, batched
+from kvserver.admin.batches import Change, Leased, batched
 from kvserver.admin.key_files import KeyFileError
 from kvserver.client.key_ranges import one_key
 
@@ -85,7 +86,7 @@ class CompareJob(_KeysJob):
         reader = _RetryingReader(self.job.cluster)
         if "source" in self.params:
             source = Source(**self.params["source"])
-            base = reader.newest_revision(one_key(import_file.first_entry(source).key))
+            base = reader.newest_revision(one_key(import_file.first_key(source)))
             found = import_plan(reader, source, base)
         else:
             rewind = rewind_of(self.params["rewind"])
@@ -112,12 +113,13 @@ def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int
         for number, (entry, now, change) in enumerate(
             import_file.compared(reader, source, base), 1
         ):
-            plan.with_lease += bool(entry.lease)
             if change:
                 plan.add(entry.key, change.kind, change)
                 record(change)
+            elif now is None:
+                plan.leave_out(entry.key)
             else:
-                plan.counts["same" if now and now.value == entry.value else "skipped"] += 1
+                plan.counts["same" if now.value == entry.value else "skipped"] += 1
             yield number, plan
 
 
@@ -132,14 +134,19 @@ def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int
     earlier revision in `rewind`. Yields (number of keys compared, preview so far)."""
     plan = Plan(base)
     yield 0, plan
-    for number, difference in enumerate(rewind.differences(reader, base), 1):
-        if difference is None:
-            plan.counts["same"] += 1
-        elif difference.is_skipped:
-            plan.counts["skipped"] += 1
-        else:
-            plan.add(difference.key, difference.kind)
-        yield number, plan
+    found = rewind.differences(reader, base)
+    while block := list(islice(found, VALUES_AT_ONCE)):
+        left_out = rewind.left_out(reader, block)
+        for difference in block:
+            if difference is None:
+                plan.counts["same"] += 1
+            elif difference.is_skipped:
+                plan.counts["skipped"] += 1
+            elif difference.key in left_out:
+                plan.leave_out(difference.key)
+            else:
+                plan.add(difference.key, difference.kind)
+        yield sum(plan.counts.values()), plan
 
 
 class _WriteJob(_KeysJob):
@@ -247,7 +254,7 @@ class RewindJob(_WriteJob):
     def changes(self, reader: Reader) -> Iterator[Change]:
         rewind = rewind_of(self.params["rewind"])
         reader = reader_for(rewind, reader)
-        return rewind.changes(reader, int(self.params["base"]), takes_leases=self.params["leases"])
+        return rewind.changes(reader, int(self.params["base"]), Leased(self.params["leases"]))
 
 
 class MoveJob(_WriteJob):

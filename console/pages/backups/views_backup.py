@@ -23,7 +23,7 @@ from console.jobs import runner, worker
 from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.models import Job
-from console.pages.keys.writes import put_key, restore_command, toast
+from console.pages.keys.writes import put_key, restore_command, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, plain
 from console.web.key_urls import (
@@ -37,7 +37,6 @@ from console.web.key_urls import (
 )
 from console.web.layout import page_context
 from kvserver.client.key_ranges import prefix_range
-from kvserver.client.txn import Put
 from kvserver.errors import BackupError
 
 CANNOT_OPEN = "This snapshot can't be opened"
@@ -153,13 +152,9 @@ def _render_preview(
 def _put(
     request: WriteRequest, saved: Key, base: int, file: str, context: dict[str, Any]
 ) -> HttpResponse:
-    """Restore a key from a snapshot.
-
-    The snapshot's lease is not restored, because it probably no longer exists.
-    """
-    assert saved.value is not None
-    keeps_lease = base > 0 and request.POST.get("lease") == "keep"
-    put, target = Put(saved.key, saved.value, 0, keeps_lease), f"{show(saved.key)} from {file}"
+    put, target = restoring_put(request, saved, base), f"{show(saved.key)} from {file}"
+    if put is None:
+        return _render_preview(request, saved, context)
     written = put_key(request, "take key out of snapshot", put, base=base, target=target)
     if not written.is_done:
         return _render_preview(request, saved, context, conflict=base)

@@ -12,11 +12,10 @@ from console.domain.records import Key, LeaseTime
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.pages.keys.context import key_context, lease_of
-from console.pages.keys.writes import put_key, restore_command, toast
+from console.pages.keys.writes import put_key, restore_command, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt
 from console.web.key_urls import key_of, key_url, number_of
-from kvserver.client.txn import Put
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
@@ -66,13 +65,9 @@ def _may_attach(lease: LeaseTime | None, current: Key | None) -> bool:
 
 
 def _restore(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
-    """Write the old value. The form field `lease` is "keep" (the key's current lease), "old" (the
-    old version's lease) or "none"."""
-    choice = request.POST.get("lease", "none")
-    keeps_lease = choice == "keep" and base > 0
-    lease = old.lease if choice == "old" else 0
-    assert old.value is not None
-    put = Put(old.key, old.value, lease, keeps_lease)
+    put = restoring_put(request, old, base)
+    if put is None:
+        return _render_preview(request, old, page)
     target = f"{show(old.key)} as of revision {page['revision']}"
     written = put_key(request, "put back key", put, base=base, target=target)
     if not written.is_done:

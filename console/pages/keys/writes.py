@@ -10,6 +10,7 @@ from console.domain.records import Key, Written
 from console.models import AuditRow
 from console.web.access import ConsoleRequest, WriteRequest
 from console.web.key_urls import key_url
+from kvserver.admin.batches import Leased
 from kvserver.client.txn import Put
 
 
@@ -58,6 +59,19 @@ def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) 
 
 
 def restore_command(request: ConsoleRequest, old: Key, current: Key | None) -> str:
-    """The command that writes an old value and keeps the key's current lease."""
-    put = Put(old.key, old.value or b"", 0, bool(current and current.lease))
+    """The command that writes an old value. The key keeps its lease, or gets its old one."""
+    put = Put(
+        old.key, old.value or b"", 0 if current else old.lease, bool(current and current.lease)
+    )
     return put_command(request, put, current.mod_revision if current else 0)
+
+
+def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
+    """Return the write of an old value, or None if the user must first choose its lease. The form
+    field `lease` is "keep" (the key's current lease), "old" (the old version's) or "none"."""
+    choice = request.POST.get("lease", "")
+    leased = Leased({"old": Leased.ATTACH, "none": Leased.PERMANENT}.get(choice, Leased.SKIP))
+    change = leased.change(old.key, old.value or b"", old.lease, base, bool)
+    if change is None:
+        return None
+    return Put(old.key, old.value or b"", change.lease, change.keeps_lease and choice == "keep")

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
+
 from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.domain.roles import Role
 from console.models import Snapshot
+from console.monitoring.continuous_backup import backup_state
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.backup import Period, time_text
 
 PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
 
@@ -25,6 +29,11 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         .order_by("-taken_at")
         .first()
     )
+    spans = backup_state(request.cluster).spans
+    periods = [span.period for span in spans if span.period]
+    is_newer = bool(periods) and (backup is None or spans[0].end >= backup.taken_at)
+    continuous = periods[0] if is_newer else None
+    revision = continuous.last_revision if continuous else backup and backup.revision
     context = page_context("members", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
@@ -33,8 +42,11 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "survivor": survivor,
         "survivor_commands": _continue_from(survivor) if survivor else [],
         "backup": backup,
-        "backup_commands": _restore(health),
-        "changes_lost": _changes_lost(survivor, backup),
+        "continuous": spans[0] if continuous else None,
+        "earlier": next((s for s in spans if s.period and _is_other(s.period, continuous)), None),
+        "download_commands": _download(continuous) if continuous else [],
+        "backup_commands": _restore(health, "moment.db" if continuous else "BACKUP-FILE"),
+        "changes_lost": _changes_lost(survivor, revision or None),
     }
     return render(request, "members/recovery.html", context)
 
@@ -55,13 +67,27 @@ def _continue_from(row: MemberHealth) -> list[tuple[str, str]]:
     return [(label, " \\\n  ".join([server, *flags])) for label, server, _ in PROGRAMS]
 
 
-def _restore(health: Health) -> list[tuple[str, str]]:
+def _is_other(period: Period, newest: Period | None) -> bool:
+    """Whether a period is of an earlier cluster, such as the one before a member started empty."""
+    return newest is not None and (period.target.url, period.history) != (
+        newest.target.url,
+        newest.history,
+    )
+
+
+def _download(period: Period) -> list[tuple[str, str]]:
+    command = f"kvctl backup download {shlex.quote(period.target.url)} moment.db"
+    earlier = f"{command} \\\n  --at '{time_text(period.end)}'"
+    return [("Newest state", command), ("A time", earlier)]
+
+
+def _restore(health: Health, file: str) -> list[tuple[str, str]]:
     """Return the commands that restore a backup as the first member of a new cluster."""
     first = health.rows[0].member if health.rows else None
     name = first.name if first and first.name else "m1"
     peer = first.peer_urls[0] if first and first.peer_urls else "http://HOST:2380"
     flags = [
-        "snapshot restore BACKUP-FILE",
+        f"snapshot restore {file}",
         f"--name={name}",
         f"--data-dir={name}.new",
         f"--initial-cluster={name}={peer}",
@@ -73,9 +99,9 @@ def _restore(health: Health) -> list[tuple[str, str]]:
     ]
 
 
-def _changes_lost(survivor: MemberHealth | None, backup: Snapshot | None) -> int | None:
+def _changes_lost(survivor: MemberHealth | None, revision: int | None) -> int | None:
     """Return the number of revisions that restoring the backup would lose, or None if unknown."""
     status = survivor.member.status if survivor else None
-    if status is None or backup is None or backup.revision is None:
+    if status is None or revision is None:
         return None
-    return max(0, status.revision - backup.revision)
+    return max(0, status.revision - revision)

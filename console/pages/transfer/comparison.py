@@ -35,6 +35,7 @@ class Comparison:
     source: Source
     base: int
     counts: dict[str, int]
+    leased: list[str]
 
     @property
     def total(self) -> int:

@@ -27,7 +27,7 @@ from console.domain.values.masking import labelled
 from console.jobs.backups import snapshot_job
 from console.jobs.transfer.import_file import (
     Source,
-    first_entry,
+    first_key,
     keep,
     keys_in_backup,
     keys_under,
@@ -49,7 +49,7 @@ from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, page
 from console.web.revision_field import revision_of, time_of
 from console.web.visibility import sees_all_results
 from kvserver import backup as backup_library
-from kvserver.admin.batches import OPS_MAX
+from kvserver.admin.batches import OPS_MAX, Leased
 from kvserver.admin.key_files import KeyFileError
 from kvserver.client.key_ranges import one_key
 from kvserver.errors import BackupError
@@ -70,7 +70,7 @@ def import_keys(request: WriteRequest) -> HttpResponse:
         **keys_context("Import keys", "Import"),
         "cancel_url": list_url(request.cluster, b""),
         "existing": request.POST.get("existing", "change"),
-        "leases": request.POST.get("leases", "none"),
+        "leases": Leased(request.POST.get("leases", "")),
     }
     try:
         if request.method == "POST":
@@ -126,7 +126,7 @@ def _compare_source(request: ConsoleRequest, page: dict[str, Any], source: Sourc
 
 def _with_form_options(request: ConsoleRequest, source: Source) -> Source:
     only_new = request.POST.get("existing") == "keep"
-    return replace(source, only_new=only_new, takes_leases=request.POST.get("leases") == "file")
+    return replace(source, only_new=only_new, leased=Leased(request.POST.get("leases", "")))
 
 
 def _pending_import(request: ConsoleRequest) -> dict[str, Any]:
@@ -146,7 +146,7 @@ def _discard_pending_import(request: ConsoleRequest) -> None:
 
 def _compare(request: ConsoleRequest, source: Source) -> Plan:
     reader = request.reader
-    base = reader.newest_revision(one_key(first_entry(source).key))
+    base = reader.newest_revision(one_key(first_key(source)))
     *_, (_, plan) = import_plan(reader, source, base)
     return plan
 
@@ -165,7 +165,7 @@ def _show(
     request: ConsoleRequest, page: dict[str, Any], source: Source, plan: Plan, **extra: Any
 ) -> HttpResponse:
     if source.is_copy:
-        result = {"base": plan.base, "counts": dict(plan.counts)}
+        result = {"base": plan.base, "counts": dict(plan.counts), "leased": plan.leased}
         request.session[SESSION_KEY] |= {"result": result}
         return go_to_page(request, source)
     first = plan.first_batch
@@ -173,7 +173,7 @@ def _show(
         **page,
         "source": source,
         "existing": "keep" if source.only_new else "change",
-        "leases": "file" if source.takes_leases else "none",
+        "leases": source.leased,
         "plan": plan,
         "planned_by": request.session[SESSION_KEY]["job"],
         "sample": _diffs(request, plan),
@@ -277,6 +277,7 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         "cancel_url": list_url(request.cluster, b""),
         "fields": fields,
         "deletes": "deletes" in params,
+        "permanent": "permanent" in params,
         "source_clusters": _clusters(request),
         "backups": _backups(request),
         "has_continuous_backup": _has_continuous_backup(request),
@@ -287,7 +288,9 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         source = _source(request, fields)
         if "deletes" in params:
             source = replace(source, deletes_under=fields["target"])
-        return _compare_source(request, page | {"existing": "change", "leases": "none"}, source)
+        if "permanent" in params:
+            source = replace(source, leased=Leased.PERMANENT)
+        return _compare_source(request, page, source)
     except (
         KeyFileError,
         BadAddress,
@@ -322,16 +325,14 @@ def _has_continuous_backup(request: ConsoleRequest) -> bool:
     return continuous_backup.directory_of(request.cluster).is_dir() and _may_read_backups(request)
 
 
-def _continuous_keys(request: ConsoleRequest, prefix: bytes, when: str) -> tuple[list[Key], str]:
-    """Return the keys of the continuous backup at a time or revision, and their description."""
+def _continuous_moment(request: ConsoleRequest, when: str) -> backup_library.Moment:
+    """Return the moment of the continuous backup at a time or revision."""
     if not _has_continuous_backup(request):
         raise KeyFileError("this backup is no longer available")
     if not when.strip():
         raise KeyFileError("enter a revision, or a time such as yesterday 18:20 or 10 min ago")
     time = time_of(when)
-    moment = continuous_backup.find(request.cluster, time, 0 if time else number_of(when.strip()))
-    text = f"backup of {backup_library.time_text(moment.time)} at revision {moment.revision}"
-    return continuous_backup.keys_at(moment, prefix), text
+    return continuous_backup.find(request.cluster, time, 0 if time else number_of(when.strip()))
 
 
 def _backups(request: ConsoleRequest) -> list[Snapshot]:
@@ -353,8 +354,11 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
     kind, _, name = fields["source"].partition(":")
     keys: Iterable[Key]
     cluster: Cluster | None = request.cluster
+    warning = ""
     if kind == "continuous":
-        keys, text = _continuous_keys(request, prefix, fields["revision"])
+        moment = _continuous_moment(request, fields["revision"])
+        keys, warning = continuous_backup.keys_at(moment, prefix), " ".join(moment.notes)
+        text = f"backup of {backup_library.time_text(moment.time)} at revision {moment.revision}"
     elif kind == "backup":
         backup = next(
             (candidate for candidate in _backups(request) if str(candidate.pk) == name), None
@@ -382,4 +386,4 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
     origin, destination = show(prefix) or "all keys", show(target) or "all keys"
     if kind == "backup" or text != request.cluster.name:
         origin, destination = f"{text}: {origin}", f"{request.cluster.name}: {destination}"
-    return source_of(keys, prefix, target, f"{origin} → {destination}")
+    return replace(source_of(keys, prefix, target, f"{origin} → {destination}"), warning=warning)

@@ -31,7 +31,7 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, list_url, number_of, page_url
 from console.web.layout import page_context
-from kvserver.admin.batches import OPS_MAX, Change
+from kvserver.admin.batches import OPS_MAX, Change, Leased
 from kvserver.client.key_ranges import KeyRange
 
 DETAILS_SHOWN = 5
@@ -149,7 +149,7 @@ def _show(
         **page,
         "plan": plan,
         "sample": [(entry, diffs.get(entry.key)) for entry in plan.sample],
-        "leases": request.POST.get("leases", ""),
+        "leases": Leased(request.POST.get("leases", "")),
         "command": _command(request, plan, versions),
         "is_partial": isinstance(target, Revert) and target.is_partial(request.reader),
         **extra,
@@ -194,7 +194,7 @@ def _start(
         "rewind": target.to_json(),
         "fields": page["fields"],
         "base": str(base),
-        "leases": request.POST.get("leases") == "old",
+        "leases": Leased(request.POST.get("leases", "")),
     }
     job = begin(request, Job.Kind.REWIND, parameters, stages("Keys written", total))
     return redirect("key_job", request.cluster.slug, job.pk)

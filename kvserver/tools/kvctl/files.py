@@ -11,7 +11,7 @@ from typing import IO
 
 import click
 
-from kvserver.admin.batches import Change
+from kvserver.admin.batches import Leased
 from kvserver.admin.key_files import (
     FORMATS,
     KeyFileEntry,
@@ -36,7 +36,7 @@ from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
-from kvserver.tools.kvctl.ranges import all_keys, write_guarded
+from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
 from kvserver.tools.kvctl.revision_at import AT, chosen_revision
 
 KEYS_PER_READ = 100
@@ -156,10 +156,16 @@ def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
     "aren't in the file stay as they are.",
 )
 @click.option("--format", "kind", type=click.Choice(FORMATS), help="default: by the file's name")
+@LEASED
 @Switch.option("--dry-run", help="only the preview")
 @Switch.option("--yes", "-y", help="don't ask")
 def import_keys(
-    settings: CtlSettings, arguments: tuple[str, ...], kind: str | None, dry_run: bool, yes: bool
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    kind: str | None,
+    leased: Leased,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     if len(arguments) > 1:
         bad_arguments("import needs at most one file")
@@ -170,7 +176,8 @@ def import_keys(
     connection = Connection(settings)
     try:
         with nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
-            changes = list(_changes(connection, read_entries(file, kind)))
+            differing = _differing(connection, read_entries(file, kind))
+            changes = restoring_changes(connection, differing, leased)
     except KeyFileError as error:
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
     except OSError as error:
@@ -192,13 +199,14 @@ def import_keys(
     print(f"{stored} {'key' if stored == 1 else 'keys'} stored")
 
 
-def _changes(connection: Connection, entries: Iterable[KeyFileEntry]) -> Iterator[Change]:
-    """Yield a change for each entry of an imported file that differs from the cluster."""
+def _differing(
+    connection: Connection, entries: Iterable[KeyFileEntry]
+) -> Iterator[tuple[bytes, bytes, int, int]]:
+    """Yield each entry of a file that differs from the cluster, with its current mod_revision."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):
         response = connection.client.txn(then=[Get(entry.key) for entry in group])
         for entry, found in zip(group, response.responses, strict=True):
             kvs = found.response_range.kvs
             if not kvs or kvs[0].value != entry.value:
-                base = kvs[0].mod_revision if kvs else 0
-                yield Change(entry.key, base, entry.value, keeps_lease=base > 0)
+                yield entry.key, entry.value, entry.lease, kvs[0].mod_revision if kvs else 0

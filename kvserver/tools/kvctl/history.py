@@ -8,7 +8,7 @@ from functools import cache, partial
 
 import click
 
-from kvserver.admin.batches import Change
+from kvserver.admin.batches import Leased
 from kvserver.admin.line_diff import hunks
 from kvserver.admin.replay import Replay
 from kvserver.client.key_ranges import prefix_range
@@ -21,7 +21,7 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.ranges import all_keys, write_guarded
+from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
 from kvserver.tools.kvctl.revision_at import chosen_revision
 
 REPLAY_SECONDS = 60.0
@@ -189,9 +189,15 @@ def difference(
 @click.option(
     "--since-rev", type=INTEGER, default=0, help="only keys deleted at this revision or later"
 )
+@LEASED
 @Switch.option("--yes", "-y", help="don't ask")
 def undelete(
-    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, since_rev: int, yes: bool
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    prefix: bool,
+    since_rev: int,
+    leased: Leased,
+    yes: bool,
 ) -> None:
     expect_count(arguments, 1, "undelete needs one key")
     connection = Connection(settings)
@@ -205,13 +211,16 @@ def undelete(
     if not lost:
         reason = f"; deletions up to revision {compacted} are compacted" if compacted else ""
         raise CommandFailed(f"no deleted key found{reason}")
-    for event in lost:
-        print(f"{one_line(event.kv.key)}  {_summary(event.prev_kv.value)}")
-    if prefix and not yes and not click.confirm(f"Restore {len(lost)} keys?", default=True):
+    old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in lost)
+    changes = restoring_changes(connection, old, leased)
+    if not changes:
+        raise CommandFailed("nothing was restored, because the deleted keys had leases")
+    for change in changes:
+        print(f"{one_line(change.key)}  {_summary(change.value or b'')}")
+    if prefix and not yes and not click.confirm(f"Restore {len(changes)} keys?", default=True):
         return
-    changes = [Change(event.kv.key, 0, event.prev_kv.value) for event in lost]
     restored = write_guarded(connection, changes)
-    if restored < len(lost):
+    if restored < len(changes):
         raise CommandFailed(
             f"restored {restored} keys; the others exist again, so nothing was overwritten"
         )

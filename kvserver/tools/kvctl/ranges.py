@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import cache
 
-from kvserver.admin.batches import Change, batched, txn_of
+import click
+
+from kvserver.admin.batches import Change, Leased, batched, txn_of
 from kvserver.proto import kv_pb2
+from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import Connection
 
 PAGE_KEYS = 1000
@@ -20,6 +24,36 @@ def all_keys(
     return connection.client.iterate(
         prefix, revision=revision, page_keys=page_keys, keys_only=keys_only
     )
+
+
+LEASED = click.option(
+    "--leased",
+    type=click.Choice(Leased, case_sensitive=False),
+    default="skip",
+    help="missing keys that had a lease: skip them (default), attach the lease if it still exists, "
+    "or make them permanent",
+)
+
+
+def restoring_changes(
+    connection: Connection, keys: Iterable[tuple[bytes, bytes, int, int]], leased: Leased
+) -> list[Change]:
+    """Return the changes for old keys, each given as (key, value, lease, current mod_revision).
+    Print those that are left out or lose their lease."""
+    exists = cache(lambda lease: connection.client.get_lease(lease).TTL >= 0)
+    changes, skipped = [], 0
+    for key, value, lease, base in keys:
+        change = leased.change(key, value, lease, base, exists)
+        changes += [change] if change else []
+        skipped += not change
+        if lease and not base and not (change and change.lease):
+            result = "becomes permanent" if change else "is left out"
+            print(f"! {one_line(key)} had the lease {lease:x}, and {result}")
+    if skipped and leased is Leased.SKIP:
+        print(
+            "Keys with a lease may be locks. To bring them back, use --leased attach or permanent."
+        )
+    return changes
 
 
 def write_guarded(connection: Connection, changes: Iterable[Change]) -> int:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import stat
@@ -157,6 +158,31 @@ def test_diff_shows_what_changed_between_revisions(done: Done) -> None:
         "@@ -0,0 +1 @@",
         "+z",
     ]
+
+
+@pytest.mark.parametrize("command", ["undelete", "import"])
+def test_key_with_a_lease_comes_back_only_on_request(kvctl: Run, done: Done, tmp_path, command):
+    key, file = f"leased/{command}", str(tmp_path / "keys")
+    lease = done("lease", "grant", "600").split()[1]
+    done("put", key, "owner", f"--lease={lease}")
+    done("export", key, "-o", file)
+    words = (command, key if command == "undelete" else file, "--yes")
+
+    def lease_after(*options: str) -> int | None:
+        done("del", key)
+        result = kvctl(*words, *options)
+        assert (f"! {key} had the lease" in result.out) != (found_lease() == int(lease, 16))
+        return found_lease()
+
+    def found_lease() -> int | None:
+        kvs = json.loads(done("get", key, "-w=json")).get("kvs")
+        return kvs[0].get("lease", 0) if kvs else None
+
+    assert lease_after() is None
+    assert lease_after("--leased=attach") == int(lease, 16)
+    done("lease", "revoke", lease)
+    assert lease_after("--leased=attach") is None
+    assert lease_after("--leased=permanent") == 0
 
 
 def test_undelete_restores_deleted_keys(kvctl: Run, done: Done) -> None:

@@ -199,6 +199,21 @@ def test_restored_key_keeps_its_current_lease(cluster, olga, store, prefix, dire
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"then", lease)
 
 
+def test_missing_key_with_a_lease_is_restored_only_on_request(
+    cluster, olga, store, prefix, directory
+):
+    store.put(prefix, b"lock", store.grant_lease(600))
+    save_snapshot(cluster, directory)
+    store.delete(prefix)
+    browser = browser_of(olga)
+    browser.post(reverse("browse_snapshot", args=["one"]), {"file": "x.db"})
+    key_url = reverse("snapshot_key", args=["one"]) + f"?file=x.db&key={prefix.decode()}"
+    assert select(browser.post(key_url, {"base": 0}), "[name=lease][required]")
+    assert store.get(prefix) is None
+    browser.post(key_url, {"base": 0, "lease": "none"})
+    assert store.get(prefix).lease == 0
+
+
 def test_next_page_of_a_backup_continues_after_the_last_key(
     cluster, olga, store, prefix, directory
 ) -> None:

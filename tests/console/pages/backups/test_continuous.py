@@ -91,8 +91,10 @@ def test_prefix_is_restored_as_of_a_time(
     restorable_time(backups, cluster)
     revision = store.put(prefix + b"changed", b"1")
     store.put(prefix + b"lost", b"1")
+    store.put(prefix + b"lock", b"", store.grant_lease(600))
     before = restorable_time(backups, cluster)
     store.delete(prefix + b"lost")
+    store.delete(prefix + b"lock")
     store.put(prefix + b"changed", b"2")
     store.put(prefix + b"later", b"2")
     page = as_admin.get(PAGE)
@@ -101,8 +103,10 @@ def test_prefix_is_restored_as_of_a_time(
     assert errors(restore(as_editor, prefix, before)) == {"source"}
     assert 'value="continuous"' not in as_editor.get(COPY).text
     assert counts(restore(as_admin, prefix, revision))["created"] == 0
+    assert counts(restore(as_admin, prefix + b"later", before, deletes="on"))["deleted"] == 1
+    assert "no keys under" in text_of(restore(as_admin, prefix + b"later", before), "#source-error")
     preview = restore(as_admin, prefix, before, deletes="on")
-    assert counts(preview) == {"created": 1, "changed": 1, "deleted": 1, "same": 0}
+    assert counts(preview) == {"created": 1, "changed": 1, "deleted": 1, "same": 0, "leased": 1}
     apply(as_admin, preview)
     assert values(prefix) == {b"lost": b"1", b"changed": b"1"}
     assert "backup of" in AuditRow.objects.filter(action="compare keys").first().target
@@ -141,6 +145,9 @@ def test_connection_to_another_cluster_keeps_the_earlier_period(
         new, gap, old = backup_state(cluster).spans
         assert new.period.cluster_id != old.period.cluster_id
         assert cell(as_admin.get(PAGE).text, "Period") == ["Restorable", "Gap", "Restorable"]
+        recovery = as_admin.get(reverse("recovery", args=["one"]), {"restore": ""})
+        assert f"kvctl backup download {new.period.target.url} moment.db" in recovery.text
+        assert old.period.target.url in text_of(recovery, "[data-state=earlier-cluster]")
         refused = restore(as_admin, prefix, gap.start + (gap.end - gap.start) / 2)
         assert "has a gap from" in text_of(refused, "#source-error")
         apply(as_admin, restore(as_admin, prefix, before))

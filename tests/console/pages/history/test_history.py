@@ -206,6 +206,14 @@ def test_user_chooses_the_lease_of_a_restored_version(as_editor, store, prefix, 
     assert store.get(prefix).lease == {"keep": second, "old": first, "none": 0}[choice]
 
 
+def test_deleted_version_with_a_lease_is_restored_only_after_a_choice(as_editor, store, prefix):
+    old = store.put(prefix, b"lock", store.grant_lease(600))
+    store.delete(prefix)
+    assert not select(get(as_editor, prefix, "restore_key", rev=old), "[name=lease][checked]")
+    restore(as_editor, prefix, old, {"base": 0})
+    assert store.get(prefix) is None
+
+
 def test_nonexistent_version_cannot_be_restored(as_editor, store, prefix) -> None:
     before = store.revision()
     store.put(prefix, b"v")

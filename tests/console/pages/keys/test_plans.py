@@ -267,7 +267,7 @@ def test_rewind_to_a_revision_restores_changed_and_deleted_keys_and_removes_new_
     lease = store.grant_lease(3600)
     store.put(prefix + b"same", b"1")
     store.put(prefix + b"changed", b"\xff old", lease)
-    to = store.put(prefix + b"gone", b"back", lease)
+    to = store.put(prefix + b"gone", b"back")
     store.put(prefix + b"changed", b"new")
     store.delete(prefix + b"gone")
     store.put(prefix + b"added", b"later")
@@ -284,9 +284,22 @@ def test_rewind_to_a_revision_restores_changed_and_deleted_keys_and_removes_new_
     assert (row.action, row.outcome) == ("rewind range", "done")
     undo = html.unescape(re.search(r'href="([^"]*/keys/rewind[^"]*)"', done.text)[1])
     plan = as_editor.get(undo).text
-    as_editor.post(url("rewind"), {**hidden(plan), "step": "start", "leases": "old"})
+    as_editor.post(url("rewind"), {**hidden(plan), "step": "start", "leases": "attach"})
     assert store.get(prefix + b"added").value == b"later"
     assert store.get(prefix + b"gone") is None
+
+
+@pytest.mark.also_on_etcd
+@pytest.mark.parametrize("choice", ["", "attach", "permanent"])
+def test_rewind_brings_back_a_leased_key_only_on_request(as_editor, store, prefix, choice) -> None:
+    lease = store.grant_lease(3600)
+    to = store.put(prefix + b"lock", b"", lease)
+    store.delete(prefix + b"lock")
+    page = as_editor.get(url("rewind"), {"prefix": show(prefix), "to": to})
+    assert counts(page)["leased"] == 1 and f"{show(prefix)}lock" in page.text
+    as_editor.post(url("rewind"), {**hidden(page.text), "step": "start", "leases": choice})
+    found = store.get(prefix + b"lock")
+    assert (found and found.lease) == {"": None, "attach": lease, "permanent": 0}[choice]
 
 
 def test_rewind_to_a_revision_keeps_current_leases(as_editor, store: Store, prefix) -> None:
@@ -304,7 +317,7 @@ def test_rewind_to_a_revision_restores_leases_only_on_request(as_editor, store, 
     to = store.put(prefix + b"a", b"v", lease)
     store.put(prefix + b"a", b"w")
     page = as_editor.get(url("rewind"), {"prefix": show(prefix), "to": to}).text
-    as_editor.post(url("rewind"), {**hidden(page), "step": "start", "leases": "old"})
+    as_editor.post(url("rewind"), {**hidden(page), "step": "start", "leases": "attach"})
     assert store.get(prefix + b"a").lease == lease
 
 

@@ -19,7 +19,7 @@ from console.pages.transfer import views_import
 from kvserver.admin import batches, key_files
 from kvserver.admin.key_files import KeyFileError, encode_entry, read_entries
 from tests.console.support.keys import apply, upload
-from tests.console.support.pages import counts, errors, fact, numbers, plain, states, text_of
+from tests.console.support.pages import counts, errors, fact, numbers, plain, text_of
 from tests.console.support.store import Store
 
 BYTES = st.one_of(
@@ -121,8 +121,10 @@ def test_export_can_be_imported_into_another_cluster(
     before = store.revision()
     plan = upload(as_editor, data, kind)
     assert plan.status_code == 200
-    assert counts(plan) == {"created": 22, "changed": 0, "same": 0, "with-lease": 22}
-    assert "leases-ignored" in states(plan)
+    assert counts(plan) == {"created": 0, "changed": 0, "same": 0, "leased": 22}
+    assert f"{show(prefix)}00" in plan.text
+    plan = upload(as_editor, data, kind, leases="permanent")
+    assert counts(plan) == {"created": 22, "changed": 0, "same": 0}
     assert store.revision() == before  # a dry run writes nothing
     assert AuditRow.objects.get().action == "export keys"
     done = apply(as_editor, plan)
@@ -187,9 +189,9 @@ def test_import_attaches_leases_only_if_they_exist(as_editor, store: Store, pref
     data = b""
     for name, number in ((b"alive", lease), (b"gone", 0x7F00_0000_0000_0001)):
         data += encode_entry(Key(prefix + name, b"v", 1, 1, 1, number), "ndjson")
-    apply(as_editor, upload(as_editor, data, leases="file"))
+    apply(as_editor, upload(as_editor, data, leases="attach"))
     assert store.get(prefix + b"alive").lease == lease
-    assert store.get(prefix + b"gone").lease == 0
+    assert store.get(prefix + b"gone") is None
 
 
 def test_import_of_a_key_changed_since_the_plan_is_a_conflict(
