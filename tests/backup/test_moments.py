@@ -84,4 +84,5 @@ def test_script_of_an_etcdrestore_restores_its_time_or_the_newest(
         "RESULT": str(tmp_path / "result"),
     }
     subprocess.run(["sh", "-euc", restores.SCRIPT], env=os.environ | variables, check=True)
-    assert json.loads((tmp_path / "result").read_text())["revision"] == revision
+    status, report = (tmp_path / "result").read_text().splitlines()
+    assert json.loads(status)["revision"] == revision and report.startswith("It is the state of")

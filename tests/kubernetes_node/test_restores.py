@@ -105,6 +105,9 @@ def test_restore_under_the_old_name_runs_once_although_manifests_are_applied_aga
 def restore_a_moment(node: Node, shell: Shell) -> None:
     """Continue with the running cluster `config`, whose key `k` is then overwritten."""
     shell.follow("Back up continuously")
+    lease = etcdctl(node, "config", "lease", "grant", "2592000").split()[1]
+    etcdctl(node, "config", "put", "leased", "kept", f"--lease={lease}")
+    etcdctl(node, "config", "user", "add", "late:secret")
     etcdctl(node, "config", "put", "k", "wanted")
     moment = int(time.time()) + 2
     wait_until(lambda: time.time() > moment + 1, SECONDS_MAX, "the moment has passed")
@@ -125,7 +128,10 @@ def restore_a_moment(node: Node, shell: Shell) -> None:
         cluster = {"image": ETCD, "replicas": 1}
         node.apply(resource("EtcdRestore", name, name=name, source=source, cluster=cluster))
     wait_for(node, EtcdRestore, "early", "is not in the backup, which begins", phase="Failed")
-    wait_for(node, EtcdRestore, "moment", phase="Completed")
+    wait_for(node, EtcdRestore, "moment", "It is the state of", phase="Completed")
+    assert "TTL(2592000s)" in etcdctl(node, "moment", "lease", "timetolive", lease)
+    assert "late" in etcdctl(node, "moment", "user", "list")
+    assert etcdctl(node, "moment", "put", "new", "v") == "OK"
     assert etcdctl(node, "moment", "get", "k", "--print-value-only") == "wanted"
 
 

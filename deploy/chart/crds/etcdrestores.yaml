@@ -68,7 +68,7 @@ spec:
                         prefix: {description: The directory in the bucket., type: string}
                         region: {description: The bucket's region. The default is us-east-1., type: string}
                         secret:
-                          description: A Secret with the keys accessKey and secretKey, and the label keydeck.dev/backups=true.
+                          description: A Secret with the keys accessKey, secretKey and, for a private CA, ca.crt, and the label keydeck.dev/backups=true.
                           type: string
                           pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                     file:
@@ -117,4 +117,5 @@ spec:
                 keys: {description: The number of keys in the backup., type: integer, format: int64}
                 size: {description: The size of the backup's database in bytes., type: integer, format: int64}
                 hash: {description: The hash that `etcdutl snapshot status` prints for the backup., type: string}
+                report: {description: "The time of the restored state, and a warning for everything that the backup didn't know.", type: string}
                 clusterID: {description: The cluster ID in the restored data. The new cluster must report it., type: string}

@@ -27,15 +27,18 @@ REPLACED_BY = "keydeck.dev/replaced-by"
 """The label of a volume that is kept but no longer used. It holds the name of the EtcdRestore."""
 SCRIPT = """
 file=${TMPDIR:-/tmp}/backup.db
+: > "$file.txt"
 if [ -n "$FILE" ]; then
   python -P -m kvserver.tools.operator.transfer fetch -- "$URL" "$FILE" "$file"
 else
-  kvctl backup download ${TIME:+--at="$TIME"} -- "$URL" "$file" >&2
+  kvctl backup download ${TIME:+--at="$TIME"} -- "$URL" "$file" > "$file.txt"
+  cat "$file.txt" >&2
 fi
 kvutl snapshot verify "$file"
 rm -rf "$DATA"
 kvutl snapshot restore "$file" --data-dir "$DATA" $FLAGS
 kvutl snapshot status "$file" -w json > "$RESULT"
+sed "1d; s/is now .*/the pod's log has a new one./" "$file.txt" | head -c 3000 >> "$RESULT"
 """
 
 
@@ -197,7 +200,8 @@ def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, A
     if not (found and status.get("readyReplicas")):
         text = f"Waiting for EtcdCluster {spec.name} to start. {status.get('reason', '')}"
         raise Unfinished(RUNNING, text.strip())
-    return {"message": f"EtcdCluster {spec.name} serves the data of the backup"}
+    text = f"EtcdCluster {spec.name} serves the data of the backup"
+    return {"message": ". ".join(filter(None, (text, restore["status"].get("report"))))}
 
 
 def restored_cluster_id(restore: Mapping[str, Any], spec: ClusterSpec) -> str:

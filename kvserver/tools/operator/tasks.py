@@ -1,7 +1,7 @@
 """The pods that carry out an EtcdBackup or an EtcdRestore, and the phases of these requests.
 
 The work needs a pod because only a pod can mount a volume. The pod runs a script that writes the
-output of `kvutl snapshot status` to its termination message.
+output of `kvutl snapshot status` to its termination message, and may add lines for the user.
 """
 
 from __future__ import annotations
@@ -27,6 +27,12 @@ FOR_BACKUPS = "keydeck.dev/backups"
 PENDING, RUNNING, COMPLETED, FAILED = "Pending", "Running", "Completed", "Failed"
 BACKUPS = "/backups"
 RESULT = "/dev/termination-log"
+TRUST_S3_CA = """
+if [ -n "${S3_CA:-}" ]; then
+  export AWS_CA_BUNDLE="${TMPDIR:-/tmp}/s3-ca.crt"
+  printf '%s\\n' "$S3_CA" > "$AWS_CA_BUNDLE"
+fi
+"""
 RESOURCES = {"requests": {"cpu": "100m", "memory": "128Mi"}}
 TEMPLATE_FIELDS = ("imagePullSecrets", "nodeSelector", "priorityClassName", "tolerations")
 
@@ -97,13 +103,15 @@ def result_of(pod: Any) -> Manifest:
     for container in pod.status.containerStatuses or []:
         ended = container.state.terminated
         if phase == "Succeeded" and ended and ended.message:
-            found = json.loads(ended.message)
+            status, _, report = ended.message.partition("\n")
+            found = json.loads(status)
             return {
                 "revision": found["revision"],
                 "hash": f"{found['hash']:x}",
                 "keys": found["totalKey"],
                 "size": found["totalSize"],
                 **({"file": found["file"]} if "file" in found else {}),
+                **({"report": " ".join(report.split())} if report.strip() else {}),
             }
     problem = pod_problem(pod, now=0.0)  # the time matters only for containers that restart
     if phase in ("Succeeded", "Failed"):
@@ -148,7 +156,7 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
         "name": task.name,
         "image": spec.tools_image,
         "imagePullPolicy": spec.image_pull_policy,
-        "command": ["sh", "-euc", task.script],
+        "command": ["sh", "-euc", TRUST_S3_CA * ("s3" in task.target) + task.script],
         "env": _environment(task),
         "resources": template.get("resources") or RESOURCES,
         "volumeMounts": [{"name": basename(path), "mountPath": path} for path in volumes],
@@ -176,17 +184,17 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
 def _environment(task: Task) -> list[Manifest]:
     """Return a task's environment. Credentials come last, because Kubernetes expands `$(NAME)` in a
     value to any earlier variable, and error messages would then show the credential."""
-    secrets = dict(task.secrets)
+    secrets: Manifest = {
+        name: {"name": secret, "key": key} for name, (secret, key) in task.secrets.items()
+    }
     if secret := task.target.get("s3", {}).get("secret"):
-        secrets["AWS_ACCESS_KEY_ID"] = (secret, "accessKey")
-        secrets["AWS_SECRET_ACCESS_KEY"] = (secret, "secretKey")
+        secrets["AWS_ACCESS_KEY_ID"] = {"name": secret, "key": "accessKey"}
+        secrets["AWS_SECRET_ACCESS_KEY"] = {"name": secret, "key": "secretKey"}
+        secrets["S3_CA"] = {"name": secret, "key": "ca.crt", "optional": True}
     variables = {"RESULT": RESULT, **task.variables}
     return [
         *({"name": name, "value": value} for name, value in variables.items()),
-        *(
-            {"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}
-            for name, (secret, key) in secrets.items()
-        ),
+        *({"name": name, "valueFrom": {"secretKeyRef": ref}} for name, ref in secrets.items()),
     ]
 
 
