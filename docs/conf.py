@@ -101,6 +101,12 @@ def check_python_api(app: Sphinx, environment: BuildEnvironment) -> None:
                 getLogger(__name__).warning("the reference lacks %s.%s", module, name)
 
 
+def write_start_page(app: Sphinx, error: Exception | None) -> None:
+    Path(app.outdir, "index.html").write_text(
+        f'<!doctype html><meta http-equiv="refresh" content="0; url={root_doc}.html">'
+    )
+
+
 def setup(app: Sphinx) -> None:
     app.add_lexer("mermaid", TextLexer)  # drawing it would load a script from the network
     app.connect("builder-inited", start_django)
@@ -108,3 +114,4 @@ def setup(app: Sphinx) -> None:
     app.connect("autodoc-process-docstring", convert_docstring)
     app.connect("autodoc-process-signature", correct_signature)
     app.connect("env-check-consistency", check_python_api)
+    app.connect("build-finished", write_start_page)

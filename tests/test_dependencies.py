@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from importlib.metadata import version
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -22,3 +23,9 @@ def test_package_whose_internals_are_used_is_limited_to_the_tested_minor_version
     declared = {found.name: found for found in map(Requirement, PROJECT["dependencies"])}
     tested = Version(version(name))
     assert f"<{tested.major}.{tested.minor + 1}" in map(str, declared[name].specifier)
+
+
+def test_no_requirement_names_keydeck() -> None:
+    """Keydeck isn't published, so a package index might offer something else under its name."""
+    required = chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
+    assert not [text for text in required if text.lower().startswith("keydeck")]

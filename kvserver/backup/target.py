@@ -74,7 +74,7 @@ def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
     try:
         from kvserver.backup.bucket import Bucket  # obstore is optional
     except ImportError:
-        text = f"{parts.scheme}:// needs the package obstore: install keydeck[backup]"
+        text = f"{parts.scheme}:// needs the package obstore: pip install '.[backup]'"
         raise TargetError(text) from None
     return Bucket(f"{parts.scheme}://{parts.netloc}{parts.path}", {**query, **(options or {})})
 

@@ -274,7 +274,7 @@ _group(
     ("warning-unary-request-duration", DURATION, "300ms", "Log requests that take longer."),
     ("warning-apply-duration", DURATION, "100ms", "Log entries that take longer to apply."),
     ("enable-distributed-tracing", BOOL, "false",
-     "Send OpenTelemetry traces; needs keydeck[tracing]."),
+     "Send OpenTelemetry traces; needs the extra 'tracing'."),
     ("distributed-tracing-address", STRING, "localhost:4317",
      "Address of the collector, OTLP over gRPC."),
     ("distributed-tracing-service-name", STRING, "etcd", "Service name in traces."),

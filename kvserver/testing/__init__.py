@@ -1,7 +1,6 @@
 """Keydeck members as child processes, for the tests of any project.
 
-This package uses only the standard library. It doesn't load gRPC or protobuf descriptors, which
-would conflict with those of other etcd clients.
+This package uses only the standard library.
 """
 
 from typing import TYPE_CHECKING

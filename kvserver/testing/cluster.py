@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 
 from kvserver.testing.ports import free_port
@@ -170,6 +171,8 @@ def running_cluster(size: int = 3, *, flags: Sequence[str] = ()) -> Iterator[Clu
     member doesn't start.
     """
     _check(size, flags)
+    if not find_spec("lmdb"):
+        raise ServerFailed("The server needs the extra `testing` of the wheel keydeck_client.")
     with ExitStack() as stack:
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=watchdog().directory)))
         processes = [

@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError, Message
 from kvserver import errors
 from kvserver.limits import TXN_DEPTH_MAX
 from kvserver.proto import rpc_pb2
+from kvserver.proto.pool import is_repeated
 from kvserver.wire.fields import BYTES, GROUP, GROUP_END, VARINT, WIDTHS
 from kvserver.wire.varint import INVALID_DATA, read_checked_varint, varint
 
@@ -112,7 +113,7 @@ def _merge(message: Any, data: bytes) -> dict[str, str]:
         elif field.type == FieldDescriptor.TYPE_MESSAGE:
             parents.append((message, end))
             message = getattr(message, field.name)
-            message = message.add() if field.is_repeated else message
+            message = message.add() if is_repeated(field) else message
             message.SetInParent()
             fields = _fields_by_tag(message.DESCRIPTOR)
             position, end = start, position
@@ -137,7 +138,7 @@ def _fields_by_tag(descriptor: Any) -> dict[int, Any]:
     )
     fields = {}
     for field in descriptor.fields:
-        if field.type in delimited or field.is_repeated:
+        if field.type in delimited or is_repeated(field):
             fields[field.number << 3 | BYTES] = field
         if field.type not in delimited:
             fields[field.number << 3 | VARINT] = field

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -260,3 +263,10 @@ def test_credentials_are_ignored_while_authentication_is_disabled(
         lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"k"), SECONDS_MAX
     ).header.revision
     client.close()
+
+
+@pytest.mark.parametrize(("other", "implementation"), [("aetcd", "upb"), ("etcd3", "python")])
+def test_another_etcd_client_can_be_imported_too(other: str, implementation: str) -> None:
+    variables = os.environ | {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": implementation}
+    program = f"import {other}, kvserver.client"
+    subprocess.run([sys.executable, "-c", program], env=variables, check=True)

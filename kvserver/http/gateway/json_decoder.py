@@ -16,6 +16,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from kvserver.errors import Code, RequestError
+from kvserver.proto.pool import is_repeated
 
 _INTEGERS = frozenset(
     {
@@ -96,7 +97,7 @@ def _fill(message: Any, value: Any) -> None:
 
 def _set(message: Any, field: FieldDescriptor, value: Any) -> None:
     is_message = field.cpp_type == FieldDescriptor.CPPTYPE_MESSAGE
-    if field.is_repeated:
+    if is_repeated(field):
         if not isinstance(value, list):
             raise ValueError(f"{field.name} wants a list, not {_kind(value)}")
         target = getattr(message, field.name)

@@ -17,6 +17,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from kvserver.platform.scheduler import WorkQueue
+from kvserver.proto.pool import is_repeated
 
 MESSAGES_PER_PAUSE = 500
 """How many list items, such as keys, are encoded before other work on the event loop may run."""
@@ -47,7 +48,7 @@ def _pieces(message: Message) -> Iterator[str]:
         separator = ","
         if not _has_lists(field):
             yield _value(field, value)
-        elif field.is_repeated:
+        elif is_repeated(field):
             yield from _list(value)
         else:
             yield from _pieces(value)
@@ -74,7 +75,7 @@ def _object(message: Message) -> str:
 
 def _value(field: FieldDescriptor, value: Any) -> str:
     write = _writer(field)
-    if field.is_repeated:
+    if is_repeated(field):
         return "[" + ",".join([write(item) for item in value]) + "]"
     return write(value)
 
@@ -108,7 +109,7 @@ def _enum_writer(field: FieldDescriptor) -> Writer:
 def _has_lists(field: FieldDescriptor) -> bool:
     """Whether a protobuf field is a list of messages or contains such a list."""
     inner = field.message_type
-    return inner is not None and (field.is_repeated or not _is_flat(inner))
+    return inner is not None and (is_repeated(field) or not _is_flat(inner))
 
 
 @cache
@@ -123,6 +124,6 @@ def _flat(descriptor: Descriptor, seen: frozenset[str]) -> bool:
     seen |= {descriptor.full_name}
     return not any(
         field.message_type is not None
-        and (field.is_repeated or not _flat(field.message_type, seen))
+        and (is_repeated(field) or not _flat(field.message_type, seen))
         for field in descriptor.fields
     )

@@ -1,8 +1,8 @@
 """OpenTelemetry traces: a span for each sampled unary call and watch creation
 (spec/observability.md §7).
 
-The libraries are optional (`keydeck[tracing]`); without the flag nothing of this is imported and no
-handler is wrapped. A client can request a trace with `traceparent`; of the other calls,
+The libraries are optional (the extra `tracing`); without the flag nothing of this is imported and
+no handler is wrapped. A client can request a trace with `traceparent`; of the other calls,
 `--distributed-tracing-sampling-rate` per million are traced. Spans contain sizes, codes and times,
 but no keys or values.
 
@@ -47,8 +47,7 @@ class Tracing:
             from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
         except ImportError as error:
             raise FatalError(
-                "--enable-distributed-tracing needs the packages of the extra keydeck[tracing]: "
-                f"{error}"
+                f"--enable-distributed-tracing needs an extra (pip install '.[tracing]'): {error}"
             ) from None
         _forward_warnings(log)
         fields = {"service.name": config.distributed_tracing_service_name}

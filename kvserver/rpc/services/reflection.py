@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from google.protobuf import descriptor_pb2, descriptor_pool
+from google.protobuf import descriptor_pb2
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message import DecodeError
 
 from kvserver.errors import Code
 from kvserver.proto import reflection_pb2
+from kvserver.proto.pool import POOL
 from kvserver.transport import Method, RpcError, StreamingCall
 
 _PACKAGES = ("grpc.reflection.v1", "grpc.reflection.v1alpha")
@@ -59,7 +60,7 @@ class ReflectionService:
     def __init__(self, service_names: Iterable[str]) -> None:
         reflection_names = [f"{package}.ServerReflection" for package in _PACKAGES]
         self._services = sorted({*service_names, *reflection_names})
-        self._pool = descriptor_pool.Default()
+        self._pool = POOL
         self._alpha = _alpha_descriptor()
 
     async def info(self, stream: StreamingCall) -> None:
