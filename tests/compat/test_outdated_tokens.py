@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.auth.test_permission_table import (
+from tests.auth.permission_table import (
     FOREIGN,
     LEASE_OF_FOREIGN,
     LEASE_OF_MINE,

@@ -17,7 +17,7 @@ from kvserver.storage.mvcc import txn_cost
 from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.txn import Choice
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
-from tests.rpc.test_read_errors import put, until, watch
+from tests.rpc.async_calls import put, until, watch
 from tests.storage.mvcc.fakes import Compare, Delete, MemoryStore, Put, Range, txn
 from tests.support.in_process import Member, running
 
