@@ -188,9 +188,9 @@ class Period:
         if time <= known_until or not _has_unseen_changes(series):
             return replace(moment, time=time)
         note = (
-            f"The cluster wasn't observed from {time_text(known_until)} to "
-            f"{time_text(series.start)}. This is the state before that; choose a revision for the "
-            "changes in between."
+            f"At {time_text(time)} the cluster wasn't observed, since {time_text(known_until)} and "
+            f"until {time_text(series.start)}. This is the state before that; choose a revision "
+            "for the changes in between."
         )
         return replace(moment, time=known_until, notes=(note,))
 
@@ -263,8 +263,20 @@ class Catalog:
         else:
             moment = self._at_revision(revision or newest.last_revision)
             moment = replace(moment, notes=(*moment.notes, *self._other_histories(moment.period)))
-        problems = [f"{problem}." for problem in moment.period.series[-1].problems]
-        return replace(moment, notes=(*moment.notes, *problems))
+        notes = [*moment.notes, *([f"{moment.period.problem}."] if moment.period.problem else [])]
+        if time is None and not revision:
+            notes += self._unusable_after(newest)
+        return replace(moment, notes=tuple(notes))
+
+    def _unusable_after(self, period: Period) -> list[str]:
+        """Name a later recording whose snapshot or parent is missing."""
+        usable = {series.name for found in self.periods for series in found.series}
+        return [
+            f"Later changes, up to revision {series.head.revision}, are stored without the "
+            "snapshot that they need."
+            for name, series in self.series.items()
+            if name not in usable and name > period.series[-1].name
+        ][-1:]
 
     def _at_revision(self, revision: int) -> Moment:
         """Revisions repeat in a restored cluster. The newest history that has this one is used."""

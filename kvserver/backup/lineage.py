@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import socket
+import threading
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -18,10 +19,12 @@ from kvserver.backup.errors import Damaged, ForeignBackup
 from kvserver.backup.recording import Sample
 from kvserver.backup.restore import read_records
 from kvserver.client import Client
+from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
-from kvserver.storage.mvcc.revision import is_tombstone
+from kvserver.storage.backend.tables import KEY
+from kvserver.storage.bbolt.digest import SnapshotFile
+from kvserver.storage.mvcc.revision import is_tombstone, main_of
 
-PAGE_KEYS = 100
 YOUNG_REVISIONS = 1000
 """Two young clusters can have the same last revision by chance, so all their keys are compared."""
 
@@ -52,7 +55,7 @@ def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
 
 
 def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
-    """Raises `ForeignBackup`, `TargetError` or `CallFailed`."""
+    """Raises `ForeignBackup`, another `BackupError` or `CallFailed`."""
     check_cluster_id(catalog, sample.cluster_id)
     if not catalog.periods:
         return Place(catalog.next_number)
@@ -64,7 +67,7 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
     is_probed = is_same_source and is_repeatable and revision > YOUNG_REVISIONS
     if is_probed and source.read_digest(client, revision) == last.head.digest:
         return Place(period.history, last)
-    found = _compare(client, period, revision if is_readable else 0)
+    found = _compare(client, period, sample, is_readable=is_readable)
     differs = found.differs or sample.revision < revision
     if is_readable and not differs and found.is_compared:
         return Place(period.history, last if last.origin else None)
@@ -93,15 +96,21 @@ class _Comparison(NamedTuple):
     """The cluster never had the backup's newest state."""
 
 
-def _compare(client: Client, period: Period, revision: int) -> _Comparison:
-    """Compare a period's newest state with the cluster's keys at the same `revision`. With 0, use
-    those of the current keys that are old enough."""
-    last, stored, shared = period.last_revision, {}, set()
-    live = {
-        kv.key: _summary(kv)
-        for kv in client.iterate(revision=revision, page_keys=PAGE_KEYS)
-        if kv.create_revision <= last
-    }
+def _compare(client: Client, period: Period, sample: Sample, *, is_readable: bool) -> _Comparison:
+    """Compare a period's newest state with the cluster's keys at that revision if it `is_readable`,
+    or else with those of the current keys that are old enough. A snapshot is the fastest way to
+    read them, and no compaction interrupts it."""
+    last, live, stored, shared = period.last_revision, {}, {}, set()
+    with source.download(client, "", 0, sample.revision, threading.Event()) as (snapshot, file):
+        if is_readable and snapshot.compact_revision > last:
+            raise BackupError("the cluster was compacted while it was compared with the backup")
+        for pairs in dict(SnapshotFile("", file.fileno()).image.tables())[KEY.encode()]:
+            for position, record in pairs:
+                if not is_readable or main_of(position) <= last:
+                    kv = kv_pb2.KeyValue.FromString(record)
+                    live[kv.key] = _summary(kv)
+                    if is_tombstone(position) or not kv.key or kv.create_revision > last:
+                        del live[kv.key]
     try:
         for position, kv in read_records(period.at_revision(last)):
             stored[kv.key] = summary = _summary(kv)
@@ -116,7 +125,7 @@ def _compare(client: Client, period: Period, revision: int) -> _Comparison:
         ours, theirs = stored.get(key), live[key]
         return not ours or ours[0] != theirs[0] or (theirs[1] <= last and ours != theirs)
 
-    differs = live != stored if revision else any(map(contradicts, live))
+    differs = live != stored if is_readable else any(map(contradicts, live))
     compacted = period.snapshots[-1].compact_revision
     comparable = (key for key in live if key in shared or live[key][1] > compacted)
     oldest = min(comparable, key=lambda key: live[key][1], default=None)

@@ -231,6 +231,10 @@ class _State:
                 (unknown if ttl is None else ended).append(lease)
                 ttl = UNKNOWN_TTL_SECONDS if ttl is None else ENDED_TTL_SECONDS
             rows[row] = lease_pb2.Lease(ID=lease, TTL=ttl).SerializeToString()
+        unused = stored.keys() - {n.to_bytes(8, signed=True) for n in self.lease_of.values()}
+        if unused and self._moment.time > self._moment.snapshot.time:
+            taken = time_text(self._moment.snapshot.time)
+            self.notes.append(f"Leases without keys are those of {taken}: {len(unused)}.")
         self._note_leases(ended, "ended seconds later, and get a TTL of 60 s")
         self._note_leases(unknown, "have an unknown TTL, and last a year unless you revoke them")
         return rows

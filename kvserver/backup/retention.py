@@ -63,21 +63,11 @@ def apply_retention(target: Target, retention: Retention, now: float) -> list[St
     for name, series in catalog.series.items():
         if name in needed_after:
             _delete_before(target, name, needed_after[name])
-        elif name in listed or _is_abandoned(catalog, series, now):
+        elif name in listed or (series.head.time < now - ABANDONED_SECONDS and not series.problems):
             delete_series(target, series)
     for folder in (format.SNAPSHOTS, format.HEADS):
         _delete_partial_files(target, folder, before=now - ABANDONED_SECONDS)
     return old
-
-
-def _is_abandoned(catalog: Catalog, series: Series, now: float) -> bool:
-    """Changes whose snapshot is lost stay while they may be all that is left of their history."""
-    history = format.history_of(series.name)
-    is_replaced = any(
-        period.history == history and period.last_revision >= series.head.revision
-        for period in catalog.periods
-    )
-    return is_replaced and series.head.time < now - ABANDONED_SECONDS
 
 
 def delete_history(target: Target, history: int) -> None:

@@ -262,7 +262,8 @@ def test_retention_leaves_foreign_files(target: Target, tmp_path: Path) -> None:
 
 def test_retention_deletes_what_a_crash_left_only_after_a_day(target: Target, tmp_path: Path):
     complete = files_in(tmp_path)
-    write_series(target, T + 300, range(22, 25), snapshots=[])
+    write_series(target, T + 300, range(30, 33), snapshots=[])
+    assert "up to revision 32, are stored without" in read_catalog(target).find().notes[0]
     (tmp_path / f"snapshots/.keydeck-partial-{T + 300}-abc").touch()
     apply_retention(target, Retention(), T + 1000)
     assert len(files_in(tmp_path)) == len(complete) + 3

@@ -245,7 +245,7 @@ def test_ttls_that_are_unreadable_keep_their_keys_and_are_stored_later(client, t
             assert {ttls[lease] for lease in leases} == {UNKNOWN_TTL_SECONDS}
             assert f"{min(leases):x} of 'leased/{min(leases)}'" in notes and "and 90 more" in notes
     ttls, notes = restored_ttls(read_catalog(target).find())
-    assert ([ttls[lease] for lease in leases], notes) == (list(range(3000, 3100)), "")
+    assert [ttls[lease] for lease in leases] == list(range(3000, 3100)) and "TTL" not in notes
 
 
 def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypatch) -> None:

@@ -9,6 +9,7 @@ from tests.console.support.browser import Visit, expect_facts, expect_success
 
 def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, served_store) -> None:
     page = tab.page
+    served_store.put(b"/continuous/lock", b"", served_store.grant_lease(600))
     revision = served_store.put(b"/continuous/key", b"v")
     tab.open("/c/local/maintenance/snapshots")
     page.get_by_label("Back up continuously").check()
@@ -23,7 +24,12 @@ def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, serve
     expect(page.locator("#periods")).to_contain_text("Restorable")
     tab.assert_accessible_in_all_layouts()
     served_store.delete(b"/continuous/key")
+    served_store.delete(b"/continuous/lock")
     page.get_by_label("Restore keys under").fill("/continuous/")
     page.get_by_label("As of time or revision").fill(str(revision))
     page.get_by_role("button", name="Restore keys…").click()
-    expect_facts(page, created=1)
+    expect_facts(page, created=1, leased=1)
+    tab.assert_accessible_in_all_layouts()
+    tab.open("/c/local/members/recovery?restore")
+    expect(page.locator("#download-1")).to_contain_text("kvctl backup download")
+    tab.assert_accessible_in_all_layouts()

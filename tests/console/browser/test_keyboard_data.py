@@ -187,7 +187,7 @@ def test_range_is_deleted_and_restored_by_keyboard(keys: Keyboard, served_store:
     expect(page.locator("h1")).to_contain_text("3 keys deleted")
     keys.link("Restore keys")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    keys.radio("Attach the earlier leases", "Keep current leases")
+    keys.radio("Attach that lease", "Don't create them")
     keys.button("Rewind range")
     expect_job(page)
     assert served_store.get(b"/hand-range/1").value == b"v"

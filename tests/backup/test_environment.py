@@ -1,0 +1,111 @@
+"""Slow and private object stores, a full TMPDIR, and restores that are interrupted."""
+
+from __future__ import annotations
+
+import io
+import os
+import signal
+import ssl
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from kvserver.backup import TargetError, bucket, open_target, target
+from kvserver.storage.bbolt import restore
+from kvserver.tools.kvutl.main import run as kvutl
+from tests.backup.helpers import write_series
+from tests.support.certificates import Authority
+from tests.support.s3 import WRITER
+from tests.tools.cli.calling import call
+
+
+class SlowStore(BaseHTTPRequestHandler):
+    """Accepts every object, but takes half a second per megabyte."""
+
+    def do_PUT(self) -> None:
+        size = int(self.headers["Content-Length"])
+        threading.Event().wait(size / 2e6)
+        self.rfile.read(size)
+        self.send_response(200)
+        self.send_header("ETag", "x")
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@contextmanager
+def slow_store(tls: ssl.SSLContext | None = None) -> Iterator[int]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), SlowStore) as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True) if tls else server.socket
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+
+
+def upload(url: str, size: int = 1) -> None:
+    open_target(url, WRITER).write("name", io.BytesIO(bytes(size)))
+
+
+def test_upload_may_take_longer_than_a_download_may_stall(monkeypatch) -> None:
+    monkeypatch.setitem(bucket.TIMEOUTS, "read_timeout", "100ms")
+    with slow_store() as port:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
+        upload("s3://bucket", 1_000_000)
+
+
+def test_tls_failures_are_named_and_a_private_ca_is_trusted(tmp_path: Path, monkeypatch) -> None:
+    authority, tls = Authority(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*authority.issue("s3", "127.0.0.1").write(tmp_path, "s3"))
+    monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)
+    with slow_store(tls) as port, slow_store() as plain:
+        with pytest.raises(
+            TargetError, match="unknown issuer: name the CA's file in AWS_CA_BUNDLE"
+        ):
+            upload(f"s3://bucket?endpoint=https://127.0.0.1:{port}")
+        with pytest.raises(TargetError, match="doesn't speak TLS"):
+            upload(f"s3://bucket?endpoint=https://127.0.0.1:{plain}")
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(authority.identity.write(tmp_path, "ca")[0]))
+        upload(f"s3://bucket?endpoint=https://127.0.0.1:{port}")
+        with pytest.raises(TargetError, match=r"its certificate is invalid \(NotValidForName\)"):
+            upload(f"s3://bucket?endpoint=https://localhost:{port}")
+
+
+@pytest.fixture
+def url(tmp_path: Path, monkeypatch) -> str:
+    monkeypatch.chdir(tmp_path)
+    Path("tmp").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    write_series(open_target("backup"), 1_700_000_000, range(2, 5), snapshots=[2])
+    return "backup"
+
+
+@pytest.mark.parametrize(
+    "command", ["backup verify {}", "backup download {} f", "get k --backup={}"]
+)
+def test_full_temporary_directory_is_named(url: str, monkeypatch, command: str) -> None:
+    monkeypatch.setattr(target, "_unnamed_descriptor", lambda: os.open("/dev/full", os.O_RDWR))
+    assert "/tmp: set TMPDIR" in call(*command.format(url).split()).err
+
+
+def test_interrupted_restore_leaves_nothing_and_can_be_repeated(url: str, monkeypatch) -> None:
+    def terminate(*_: object) -> None:
+        assert not os.listdir("tmp")
+        assert kvutl(words) != 0, "another restore is running"
+        signal.raise_signal(signal.SIGTERM)
+
+    words = ["snapshot", "restore", url, "--data-dir=data"]
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(restore, "_create_wal", terminate)
+        kvutl(words)
+    assert sorted(os.listdir()) == ["backup", "tmp"]
+    Path("data/restoring/member/snap").mkdir(parents=True)  # as after SIGKILL
+    Path("data/restoring/member/snap/db").write_text("half")
+    assert kvutl(words) == 0 and os.listdir("data") == ["member"]
