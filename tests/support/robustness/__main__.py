@@ -26,7 +26,9 @@ def main() -> int:
     parser.add_argument("--results", type=Path, default=Path("build/robustness"))
     parser.add_argument("--plant", metavar="BUG", help="a bug in tests/sim/mutants/members.py")
     options = parser.parse_args()
-    command = planted(options.plant) if options.plant else KEYDECK_COMMAND
+    command = KEYDECK_COMMAND
+    if options.plant:  # compiled modules can't be patched
+        command = ("env", "KEYDECK_COMPILED=0", *planted(options.plant))
     journal = options.results / "histories.jsonl"
     if journal.exists() and not options.resume:
         shutil.rmtree(options.results)
