@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any
 
 from kvserver.client.config import Endpoint
@@ -33,10 +34,9 @@ from kvserver.client.errors import (
 from kvserver.client.transport import Transport
 from kvserver.client.waiting import Inbox, in_thread, monotonic, run
 from kvserver.client.watch_stream import (
-    BATCH_REVISIONS,
+    FIRST_CHOSEN_ID,
     WatchStream,
     cancellation_error,
-    refuse_proxy,
 )
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -204,10 +204,11 @@ class _Subscription:
         """How many events of the revision at `position` were delivered, and how many of them the
         current stream has yet to repeat."""
 
-    def create_request(self) -> rpc_pb2.WatchCreateRequest:
+    def create_request(self, watch_id: int) -> rpc_pb2.WatchCreateRequest:
         request = rpc_pb2.WatchCreateRequest()
         request.CopyFrom(self.request)
         request.start_revision, request.progress_notify = self.position, True
+        request.watch_id = watch_id
         self._skipped = self._delivered
         return request
 
@@ -258,7 +259,8 @@ class _SharedStream:
         self._watches: dict[_Subscription, None] = {}
         self._by_id: dict[int, _Subscription] = {}
         self._uncreated: deque[_Subscription] = deque()
-        """Only the first has been requested, because etcd's proxy answers in any order."""
+        """Only the first has been requested, because a refusal doesn't name its watch."""
+        self._ids = count(FIRST_CHOSEN_ID)
         self._is_running = False
         self._pause = PAUSE_SECONDS
         self._tick_at = self._used_at = 0.0
@@ -296,7 +298,7 @@ class _SharedStream:
         if self.stream:
             self._uncreated.append(watch)
             if len(self._uncreated) == 1:
-                self.stream.create(watch.create_request())
+                self.stream.create(watch.create_request(next(self._ids)))
 
     def _cancel(self, watch: _Subscription) -> None:
         number, watch.id = watch.id, None
@@ -444,7 +446,7 @@ class _SharedStream:
             while self._uncreated and self._uncreated[0].is_ended:
                 self._uncreated.popleft()
             if self._uncreated and self.stream:
-                self.stream.create(self._uncreated[0].create_request())
+                self.stream.create(self._uncreated[0].create_request(next(self._ids)))
             if not response.canceled:
                 watch.id, self._by_id[response.watch_id] = response.watch_id, watch
             if watch.is_ended:
@@ -453,10 +455,6 @@ class _SharedStream:
             if response.canceled:
                 raise cancellation_error(response, endpoint)
             self._check_history(watch, response.header)
-            # etcd's gRPC proxy combines a watch with an equal one after the first batch of past
-            # events, and drops the other batches.
-            if response.header.revision - watch.position >= BATCH_REVISIONS:
-                refuse_proxy(self._transport, endpoint, watch.request.key, watch.request.range_end)
         except CallFailed as error:
             # The stream has the token of its beginning. etcd 3.4 reports an expired one as a
             # missing permission.

@@ -45,7 +45,8 @@ class WatchStream:
     `close`.
 
     A stream on which a watch has a chosen ID fails if it goes through etcd's gRPC proxy. The proxy
-    answers no progress request, and may remove a namespace from the keys."""
+    can drop events when it combines equal watches, answers no progress request, and may remove a
+    namespace from the keys."""
 
     def __init__(
         self,

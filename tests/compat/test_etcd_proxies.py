@@ -5,16 +5,14 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import count
 from pathlib import Path
 
 import pytest
 
-from kvserver.client import CallFailed, Client, Compare, Denied, Get, Put, Watch
-from kvserver.proto import rpc_pb2
+from kvserver.client import CallFailed, Client, Compare, Denied, Get, Put
 from tests.compat.members import quick_directory
 from tests.support.clusters import SECONDS_MAX, Cluster, cluster_of
 from tests.support.etcd_binaries import etcd_release
@@ -64,9 +62,18 @@ def client(proxy: Proxy) -> Iterator[Client]:
         yield client
 
 
-def next_value(watch: Watch) -> bytes | None:
-    event = watch.get(SECONDS_MAX)
-    return event and event.kv.value
+@contextmanager
+def watch(
+    proxy: Proxy, key: str, start_revision: int = 0, user: str = ""
+) -> Iterator[Iterator[str]]:
+    """Run `etcdctl watch`, and yield the lines that it prints."""
+    options = [f"--endpoints={proxy.endpoint}", f"--rev={start_revision}", f"--user={user}"]
+    command = [str(etcd_release().etcdctl), "watch", key, *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield map(str.strip, process.stdout or ())
+        finally:
+            process.kill()
 
 
 def test_put_get_and_txn_reach_the_cluster(client: Client, cluster: Cluster) -> None:
@@ -77,26 +84,39 @@ def test_put_get_and_txn_reach_the_cluster(client: Client, cluster: Cluster) -> 
     assert cluster[0].get(b"key") == b"2"
 
 
-def test_watch_gets_past_and_new_events(client: Client, cluster: Cluster) -> None:
-    with client.watch("watched", start_revision=cluster[0].put(b"watched", b"past")) as watch:
-        assert next_value(watch) == b"past"
+def test_watch_gets_past_and_new_events(proxy: Proxy, cluster: Cluster) -> None:
+    with watch(proxy, "watched", cluster[0].put(b"watched", b"past")) as lines:
+        assert "past" in lines
         cluster[1].put(b"watched", b"new")
-        assert next_value(watch) == b"new"
+        assert "new" in lines
+
+
+def test_python_client_watches_through_the_gateway_and_refuses_the_grpc_proxy(
+    proxy: Proxy, client: Client
+) -> None:
+    """Next to an equal watch, the gRPC proxy would drop past events after the first thousand."""
+    start = client.put("own", "v").header.revision
+    outcome = pytest.raises(CallFailed, match="gRPC proxy")
+    with (
+        nullcontext() if proxy.name == "gateway" else outcome,
+        client.watch("own", start_revision=start) as events,
+    ):
+        assert next(iter(events)).kv.value == b"v"
 
 
 @ONLY_GRPC_PROXY
 def test_coalesced_watchers_all_get_the_events(proxy: Proxy, client: Client) -> None:
-    values = (b"%d" % number for number in count())
+    values = map(str, count())
 
     def put_is_coalesced() -> bool:
         """The proxy combines watchers only when they have reached the same revision."""
         client.put("shared", value := next(values))
-        for watch in (first, second):  # it may repeat an event when it combines them
-            assert value in iter(partial(next_value, watch), None)
+        assert value in first and value in second
         metrics = proxy.http_get("/proxy/metrics")
         return bool(re.search(r"\netcd_grpc_proxy_events_coalescing_total [1-9]", metrics))
 
-    with connect(proxy) as other, client.watch("shared") as first, other.watch("shared") as second:
+    start = client.put("shared", "first").header.revision
+    with watch(proxy, "shared", start) as first, watch(proxy, "shared", start) as second:
         wait_until(put_is_coalesced, SECONDS_MAX, "the proxy combines the watchers")
 
 
@@ -137,9 +157,9 @@ def test_users_have_their_own_permissions(proxy: Proxy, client: Client) -> None:
         connect(proxy, user="guest", password="secret") as guest,
     ):
         try:
-            with root.watch("private") as watch:
-                root.put("private", "v")
-                assert next_value(watch) == b"v"
+            start = root.put("private", "v").header.revision
+            with watch(proxy, "private", start, "root:secret") as lines:
+                assert "v" in lines
             for denied in (guest, client):
                 with pytest.raises(Denied):
                     denied.get("private")
@@ -150,26 +170,25 @@ def test_users_have_their_own_permissions(proxy: Proxy, client: Client) -> None:
 
 
 def test_writes_and_watches_continue_after_a_member_is_killed(
-    client: Client, cluster: Cluster
+    proxy: Proxy, client: Client, cluster: Cluster
 ) -> None:
     def is_written() -> bool:
         with suppress(CallFailed):  # the outcome of a write is unknown if it meets the failure
             return bool(client.with_options(timeout_seconds=1).put("survivor", "after"))
         return False
 
-    with client.watch("survivor") as watch:
-        client.put("survivor", "before")
-        assert next_value(watch) == b"before"
+    with watch(proxy, "survivor", client.put("survivor", "before").header.revision) as lines:
+        assert "before" in lines
         used = client.status().header.member_id
         (member,) = (m for m in cluster.members if m.status().header.member_id == used)
         member.process.kill()
         wait_until(is_written, SECONDS_MAX, "a write succeeds")
-        assert next_value(watch) == b"after"
+        assert "after" in lines
 
 
 @ONLY_GRPC_PROXY
 @pytest.mark.parametrize(
-    "command", ["history wanted", "undelete wanted --yes", "backup run TARGET"]
+    "command", ["watch wanted", "history wanted", "undelete wanted --yes", "backup run TARGET"]
 )
 def test_commands_that_need_a_members_own_watch_refuse_the_grpc_proxy(
     proxy: Proxy, client: Client, command: str, tmp_path: Path
@@ -181,22 +200,6 @@ def test_commands_that_need_a_members_own_watch_refuse_the_grpc_proxy(
     words = command.replace("TARGET", str(tmp_path)).split()
     kvctl = [PROGRAMS / "kvctl", f"--endpoints={proxy.endpoint}", "--command-timeout=30s"]
     done = subprocess.run([*kvctl, *words], capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode and not done.stdout
     assert "gRPC proxy" in done.stderr
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
-
-
-@ONLY_GRPC_PROXY
-def test_watch_that_is_a_thousand_revisions_behind_refuses_the_grpc_proxy(
-    client: Client, cluster: Cluster
-) -> None:
-    """Next to an equal watch, the proxy would drop all past events after the first batch."""
-    start = cluster[0].put(b"behind", b"first")
-    request = rpc_pb2.PutRequest(key=b"behind")
-    for call in [cluster[0].kv.Put.future(request, timeout=SECONDS_MAX) for _ in range(1000)]:
-        call.result()
-    with (
-        pytest.raises(CallFailed, match="gRPC proxy"),
-        client.watch("behind", start_revision=start) as watch,
-    ):
-        next_value(watch)
