@@ -6,9 +6,10 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Literal
 
 from kvserver.client.calls import Calls
-from kvserver.client.errors import CallFailed
+from kvserver.client.errors import CallFailed, Denied, Unavailable
 from kvserver.client.key_ranges import FROM_NUL, Text, after, bounds, to_bytes
 from kvserver.client.txn import Compare, Get, Operation, Txn, txn_request
+from kvserver.client.waiting import in_thread, result_of, run
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.kv_pb2 import KeyValue
@@ -132,7 +133,16 @@ class KeyCalls(Calls):
 
     async def renew_lease(self, lease: int) -> rpc.LeaseKeepAliveResponse:
         """Renew a lease once. The response's `TTL` is 0 if the lease has ended."""
-        return await self.read(lambda s: s.keep_alive_once, rpc.LeaseKeepAliveRequest(ID=lease))
+        request = rpc.LeaseKeepAliveRequest(ID=lease)
+        try:
+            if response := await self.read(lambda s: s.keep_alive_once, request):
+                return response
+        except CallFailed as failure:
+            if isinstance(failure, Unavailable | Denied):
+                raise
+        # etcd's gRPC proxy ends that call without a response.
+        at_proxy = self.read(lambda s: s.keep_alive_at_proxy, request)
+        return await result_of(in_thread(lambda: run(at_proxy)))
 
     async def revoke_lease(self, lease: int) -> rpc.LeaseRevokeResponse:
         """End a lease and delete its keys."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -30,19 +31,21 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
 )
 
 _grpc_loop: asyncio.AbstractEventLoop | None = None
+_grpc_loop_process = 0
 
 
 def grpc_loop() -> asyncio.AbstractEventLoop | None:
     """Return the running event loop if the current coroutine can use `grpc.aio`, which is the
     cheapest way to wait for a call there. It is reliable with only one running loop at a time, so
-    further loops wait for the futures of an ordinary channel."""
-    global _grpc_loop
-    if is_blocking.get():
+    further loops wait for the futures of an ordinary channel. So does a process whose parent has
+    used it, because its thread doesn't survive a fork."""
+    global _grpc_loop, _grpc_loop_process
+    if is_blocking.get() or _grpc_loop_process not in (0, process := os.getpid()):
         return None
     loop = asyncio.get_running_loop()
     if _grpc_loop is not loop and _grpc_loop is not None and _grpc_loop.is_running():
         return None
-    _grpc_loop = loop
+    _grpc_loop, _grpc_loop_process = loop, process
     return loop
 
 
@@ -62,17 +65,20 @@ class Stubs:
         self.auth = self._service(rpc_pb2, "Auth")
         self.changes = self._service(changes_pb2, "Changes")
         self.clients = self._service(clients_pb2, "Clients")
-        once = _FirstResponse(self.lease.LeaseKeepAlive)
-        self.keep_alive_once = once.on_loop if is_asyncio else once
+        keep_alive = rpc_pb2.DESCRIPTOR.services_by_name["Lease"].methods_by_name["LeaseKeepAlive"]
+        self.keep_alive_once = self._method(keep_alive, is_unary=True)
+        """A stream with one request and one response is a plain call, which needs no thread."""
+        self.keep_alive_at_proxy = _FirstResponse(self.lease.LeaseKeepAlive)
 
     def _service(self, module: Any, name: str) -> Any:
         """Create a stub. The generated ones refuse to work with older releases of gRPC."""
         service = module.DESCRIPTOR.services_by_name[name]
         return SimpleNamespace(**{method.name: self._method(method) for method in service.methods})
 
-    def _method(self, method: Any) -> Any:
+    def _method(self, method: Any, is_unary: bool = False) -> Any:
         described = MethodDescriptorProto()
-        method.CopyToProto(described)
+        if not is_unary:
+            method.CopyToProto(described)
         sides = described.client_streaming, described.server_streaming
         create = getattr(self.channel, "_".join("stream" if s else "unary" for s in sides))
         return create(
@@ -112,19 +118,6 @@ class _FirstResponse:
 
     def future(self, request: Any, **options: Any) -> Future[Any]:
         return in_thread(lambda: self(request, **options))
-
-    async def on_loop(self, request: Any, **options: Any) -> Any:
-        stream = self._method(**options)
-        try:
-            try:
-                await stream.write(request)
-            except (asyncio.InvalidStateError, grpc.RpcError):
-                await stream.code()  # the call has ended, and `read` raises its status
-            if (response := await stream.read()) is grpc.aio.EOF:
-                raise _NoResponse
-            return response
-        finally:
-            stream.cancel()
 
 
 class _NoResponse(grpc.RpcError):  # type: ignore[misc]

@@ -69,6 +69,10 @@ FAILED_ENDPOINT_SECONDS = 5.0
 FAILED_PROBE_SECONDS = 1.0
 """The timeout for checking whether a recently failed endpoint is reachable again. It applies only
 if the client has other endpoints."""
+UNUSABLE_AFTER_FORK = (
+    "with grpcio before 1.80, a child process would hang if its parent has watches, locks or an "
+    "AsyncClient: upgrade grpcio, or close the client before the fork"
+)
 
 
 class Transport:
@@ -120,6 +124,8 @@ class Transport:
         with self._lock:
             if self.is_closed:
                 raise _closed(endpoint)
+            if _is_unusable:
+                raise RuntimeError(UNUSABLE_AFTER_FORK)
             for key in [key for key in self._stubs if key[1] and key[1].is_closed()]:
                 del self._stubs[key]
             if (endpoint, loop) not in self._stubs:
@@ -530,11 +536,17 @@ def _closed(endpoint: Endpoint, *, is_sent_write: bool = False) -> CallFailed:
 
 _transports = weakref.WeakSet[Transport]()
 _inherited: list[object] = []
+_is_unusable = False
 
 
 def _after_fork() -> None:
     """Give a child process new connections. The parent's are kept, because closing them hangs."""
+    global _is_unusable
+    is_old = [*map(int, grpc.__version__.split(".")[:2])] < [1, 80]
     for transport in _transports:
+        is_busy = any(getattr(user, "stream", None) for user in transport._shared.values())
+        is_busy |= any(loop for _, loop in transport._stubs)
+        _is_unusable |= is_old and not transport.is_closed and is_busy
         _inherited.append((transport._stubs, [*transport._shared.values()]))
         transport._begin_in_process()
 

@@ -397,13 +397,15 @@ def test_asyncio_client_works_on_successive_and_concurrent_loops(server, key: st
 
 def test_child_process_connects_again_and_leaves_the_lock_alone(server, key: str) -> None:
     program = f"""
-import os, kvserver.client
+import asyncio, os, kvserver.client
+awaited = kvserver.client.AsyncClient({server.client_url!r}, timeout_seconds=60)
+asyncio.run(awaited.get("key"))
 etcd = kvserver.client.Client({server.client_url!r}, timeout_seconds=60)
 with etcd.lock({key!r}, ttl_seconds=60) as lock, etcd.watch({key!r}) as events:
     if os.fork() == 0:
         assert lock.is_lost and not lock.release()
         with etcd.watch({key!r}) as own, etcd.lease():
-            etcd.put({key!r}, "child")
+            asyncio.run(awaited.put({key!r}, "child"))
             assert next(own)
         try:
             events.get()
