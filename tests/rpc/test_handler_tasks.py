@@ -71,3 +71,25 @@ async def test_large_request_waits_until_the_login_that_issued_its_auth_token_is
             campaign, metadata=[("token", token)], timeout=SECONDS_MAX
         )
         assert elected.leader.name == b"e" and not refusals
+
+
+async def test_large_anonymous_message_on_a_stream_or_as_json_is_not_parsed(tmp_path: Path) -> None:
+    undecodable = b"\xff" * (UNKNOWN_CALLER_BYTES_MAX + 1)
+    async with running(tmp_path, bcrypt_cost=4) as member:
+        auth = AuthStub(member.channel)
+        await auth.UserAdd(rpc.AuthUserAddRequest(name="root", password="p"))
+        await auth.UserGrantRole(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        await auth.AuthEnable(rpc.AuthEnableRequest())
+        token = (await auth.Authenticate(rpc.AuthenticateRequest(name="root", password="p"))).token
+        for path in (
+            *("/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"),
+            *("/etcdserverpb.KV/RangeStream", "/v3electionpb.Election/Observe"),
+        ):
+            call = member.channel.unary_stream(path)
+            with pytest.raises(grpc.aio.AioRpcError, match="user name is empty"):
+                await call(undecodable).read()
+            with pytest.raises(grpc.aio.AioRpcError, match="error unmarshalling"):
+                await call(undecodable, metadata=[("token", token)]).read()
+        for path in ("/v3/kv/txn", "/v3/watch"):
+            status, text = await member.get(path, "POST", body=b"{%b}" % (2 * undecodable))
+            assert status == 400 and "user name is empty" in text

@@ -70,11 +70,14 @@ class Member:
         self.maintenance = rpc_pb2_grpc.MaintenanceStub(self.channel)
         self.cluster = rpc_pb2_grpc.ClusterStub(self.channel)
 
-    async def get(self, path: str, method: str = "GET", address: str = "") -> tuple[int, str]:
+    async def get(
+        self, path: str, method: str = "GET", address: str = "", body: bytes = b""
+    ) -> tuple[int, str]:
         """Send a plain HTTP request and return the status and body of the response."""
         host, _, port = (address or self.address).rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
-        writer.write(f"{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+        writer.write(f"{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n".encode())
+        writer.write(b"Content-Length: %d\r\n\r\n%b" % (len(body), body))
         answer = await reader.read()
         writer.close()
         await writer.wait_closed()

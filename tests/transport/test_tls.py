@@ -463,3 +463,23 @@ async def test_server_name_of_a_client_hello_is_parsed(
 @given(st.binary(max_size=400))
 def test_invalid_client_hello_has_no_server_name(data: bytes) -> None:
     assert isinstance(server_name_of(b"\x16\x03\x01\x00\x00\x01" + data), str)
+
+
+@pytest.mark.parametrize("protocol", ["h2", "http/1.1"])
+async def test_unread_output_below_tls_counts_towards_the_memory_limit(
+    certificates: Certificates, protocol: str
+) -> None:
+    async with running(ssl=server_context(certificates)) as run:
+        context = client_context(certificates, [protocol])
+        client = await RawClient.connect(
+            run.port, frames.PREFACE if protocol == "h2" else b"GET", context
+        )
+        await run.until(lambda: run.open_connections)
+        client.writer.transport.pause_reading()  # type: ignore[attr-defined]
+        [connection] = run.server.context.connections
+        transport = connection.writer.transport if protocol == "h2" else connection.transport
+        transport.write(bytes(30_000_000))
+        assert connection.measure().response_bytes > 10_000_000
+        connection.abort()
+        connection.measure()  # it is closed, but still listed
+        client.writer.transport.abort()
