@@ -85,7 +85,7 @@ def empty_applier() -> AuthApplier:
 def test_every_kind_of_auth_entry_is_applied_with_the_expected_response() -> None:
     applier = empty_applier()
     for kind, request, response in STEPS:
-        body = applier.apply(kind, request, 77)
+        body = applier.apply(kind, request, 77, 0.0)
         assert body == (b"" if response is None else response.SerializeToString()), kind
     assert {kind for kind in Kind if 1000 <= kind < 1300} == {kind for kind, _, _ in STEPS}
 

@@ -22,7 +22,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.services.auth import AuthService
-from tests.auth.fakes import AuthSetup, call_of
+from tests.auth.fakes import AuthSetup, FakeClock, call_of
 from tests.support.memory_backend import MemoryBackend
 
 COST = 4
@@ -55,7 +55,8 @@ class FakeMember:
         try:
             if self.applier.store.is_enabled:
                 self.applier.authorize(kind, request, identity)
-            waiter.reply(self.applier.apply(kind, request, self.applied_index))
+            now = FakeClock().monotonic()
+            waiter.reply(self.applier.apply(kind, request, self.applied_index, now))
         except errors.RequestError as error:
             waiter.fail(error.code, error.message)
 
