@@ -55,7 +55,7 @@ class FakeMember:
         try:
             if self.applier.store.is_enabled:
                 self.applier.authorize(kind, request, identity)
-            now = FakeClock().monotonic()
+            now = FakeClock()()
             waiter.reply(self.applier.apply(kind, request, self.applied_index, now))
         except errors.RequestError as error:
             waiter.fail(error.code, error.message)
