@@ -198,8 +198,8 @@ def python_object(name: str, found: Any) -> str:
     if issubclass(found, Exception):
         return f".. autoexception:: {name}()\n   :members:\n   :show-inheritance:"
     inherited = ":inherited-members: tuple, dict, int"
-    is_created_by_client = name.removeprefix("Async") in ("Election", "Lease", "Lock", "Watch")
-    name += "()" * is_created_by_client
+    is_provided = name.endswith(("Election", "Lease", "Lock", "Watch", "Cluster", "Member"))
+    name += "()" * is_provided
     return f".. autoclass:: {name}\n   :members:\n   :undoc-members:\n   {inherited}"
 
 

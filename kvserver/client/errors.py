@@ -24,8 +24,13 @@ NOT_FOR_LEARNER = "etcdserver: rpc not supported for learner"
 NO_LEADER = "etcdserver: no leader"
 NO_CONNECTION = "failed to connect to all addresses"
 """The beginning of gRPC's error for a call that has reached no server."""
-NOT_A_MEMBER = ("Received http2 header with status", "Stream removed", "RST_STREAM")
-"""Parts of gRPC's errors for a response from a proxy or a web server. Their codes vary."""
+NOT_A_MEMBER = (
+    "Received http2 header with status",
+    "Stream removed",
+    "RST_STREAM",
+    "unknown service etcdserverpb.",
+)
+"""Parts of gRPC's errors for a response from a proxy, a web server or a metrics port."""
 DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster", NOT_FOR_LEARNER})
 """Error messages that prove a write wasn't applied, although their gRPC code is in TRANSIENT_CODES
 (spec/cluster.md §3.6)."""
@@ -143,7 +148,8 @@ def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
 
 
 def _is_from_no_member(code: Code, message: str) -> bool:
-    return code is not Code.RESOURCE_EXHAUSTED and any(part in message for part in NOT_A_MEMBER)
+    is_vague = code in TRANSIENT_CODES or code is Code.UNIMPLEMENTED
+    return is_vague and any(part in message for part in NOT_A_MEMBER)
 
 
 def is_token_expired(failure: CallFailed) -> bool:

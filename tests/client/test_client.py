@@ -16,6 +16,7 @@ from kvserver.admin.fan_out import fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
+from kvserver.testing import running_member
 from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -148,11 +149,13 @@ def test_calls_to_a_member_that_is_well_need_no_probe_and_no_thread(
     assert calls[2:] == ["PutRequest", "RangeRequest"]
 
 
-def test_endpoint_that_accepts_and_never_answers_is_skipped(server: ServerProcess, connect) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        etcd = connect([f"127.0.0.1:{silent.getsockname()[1]}", server.client_url])
-        with etcd.watch("skipped") as events:
-            etcd.put("skipped", "v")
+def test_endpoints_that_are_no_members_are_skipped(connect) -> None:
+    """The first never answers, and the second is a metrics port."""
+    with socket.create_server(("127.0.0.1", 0)) as silent, running_member() as member:
+        ports = silent.getsockname()[1], member._process.metrics_port, member.port
+        writer, watcher = (connect([f"127.0.0.1:{port}" for port in ports]) for _ in range(2))
+        with watcher.watch("key") as events:
+            writer.put("key", "v")
             assert events.get(SECONDS_MAX)
 
 
