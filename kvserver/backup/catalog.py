@@ -126,13 +126,17 @@ class Period:
 
     @property
     def gaps(self) -> list[tuple[float, float]]:
-        """The long times in which the cluster has changed without being observed."""
-        return [
-            (earlier.end.time, later.start)
-            for earlier, later in pairwise(self.series)
-            if _has_unseen_changes(later)
-            and later.start - earlier.end.time > UNOBSERVED_SECONDS_MAX
-        ]
+        """The long times in which the cluster has changed unobserved, or the clock was wrong."""
+        found = []
+        for position, (earlier, later) in enumerate(pairwise(self.series), 1):
+            since = earlier.end.time
+            until = min(
+                (s.start for s in self.series[position:] if s.start >= since), default=since
+            )
+            is_long = _has_unseen_changes(later) and until - since > UNOBSERVED_SECONDS_MAX
+            if until > since and (is_long or until != later.start):
+                found.append((since, until))
+        return [gap for gap in found if gap[0] < self.end]
 
     def changes_after(self, revision: int) -> Iterator[ChangesFile]:
         """Yield the files that follow a revision, until one is missing."""
@@ -308,26 +312,31 @@ class Catalog:
         """A time occurs twice if the clock was set back. The later series then has the corrected
         clock, and nothing is known about times after the newest end."""
         inside, between = [], []
+        every = {(p.target.url, s.name): s.start for p in self.periods for s in p.series}
+        starts, index_of = list(every.values()), {key: index for index, key in enumerate(every)}
         for period in self.periods if time <= self.periods[-1].end else ():
+            is_gap = any(since < time < until for since, until in period.gaps)
             for position, series in enumerate(period.series):
+                after = index_of[period.target.url, series.name] + 1
                 start = series.start if position else series.snapshots[0].time
-                later = period.series[position + 1 : position + 2]
+                is_continued = series is not period.series[-1] and not is_gap
                 if start <= time <= series.end.time:
-                    inside.append((period, position))
-                elif later and max(period.start, series.end.time) <= time < later[0].start:
-                    is_gap = any(start < time < end for start, end in period.gaps)
-                    between += [] if is_gap else [(period, position)]
+                    is_set_back = any(then < series.start for then in starts[after : after + 1])
+                    inside.append((period, position, is_set_back))
+                elif is_continued and max(period.start, series.end.time) <= time:
+                    later = period.series[position + 1].start
+                    if time < later and time < min(starts[after:]):
+                        between.append((period, position, False))
         if not (inside or between):
             raise NotRestorable(self._outside(time))
-        period, position = (inside or between)[-1]
+        *others, (period, position, is_set_back) = inside or between
         moment = period.at_time(time, position)
-        if (
-            len(inside) > 1
-            and inside[-2][0].at_time(time, inside[-2][1]).revision != moment.revision
-        ):
+        note = ""
+        if is_set_back:
+            note = "The clock was set back after this was recorded, so the time may be wrong."
+        elif any(p.at_time(time, at).revision != moment.revision for p, at, _ in others[-1:]):
             note = "This time was recorded twice, as after a clock was set back. This is the later."
-            return replace(moment, notes=(*moment.notes, note))
-        return moment
+        return replace(moment, notes=(*moment.notes, note)) if note else moment
 
     def _outside(self, time: float) -> str:
         text = f"{time_text(time)} is not in the backup, which"

@@ -185,6 +185,15 @@ def test_wrong_clock_does_not_change_the_order(target: Target, continues: bool, 
     assert value(target) == "v26"
 
 
+def test_time_in_a_gap_is_not_answered_from_a_clock_that_was_ahead(target: Target) -> None:
+    write_series(target, T + 3600, range(24, 25), snapshots=[], continues=True)
+    write_series(target, T + 250, range(24, 27), snapshots=[], continues=True)
+    write_series(target, T + 5000, range(30, 31), snapshots=[30])
+    with pytest.raises(NotRestorable, match="has a gap from"):
+        value(target, time=T + 1000)
+    assert "clock was set back" in read_catalog(target).find(time=T + 3602).notes[0]
+
+
 def test_time_that_was_recorded_twice_is_the_later_one_with_a_note(target: Target) -> None:
     write_series(target, T + 210, range(24, 27), snapshots=[], continues=True)
     moment = read_catalog(target).find(time=T + 225)
