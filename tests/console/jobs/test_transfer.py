@@ -315,8 +315,8 @@ def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
 ) -> None:
     real = Transport.stubs
 
-    def change_connection(client, endpoint):
-        stubs = real(client, endpoint)
+    def change_connection(client, *arguments):
+        stubs = real(client, *arguments)
         cluster.save()
         clients.of(cluster)  # as the next page does
         return stubs
