@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import secrets
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -103,15 +104,28 @@ def _rejects_strangers(client: Client) -> bool:
     return True
 
 
+@contextmanager
+def _unless_deleted() -> Iterator[None]:
+    try:
+        yield
+    except CallFailed as error:
+        if not error.message.endswith("name not found"):
+            raise
+
+
 def read_users(client: Client, version: AuthVersion) -> Users:
     """Read the users and roles without passwords. Raises `CallFailed`."""
     users, roles = {}, {}
     for name in client.list_users().users:
-        granted = map(str.encode, client.get_user(name).roles)
-        users[name.encode()] = auth_pb2.User(name=name.encode(), roles=granted).SerializeToString()
+        with _unless_deleted():
+            user = auth_pb2.User(
+                name=name.encode(), roles=map(str.encode, client.get_user(name).roles)
+            )
+            users[user.name] = user.SerializeToString()
     for name in client.list_roles().roles:
-        role = auth_pb2.Role(name=name.encode(), keyPermission=client.get_role(name).perm)
-        roles[name.encode()] = role.SerializeToString()
+        with _unless_deleted():
+            role = auth_pb2.Role(name=name.encode(), keyPermission=client.get_role(name).perm)
+            roles[role.name] = role.SerializeToString()
     auth = {ENABLED: bytes([version.is_enabled])}
     if version.revision > 0:
         auth[REVISION] = version.revision.to_bytes(8)
