@@ -13,7 +13,7 @@ from console.cluster_api.directory_cache import CALLS_MAX as DIRECTORY_CALLS
 from console.models import Cluster
 from console.pages.leases.views import PAGE_LEASES
 from kvserver.admin.locks import LEASES_MAX
-from kvserver.client.transport import Transport
+from kvserver.client.transport import Transport, _status
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
@@ -105,22 +105,25 @@ def objects(store: Store) -> dict[str, str]:
 @pytest.fixture
 def calls(monkeypatch) -> Iterator[list[str]]:
     recorded: list[str] = []
-    real_write, real_begin, real_stream = Transport.send_to, Transport.start_call, Transport.stream
+    real_call, real_begin, real_stream = Transport._call, Transport.start_call, Transport.stream
 
-    def send_to(self, endpoint, pick, request, *rest, **named):
-        recorded.append(type(request).__name__)
-        return real_write(self, endpoint, pick, request, *rest, **named)
+    def record(pick, request) -> None:
+        if pick is not _status:  # a probe
+            recorded.append(type(request).__name__)
+
+    def call(self, endpoint, pick, request, *rest, **named):
+        record(pick, request)
+        return real_call(self, endpoint, pick, request, *rest, **named)
 
     def begin(self, endpoint, pick, request, *rest):
-        if len(rest) > 1:  # probes and sign-ins have no metadata, and aren't counted
-            recorded.append(type(request).__name__)
+        record(pick, request)
         return real_begin(self, endpoint, pick, request, *rest)
 
     def stream(self, *rest, **named):
         recorded.append("stream")
         return real_stream(self, *rest, **named)
 
-    monkeypatch.setattr(Transport, "send_to", send_to)
+    monkeypatch.setattr(Transport, "_call", call)
     monkeypatch.setattr(Transport, "start_call", begin)
     monkeypatch.setattr(Transport, "stream", stream)
     yield recorded
