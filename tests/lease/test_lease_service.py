@@ -232,6 +232,25 @@ async def test_keep_alive_of_an_unknown_lease_waits_for_unapplied_entries(
     client.call.cancel()
 
 
+async def test_keep_alive_of_an_unknown_lease_does_not_wait_for_later_entries(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A busy leader may never have applied everything."""
+    member, waits = served.member, []
+
+    async def caught_up() -> None:
+        member.applied_index = member.node.committed
+        member.node.committed += len(waits) < 10
+        waits.append(member.applied_index)
+
+    monkeypatch.setattr(member, "caught_up", caught_up)
+    member.node.committed += 1
+    client = served.keep_alive()
+    await client.send(9)
+    assert await client.read() == (9, 0) and len(waits) == 1
+    client.call.cancel()
+
+
 async def test_paused_leader_confirms_its_leadership_before_renewing(served: Served) -> None:  # K7
     """A new leader may have revoked the lease during the pause."""
     member = served.member

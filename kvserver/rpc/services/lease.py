@@ -244,6 +244,7 @@ class LeaseService:
             with suppress(errors.RequestError):
                 await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
+        known_index = member.node.observable_commit_index
         while lessor.is_primary and not member.is_blocked(member.clock.monotonic()):
             now = member.clock.monotonic()
             if not member.is_active_leader(now):
@@ -255,8 +256,8 @@ class LeaseService:
                 return ttl
             if ttl is None:
                 await self._wait_until_renewable(lease_id)
-            elif self._is_behind():  # it may be in the entries not applied yet (K7)
-                await self._wait_until_applied()
+            elif member.applied_index < known_index and self._is_behind():
+                await self._wait_until_applied()  # these entries may grant it (K7)
             else:
                 return 0
         return None
