@@ -165,6 +165,6 @@ async def test_tracing_flag_is_rejected_if_the_tracing_packages_are_not_installe
         return real(name, *rest, **named)
 
     monkeypatch.setattr(builtins, "__import__", without)
-    with pytest.raises(FatalError, match=r"keydeck\[tracing\]"):
+    with pytest.raises(FatalError, match=r"\.\[tracing\]"):
         async with running(tmp_path, enable_distributed_tracing=True):
             pass

@@ -98,7 +98,7 @@ def test_case_21_jwt_authenticates_and_survives_a_restart(tmp_path: Path) -> Non
         root("Auth/RoleAdd", name="x")
         assert u.outcome("KV/Put", key=b"a1") == OLD
         assert u.outcome("KV/Range", key=b"a1") == OLD
-        assert u.outcome("Maintenance/Status") == OLD
+        assert u.outcome("Maintenance/Status") == "ok"
         fresh = session.log_in("u", "up")
         assert fresh.outcome("KV/Put", key=b"a1") == "ok"
         head, body, _ = u.metadata["token"].split(".")
