@@ -177,12 +177,15 @@ class SeriesWriter:
         self._add_users(self._users_of(parent) or read_users(self._client, first.auth))
         if parent:
             self._follow_users(first, Point.at(parent.head.sampled_revision, parent.head.time))
-        self._write_head()
-        # Of two runners that begin at once, at least one sees the other here.
-        others = {origin.series for origin in format.list_origins(self._target)} - {name}
-        if any(format.number_of(other) >= format.number_of(name) for other in others):
+        try:
+            self._write_head()
+            # Of two runners that begin at once, at least one sees the other here.
+            others = {origin.series for origin in format.list_origins(self._target)} - {name}
+            if any(format.number_of(other) >= format.number_of(name) for other in others):
+                raise BackupError(f"another backup has just begun to write to {self._target.url}")
+        except BackupError:
             self._withdraw()
-            raise BackupError(f"another backup has just begun to write to {self._target.url}")
+            raise
         self._progress.note_success("start", "watch", "sample", "snapshot")
         if parent:
             log.info("continuing after revision %d", parent.end.revision)
