@@ -152,6 +152,8 @@ PEER_IDLE_PER_URL_MAX: Final = 8
 PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0
 CLOCK_DRIFT_SECONDS_WARN: Final = 1.0
+PEER_READY_SECONDS: Final = 2.0
+"""The time in which a member must make a linearizable read to count in a change of the members."""
 PEER_HASH_SECONDS: Final = 60.0
 """Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024

@@ -327,6 +327,12 @@ def _check_quorum(
     observation: Observation, voters: Sequence[MemberHealth], spare: int, has_list: bool
 ) -> Finding:
     total, running = len(voters), sum(row.is_running for row in voters)
+    repairing = _names(row for row in voters if row.state is State.REPAIRING)
+    if observation.has_quorum and repairing and has_list and running < quorum(total):
+        # A repairing member confirms reads, but acknowledges no write until it has its data.
+        summary = f"Writes may wait for the repair of {repairing}, which the quorum needs."
+        advice = "Start the members that are down, and keep the others running."
+        return Finding("quorum-repairing", Severity.DANGER, "Waiting for a repair", summary, advice)
     if observation.has_quorum:
         tolerance = f" {_tolerance(total, running, spare)}" if has_list else ""
         return Finding("quorum", Severity.OK, "Healthy", f"The cluster has a quorum.{tolerance}")

@@ -319,6 +319,7 @@ class Services:
             self._storage,
             interceptor,
             access,
+            self._changes,
             health if stops_on_defragment else None,
         ).methods(size)
         yield from DowngradeService(member, interceptor).methods(size)

@@ -52,6 +52,7 @@ from kvserver.wire.response_header import ResponseHeaderEncoder
 
 Plan = Callable[[Ready], Iterable[Step]]
 """A function that orders the work in a raft `Ready`: `plan_ready`, or a test's replacement."""
+TRANSFER_TIMED_OUT = "etcdserver: request timed out, leader transfer took too long"
 
 
 class MemberLoop:
@@ -419,9 +420,7 @@ class MemberLoop:
                 while self.leader != target:
                     await self._leadership_changed.wait()
         except TimeoutError:
-            raise errors.RequestError(
-                "etcdserver: request timed out, leader transfer took too long"
-            ) from None
+            raise errors.RequestError(TRANSFER_TIMED_OUT) from None
 
     def is_active_leader(self, now: float) -> bool:
         """Whether this leader can be sure that no other member has been elected. After its process

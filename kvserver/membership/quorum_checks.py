@@ -3,7 +3,7 @@
 
 These are pure functions of the members and of those that are connected. A voter that was added and
 never started counts as one that is down. `connected` contains the IDs of the members that have been
-connected for long enough, including this member.
+connected for long enough and have caught up, including this member.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
 
+READ_PATH = "/downgrade/enabled"
+"""The only request of the peer port that makes a linearizable read."""
+
 
 async def end_term(
     client: HttpClient, identity: Identity, members: Iterable[Member], term: int
@@ -34,8 +37,7 @@ async def end_term(
 async def has_quorum(client: HttpClient, url: str) -> bool:
     """Whether the member at `url` can make a linearizable read, which needs a committed entry of
     its term. Raises `PeerUnreachable`."""
-    # Of the peer port's requests, only this one makes such a read.
-    return (await client.request(url, "GET", "/downgrade/enabled")).status == 200
+    return (await client.request(url, "GET", READ_PATH)).status == 200
 
 
 async def _is_leader(client: HttpClient, url: str) -> bool:

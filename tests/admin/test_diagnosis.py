@@ -133,6 +133,11 @@ AVAILABILITY = {
         ["member-repairing"],
         False,
     ),
+    "repairing and needed": (
+        confirmed(M1, silent(3, Cause.REPAIRING), peers=ALL),
+        ["quorum-repairing", "member-repairing"],
+        False,
+    ),
     "one cut off": (confirmed(LEADERLESS, M2, M3), ["member-cut-off"], False),
     "majority not ready": (
         unconfirmed(silent(1), silent(2, Cause.NOT_READY), silent(3, Cause.NOT_READY), seconds=0),

@@ -16,6 +16,7 @@ from kvserver.errors import FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import write_file
 from kvserver.storage.member_record import read_record
@@ -209,6 +210,50 @@ def test_damaged_learner_of_a_single_voter_is_promoted_only_when_it_has_returned
         start_and_expect_data(scripted, learner)
         assert learner.repairs == 1
         assert isinstance(scripted.ask("m1", promotion), rpc.MemberPromoteResponse)
+
+
+def stall_repair(scripted: Scripted, machine: Machine) -> int:
+    """Begin a repair in which the member is connected but gets no data. Return its ID."""
+    number, network = machine.process.member_id, scripted.leader.network
+    network._send_snapshot = lambda message: None
+    begin_repair(scripted, machine)
+    scripted.run(8.0)
+    assert machine.is_damaged and network.is_stable(number)
+    return number
+
+
+def test_repairing_member_is_no_spare_but_can_be_removed(scripted: Scripted) -> None:
+    leader, (healthy, damaged) = scripted.leader, scripted.followers
+    number = stall_repair(scripted, damaged.machine)
+    for asked, other in ((leader, healthy), (healthy, leader)):
+        removal = rpc.MemberRemoveRequest(ID=other.member_id)
+        for request in (removal, rpc.MemberAddRequest(peerURLs=["http://new:2380"])):
+            assert "unhealthy cluster" in str(scripted.ask(asked.name, request))
+    removed = scripted.ask(healthy.name, rpc.MemberRemoveRequest(ID=number))
+    assert isinstance(removed, rpc.MemberRemoveResponse)
+
+
+def test_move_of_the_leadership_to_a_repairing_member_delays_no_write(scripted: Scripted) -> None:
+    leader = scripted.leader
+    number = stall_repair(scripted, scripted.followers[0].machine)
+    member = leader.core.member
+    changes = MemberChanges(member, leader.network, leader.clock, True)
+    move = changes.move_leader(member.membership.get(number))
+    scripted.world.call_soon(leader.loop, leader.loop.create_task, move)
+    scripted.run(0.1)
+    answers = scripted.begin(leader.name, put(b"meanwhile"))
+    scripted.run(0.2)
+    assert [type(answer) for answer in answers] == [rpc.PutResponse]
+
+
+def test_learner_that_has_the_log_but_has_not_applied_it_is_not_promoted(
+    scripted: Scripted,
+) -> None:
+    scripted.run(6.0)
+    learner = scripted.add_learner()
+    learner.core.member.reads.readable = learner.loop.create_future
+    promotion = rpc.MemberPromoteRequest(ID=learner.member_id)
+    assert "in sync with leader" in str(scripted.ask(scripted.leader.name, promotion))
 
 
 def test_promotion_that_commits_during_a_repair_leaves_a_leader() -> None:

@@ -9,17 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 
 from kvserver import errors
 from kvserver.errors import KeydeckError
-from kvserver.limits import LEADER_ASK_SECONDS, PROMOTE_ANSWER_SECONDS
-from kvserver.member.loop import MemberLoop
+from kvserver.limits import LEADER_ASK_SECONDS, PEER_READY_SECONDS, PROMOTE_ANSWER_SECONDS
+from kvserver.member.loop import TRANSFER_TIMED_OUT, MemberLoop
 from kvserver.membership import Member, Membership, member_id
 from kvserver.membership.codec import encode_conf_context
 from kvserver.membership.quorum_checks import check_add, check_promote, check_remove, is_in_sync
 from kvserver.platform.clock import Clock
 from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.network import PeerNetwork
+from kvserver.rafthttp.new_term import READ_PATH
 from kvserver.rafthttp.peer_urls import is_peer_url
 from kvserver.rpc.local_call import FutureWaiter
 
@@ -50,7 +52,7 @@ class MemberChanges:
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
         async with self._lock:
             if self._is_strict:
-                check_add(self._membership.members(), is_learner, self._connected())
+                check_add(self._membership.members(), is_learner, await self._ready())
             await self._propose(kind, number, encode_conf_context(added))
         return added
 
@@ -63,7 +65,7 @@ class MemberChanges:
                     self._membership.members(),
                     number,
                     self._member.member_id,
-                    self._connected(),
+                    await self._ready(leaving=number),
                     self._network.active_since(number) is not None,
                 )
             elif [voter.id for voter in self._membership.voters()] == [number]:
@@ -93,6 +95,15 @@ class MemberChanges:
                 raise errors.Timeout
             await asyncio.sleep(LEADER_ASK_SECONDS)
 
+    async def move_leader(self, target: Member) -> None:
+        """Transfer the leadership once `target` is ready, because a transfer blocks writes."""
+        end = self._member.loop.time() + self._member.request_timeout_seconds
+        while not await self._is_ready(target):
+            if self._member.loop.time() > end:
+                raise errors.RequestError(TRANSFER_TIMED_OUT)
+            await asyncio.sleep(LEADER_ASK_SECONDS)
+        await self._member.move_leader(target.id)
+
     async def promote_here(self, number: int) -> None:
         try:
             await self._promote_here(number)
@@ -110,16 +121,16 @@ class MemberChanges:
                 raise errors.MemberNotFound
             if not known.is_learner:
                 raise errors.MemberNotLearner
-            self._check_in_sync(number)
+            await self._check_in_sync(known)
             if self._is_strict:
                 check_promote(self._membership.members())
             context = encode_conf_context(Member(number), is_promote=True, peer_urls=None)
             await self._propose(ConfChangeType.ADD_NODE, number, context)
 
-    def _check_in_sync(self, number: int) -> None:
+    async def _check_in_sync(self, known: Member) -> None:
         """The leader's record of a learner's log outlives the learner, and counts old entries too.
-        So the learner must also be connected, and have an entry of the current term."""
-        node = self._member.node
+        So the learner must also be connected, have an entry of the current term, and be ready."""
+        node, number = self._member.node, known.id
         progress = node.status().progress
         leader, learner = progress.get(node.id), progress.get(number)
         if (
@@ -128,6 +139,7 @@ class MemberChanges:
             or not is_in_sync(learner.match, leader.match)
             or node.term_at(learner.match) != node.term
             or self._network.active_since(number) is None
+            or not await self._is_ready(known)
         ):
             raise errors.LearnerNotReady
 
@@ -160,11 +172,25 @@ class MemberChanges:
 
     # -- helpers
 
-    def _connected(self) -> set[int]:
-        """Return the IDs of this member and of the peers that have been connected for a while."""
-        members = self._membership.members()
-        found = {member.id for member in members if self._network.is_stable(member.id)}
-        return found | {self._member.member_id}
+    async def _ready(self, leaving: int = 0) -> set[int]:
+        """Return the IDs of this member, and of the voters that have been connected for a while and
+        are ready. The member with the ID `leaving` doesn't have to be ready."""
+        stable = [voter for voter in self._membership.voters() if self._network.is_stable(voter.id)]
+        asked = [voter for voter in stable if voter.id != leaving]
+        answers = await asyncio.gather(*map(self._is_ready, asked))
+        behind = {voter.id for voter, is_ready in zip(asked, answers, strict=True) if not is_ready}
+        return {voter.id for voter in stable} - behind | {self._member.member_id}
+
+    async def _is_ready(self, peer: Member) -> bool:
+        """Whether `peer` makes a linearizable read in time, and so has all committed entries. One
+        that repairs itself or receives a snapshot is connected, but can't acknowledge writes."""
+        for url in peer.peer_urls:
+            with suppress(KeydeckError):
+                answer = await self._network.client.request(
+                    url, "GET", READ_PATH, timeout_seconds=PEER_READY_SECONDS
+                )
+                return answer.status in (200, 404)  # etcd 3.4 lacks this request
+        return False
 
     async def _propose(self, kind: ConfChangeType, number: int, context: bytes) -> None:
         waiter = FutureWaiter()

@@ -14,11 +14,13 @@ from kvserver.apply.command import Kind
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
 from kvserver.member.reads import answer_late
+from kvserver.membership import Member
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
+from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.services.health import HealthService
 from kvserver.storage.mvcc.hash_job import BackendHash, HashJob
 from kvserver.transport import Method
@@ -34,6 +36,7 @@ class MaintenanceService:
         storage: MemberStorage,
         interceptor: Interceptor,
         access: Access,
+        changes: MemberChanges,
         health: HealthService | None = None,
     ) -> None:
         """Create the service. `health` is set to NOT_SERVING during a defragmentation."""
@@ -43,6 +46,7 @@ class MaintenanceService:
         self._reads = member.sliced_reads
         self._interceptor = interceptor
         self._access = access
+        self._changes = changes
         self._defragmenting: list[AnyCall] = []
         self._tasks = CallTasks()
 
@@ -127,11 +131,11 @@ class MaintenanceService:
         known = member.membership.get(target)
         if known is None or known.is_learner:
             raise errors.BadLeaderTransferee
-        self._tasks.start(call, self._move_leader, target, outlives_call=True)
+        self._tasks.start(call, self._move_leader, known, outlives_call=True)
         return None
 
-    async def _move_leader(self, target: int) -> bytes:
-        await self._member.move_leader(target)
+    async def _move_leader(self, target: Member) -> bytes:
+        await self._changes.move_leader(target)
         return b""
 
     def hash(self, call: AnyCall, body: bytes) -> None:

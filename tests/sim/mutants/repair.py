@@ -7,6 +7,7 @@ import pytest
 from kvserver import errors
 from kvserver.app import repair
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+from kvserver.membership import Member
 from kvserver.membership.quorum_checks import is_in_sync
 from kvserver.raft import election, step
 from kvserver.raft.state import Raft
@@ -56,10 +57,10 @@ def discards_in_the_leaders_term(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a member discards its log while the leader still counts it as complete, and may promote
     the member."""
 
-    def check_in_sync(self: MemberChanges, number: int) -> None:
+    async def check_in_sync(self: MemberChanges, known: Member) -> None:
         progress = self._member.node.status().progress
         own = progress.get(self._member.member_id)
-        if own is None or not is_in_sync(progress[number].match, own.match):
+        if own is None or not is_in_sync(progress[known.id].match, own.match):
             raise errors.LearnerNotReady
 
     monkeypatch.setattr(repair, "end_term", _keep_term)
