@@ -104,6 +104,8 @@ INFLIGHT_APPENDS_MAX: Final = 512
 APPLY_BYTES_MAX: Final = 1024 * 1024
 SNAPSHOT_ENTRIES: Final = 10_000
 SNAPSHOT_CATCH_UP_ENTRIES: Final = 5000
+LOG_BYTES_PER_ENTRY: Final = 4096
+"""Converts the two numbers above, or larger values of their flags, to limits in bytes."""
 
 # Between members (spec/peer.md §3)
 PEER_FRAME_BYTES_MAX: Final = 512 * 1024 * 1024

@@ -17,8 +17,11 @@ from kvserver.limits import (
     FLUSH_BYTES_MAX,
     FLUSH_INTERVAL_SECONDS,
     FLUSH_RECORDS_MAX,
+    LOG_BYTES_PER_ENTRY,
     LOG_HELD_BYTES_MAX,
     LOG_HELD_ENTRIES_MAX,
+    SNAPSHOT_CATCH_UP_ENTRIES,
+    SNAPSHOT_ENTRIES,
     UNFLUSHED_BYTES_MAX,
 )
 from kvserver.member.disk.interfaces import Disk
@@ -114,6 +117,10 @@ class MemberStorage:
         self._flush_records = config.backend_batch_limit or FLUSH_RECORDS_MAX
         self._snapshot_entries = config.snapshot_count
         self._catch_up_entries = config.snapshot_catchup_entries
+        self._snapshot_bytes = max(self._snapshot_entries, SNAPSHOT_ENTRIES) * LOG_BYTES_PER_ENTRY
+        self._logged_bytes = 0
+        """The size of the entries after the last snapshot, up to `_logged_index`."""
+        self._logged_index = 0
         self._wal_files_max = config.max_wals
         self._snapshot_files_max = config.max_snapshots
         self._conf_state = node.conf_state
@@ -270,13 +277,19 @@ class MemberStorage:
     # -- raft snapshots
 
     def _maybe_snapshot(self, durable: int) -> None:
+        if self._is_snapshot_under_way or self.is_installing or durable < self._conf_state_index:
+            return
+        log = self._node.storage
+        first = max(self._logged_index + 1, log.first_index)
+        if first <= durable:
+            self._logged_bytes += sum([len(entry.data) for entry in log.slice(first, durable)])
+            self._logged_index = durable
         if (
-            self._is_snapshot_under_way
-            or self.is_installing
-            or durable - self._snapshot_index <= self._snapshot_entries
-            or durable < self._conf_state_index
+            durable - self._snapshot_index <= self._snapshot_entries
+            and self._logged_bytes <= self._snapshot_bytes
         ):
             return
+        self._logged_bytes = 0
         self._is_snapshot_under_way = True
         self._log.info("triggering snapshot", local_member_snapshot_index=durable)
         began = self._clock.monotonic()
@@ -315,10 +328,18 @@ class MemberStorage:
 
     def _compact_log(self, index: int) -> None:
         """Compact the in-memory raft log, keeping some entries for slow followers (spec/storage.md
-        §3)."""
-        last = index - self._catch_up_entries
-        if last > 0 and not (self._log_holds and may_hold(self._node.storage, last)):
-            self._node.storage.compact(last)
+        §3). Large entries are kept only if sending them costs less than sending the database."""
+        log = self._node.storage
+        room = max(self._catch_up_entries, SNAPSHOT_CATCH_UP_ENTRIES) * LOG_BYTES_PER_ENTRY
+        room = max(room, min(self.database_bytes, LOG_HELD_BYTES_MAX))
+        last = index
+        while last > max(index - self._catch_up_entries, log.offset):
+            room -= len(log.entries[last - log.first_index].data)
+            if room < 0:
+                break
+            last -= 1
+        if last > log.offset and not (self._log_holds and may_hold(log, last)):
+            log.compact(last)
             self._log.info("compacted Raft logs", compact_index=last)
 
     # -- the applied state, for a member that lags too far behind
@@ -374,6 +395,7 @@ class MemberStorage:
         self._is_backlogged = False
         self.note_conf_state(snapshot.conf_state, snapshot.index)
         self.applied_index = snapshot.index
+        self._logged_bytes = 0
         self._snapshot_index = max(self._snapshot_index, snapshot.index)
         done()
         self.is_installing = False

@@ -1,13 +1,18 @@
-"""The log is kept for a snapshot receiver only within limits (limits.py)."""
+"""The log in memory stays within limits, also for a snapshot receiver (limits.py)."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import grpc
 import pytest
 
 from kvserver.member.disk import storage as storage_module
 from kvserver.member.disk.storage import may_hold
+from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import Entry, EntryType
+from tests.support.in_process import running
 
 
 @pytest.fixture
@@ -38,3 +43,19 @@ def test_raft_log_retained_for_a_follower_receiving_a_snapshot_is_limited_in_ent
 ) -> None:
     monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 3)
     assert may_hold(log, last) is expected
+
+
+async def test_large_refused_writes_stay_neither_in_the_log_nor_come_back_at_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage_module, "LOG_BYTES_PER_ENTRY", 100)
+    request = rpc.PutRequest(key=b"k", value=bytes(100_000), lease=1)
+    async with running(tmp_path, backend_batch_interval=0.001) as member:
+        for _ in range(200):
+            with pytest.raises(grpc.RpcError, match="lease not found"):
+                await member.kv.Put(request)
+            if len(member.log.find("compacted Raft logs")) >= 2:
+                break
+        assert member.server._core.member.node.storage.offset > 10
+    async with running(tmp_path) as member:
+        assert member.server._core.member.node.storage.offset > 20
