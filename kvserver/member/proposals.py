@@ -279,6 +279,8 @@ class ProposalQueue:
         if self._new_leader is not None and self._new_leader[1] < succeeded_before:
             failed += _fail_older(self.forwarded, self._new_leader[0])
             self._new_leader = None
+        # No memory limit counts the request of a cancelled call.
+        self.new = [new for new in self.new if not getattr(new.waiter, "cancelled", False)]
         while self.new and self.new[0].started_at < before:  # no leader in time (spec/kv.md E4)
             failed.append(self.new.pop(0))
             failed[-1].fail(errors.DeadlineExceeded("context deadline exceeded"))

@@ -187,11 +187,17 @@ def answer_late(call: Any, answer: Callable[[], bytes | None]) -> None:
 
 
 def _call_reader(call: Any, answer: Callable[[], bytes | None]) -> Reader:
+    waiting = [(call, answer)]
+    call.on_cancel = waiting.clear  # no memory limit counts the request of a cancelled call
+
     def run(error: errors.RequestError | None) -> None:
+        if not waiting:
+            return
+        caller, respond = waiting.pop()
         if error is None:
-            answer_late(call, answer)
+            answer_late(caller, respond)
         else:
-            call.fail(error.code, error.message)
+            caller.fail(error.code, error.message)
 
     return run
 

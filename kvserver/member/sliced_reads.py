@@ -5,7 +5,7 @@ Writes are applied between the steps; MVCC keeps the result consistent.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -39,6 +39,8 @@ class Cursor(Protocol):
 
 class Caller(Waiter, Protocol):
     """A client's RPC that waits for the result of a read, and may be cancelled."""
+
+    on_cancel: Callable[[], object] | None
 
     @property
     def cancelled(self) -> bool: ...
@@ -77,10 +79,12 @@ class SlicedReads:
         self.backup_seconds = Histogram(exponential(0.01, 2, 17))
         self._queue = queue
         self._long_reads = 0
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._waiting = [OrderedDict[Caller, Callable[[], None]]() for _ in range(2)]
+        """The long reads that wait, and the long responses to writes. The two take turns."""
+        self._is_turn_of_writes = False
         self._held: dict[_Read, int] = {}
         """The bytes that each running read holds."""
-        self._restarted: deque[_Read] = deque()
+        self._restarted: OrderedDict[_Read, None] = OrderedDict()
         self._admission = Job(queue, self._admit_next)
         self._is_admitting = False
 
@@ -114,7 +118,7 @@ class SlicedReads:
         read = _Read(cursor, call, reply, do_nothing, False, is_write, self.store_generation)
         if self.is_full and is_long():
             cursor.hold()
-            self.when_free(partial(self._continue, read, True))
+            self.when_free(call, partial(self._continue, read, True), is_write=is_write)
         elif self._try_step(read, may_wait=False):
             self._continue(read, is_long())
 
@@ -137,24 +141,40 @@ class SlicedReads:
             return True
         del held[read]
         cursor.restart()
-        self._restarted.append(read)
+        self._restarted[read] = None
+        read.call.on_cancel = partial(self._resume_restarted, read)  # its next step ends it
+        if read.is_write:
+            self._restarted.move_to_end(read, last=False)
         return False
+
+    def _resume_restarted(self, read: _Read) -> None:
+        del self._restarted[read]
+        read.call.on_cancel = None
+        self._held[read] = 0  # so that its end resumes the next one
+        self._resume(read)
 
     @property
     def is_full(self) -> bool:
         """Whether a new long read must wait for `when_free`, because too many are running or others
         are already waiting. The limit bounds the records that the garbage collector traverses."""
-        has_queue = bool(self._waiting) and not self._is_admitting
+        has_queue = any(self._waiting) and not self._is_admitting
         return has_queue or self._long_reads >= LONG_READS_MAX
 
-    def when_free(self, begin: Callable[[], None]) -> None:
-        self._waiting.append(begin)
+    def when_free(self, call: Caller, begin: Callable[[], None], *, is_write: bool = False) -> None:
+        """Call `begin` when a long read may start. It is dropped as soon as `call` is cancelled,
+        because the request then no longer counts towards the memory limit of the connections."""
+        if not call.cancelled:
+            self._waiting[is_write][call] = begin
+            call.on_cancel = partial(self._waiting[is_write].pop, call)
 
     def _admit_next(self) -> bool:
-        if not self._waiting or self._long_reads >= LONG_READS_MAX:
+        if not any(self._waiting) or self._long_reads >= LONG_READS_MAX:
             return False
+        turn = self._is_turn_of_writes = not self._is_turn_of_writes
+        call, begin = (self._waiting[turn] or self._waiting[not turn]).popitem(last=False)
+        call.on_cancel = None
         self._is_admitting = True
-        self._waiting.popleft()()
+        begin()
         self._is_admitting = False
         return True
 
@@ -178,12 +198,10 @@ class SlicedReads:
             read.close()
             read.call.fail_with(error)
         self._long_reads -= read.is_long
-        if self._waiting:
+        if any(self._waiting):
             self._admission.wake()
         if self._held.pop(read, None) is not None and self._restarted:
-            following = self._restarted.popleft()
-            self._held[following] = 0  # so that its end resumes the next one
-            self._resume(following)
+            self._resume_restarted(next(iter(self._restarted)))
         return False
 
     def _waits_for_disk(self, read: _Read) -> bool:

@@ -22,7 +22,7 @@ async def test_more_concurrent_hash_requests_than_lmdb_reader_slots_all_succeed(
         step, reads = BackendHash.step, member.server._core.member.sliced_reads
 
         def step_once_all_have_arrived(job: BackendHash) -> bool:
-            if reads._long_reads + len(reads._waiting) >= REQUESTS:
+            if reads._long_reads + sum(map(len, reads._waiting)) >= REQUESTS:
                 monkeypatch.setattr(BackendHash, "step", step)
             return False
 

@@ -51,6 +51,7 @@ class Recorder:
     """A waiter that keeps its outcomes."""
 
     cancelled = False
+    on_cancel: Any = None
 
     def __init__(self) -> None:
         self.outcomes: list[object] = []

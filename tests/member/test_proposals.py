@@ -130,3 +130,11 @@ def test_proposal_callback_gets_none_on_success_and_the_error_on_failure() -> No
     CallbackWaiter(outcomes.append).fail(errors.Code.UNAVAILABLE, "etcdserver: no leader")
     assert outcomes[0] is None
     assert outcomes[1] is not None and outcomes[1].code is errors.Code.UNAVAILABLE
+
+
+async def test_cancelled_proposal_does_not_wait_for_a_leader() -> None:
+    candidate = Proposer((1, LEADER))
+    cancelled, other = candidate.propose(), candidate.propose()
+    cancelled.cancelled = True
+    candidate.expire(0.0)
+    assert [proposal.waiter for proposal in candidate.proposals.new] == [other]

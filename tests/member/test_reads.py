@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 
 from kvserver import errors
@@ -121,3 +123,13 @@ async def test_expired_read_index_round_ignores_a_late_response(harness: Harness
     harness.reads.confirm(context, 1)
     harness.reads.run(10)
     assert len(in_round) == 1
+
+
+async def test_waiting_read_is_freed_as_soon_as_it_is_cancelled(harness: Harness) -> None:
+    call = Recorder()
+    harness.reads.read(call, bytes)
+    call.on_cancel()
+    reference = weakref.ref(call)
+    del call
+    assert reference() is None
+    harness.reads.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
@@ -27,6 +28,7 @@ class Cursor:
 
 class Caller:
     cancelled = False
+    on_cancel: Any = None
 
     def __init__(self, name: str, answered: list[str]) -> None:
         self._name, self._answered = name, answered
@@ -73,7 +75,7 @@ def test_long_read_waits_while_too_many_other_long_reads_are_running() -> None:
         begin(number)
     assert reads.is_full
     for number in range(LONG_READS_MAX, 3 * LONG_READS_MAX):
-        reads.when_free(partial(begin, number))
+        reads.when_free(Caller("", []), partial(begin, number))
     while loop.ready:
         loop.ready.popleft()()
     assert answered == [str(number) for number in range(3 * LONG_READS_MAX)]
@@ -102,7 +104,7 @@ def test_reads_waiting_for_the_disk_count_towards_the_limit_on_concurrent_long_r
     for number in range(LONG_READS_MAX):
         reads.run(Cursor(loop, 1), Caller(str(number), answered), bytes)
     last = partial(reads.run, Cursor(loop, 1), Caller("last", answered), bytes)
-    reads.when_free(last)
+    reads.when_free(Caller("", []), last)
     while loop.ready:
         loop.ready.popleft()()
     assert reads.is_full and not answered
@@ -120,8 +122,31 @@ def test_new_long_read_does_not_start_before_a_long_read_that_is_already_waiting
     for _ in range(LONG_READS_MAX):
         reads.run(Cursor(loop, 1), Caller("first", answered), bytes)
     full_at_admission: list[bool] = []
-    reads.when_free(lambda: full_at_admission.append(reads.is_full))
+    reads.when_free(Caller("", []), lambda: full_at_admission.append(reads.is_full))
     loop.iterate()
     assert answered and reads.is_full
     loop.run()
     assert full_at_admission == [False]
+
+
+def test_waiting_read_is_freed_as_soon_as_it_is_cancelled() -> None:
+    loop = ManualLoop()
+    reads = reads_on(loop, is_active=False)
+    call, cursor = Caller("cancelled", []), Cursor(loop, 1)
+    reads.when_free(call, partial(reads.run, cursor, call, bytes))
+    reference = weakref.ref(cursor)
+    del cursor
+    call.on_cancel()
+    call.on_cancel = None
+    assert reference() is None and not reads.is_full
+
+
+def test_long_responses_to_writes_take_turns_with_waiting_reads() -> None:
+    loop = ManualLoop()
+    reads = reads_on(loop, is_active=False)
+    begun: list[str] = []
+    reads.run(Cursor(loop, 1), Caller("running", []), bytes)
+    for name in "rrrrww":
+        reads.when_free(Caller(name, []), partial(begun.append, name), is_write=name == "w")
+    loop.run()
+    assert "".join(begun) == "wrwrrr"

@@ -243,7 +243,8 @@ class KVService:
                 return reply
             if self._sliced_reads.is_full and is_long_range(member.store, request):
                 self._sliced_reads.when_free(
-                    lambda: answer_late(call, lambda: self._read_range(call, request, arrived))
+                    call,
+                    lambda: answer_late(call, lambda: self._read_range(call, request, arrived)),
                 )
                 return None
             cursor = open_range(member.store, request)

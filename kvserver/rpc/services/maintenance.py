@@ -141,7 +141,7 @@ class MaintenanceService:
     def hash(self, call: AnyCall, body: bytes) -> None:
         parse(rpc_pb2.HashRequest, body)
         if self._reads.is_full:  # each hash takes one of LMDB's 126 reader slots
-            self._reads.when_free(lambda: answer_late(call, lambda: self.hash(call, body)))
+            self._reads.when_free(call, lambda: answer_late(call, lambda: self.hash(call, body)))
             return
         member = self._member
         job = BackendHash(self._storage.backend)
