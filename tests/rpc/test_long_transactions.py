@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,10 @@ from kvserver.errors import RequestTooLarge, ResponseTooLarge, TooManyOps
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc import txn_cost
 from kvserver.storage.mvcc.range_cursor import Cursor
-from kvserver.storage.mvcc.txn import Choice
+from kvserver.storage.mvcc.txn import Choice, execute
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
+from kvserver.storage.mvcc.txn_response import txn_response
+from kvserver.transport import StreamingCall
 from tests.rpc.async_calls import put, until, watch
 from tests.storage.mvcc.fakes import Compare, Delete, MemoryStore, Put, Range, txn
 from tests.support.in_process import Member, running
@@ -116,6 +119,54 @@ async def test_watchers_get_a_long_deletion_with_the_other_changes_of_its_transa
     assert found == {0: in_order, 1: [b"b", b"a"]}
 
 
+async def test_unread_sorted_streams_block_no_others_and_the_oldest_makes_room(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.rpc.services.kv.SORTED_KEYS_MAX", 100)
+    await put(member, *KEYS[:50])
+    drain, may_drain = StreamingCall.drain, asyncio.Event()
+
+    async def held_drain(stream: StreamingCall) -> None:
+        await may_drain.wait()
+        await drain(stream)
+
+    monkeypatch.setattr(StreamingCall, "drain", held_drain)
+    streams = []
+    for _ in range(3):
+        streams.append(member.kv.RangeStream(Range(**ALL_KEYS, sort_target="MOD"), timeout=30))
+        await streams[-1].read()
+    may_drain.set()
+    assert await streams[0].code() == grpc.StatusCode.UNAVAILABLE
+    for stream in streams[1:]:
+        while (chunk := await stream.read()).range_response.count != 50:
+            assert chunk.range_response.kvs
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        txn(compare=[Compare(**ALL_KEYS, target="VALUE", result="NOT_EQUAL")]),
+        txn(Range(**ALL_KEYS, keys_only=True)),
+        txn(Range(**ALL_KEYS, sort_target="CREATE", limit=1)),
+    ],
+)
+def test_unfinished_read_keeps_no_records_that_it_has_only_examined(
+    request_: rpc.TxnRequest,
+) -> None:
+    kv_store = MemoryStore()
+    kv_store.txn(*[Put(key=key, value=bytes(1_000_000)) for key in KEYS[:10]])
+    store = kv_store.store
+    records = [store.record(store.index.revision(key)) for key in KEYS[:10]]
+    references = list(map(sys.getrefcount, records))
+    choice = Choice(store, request_)
+    cursor: Cursor = choice
+    if choice.step():
+        execute(store, choice)
+        cursor = txn_response(store, choice)
+        assert not cursor.step()
+    assert list(map(sys.getrefcount, records)) == references
+
+
 def compares(*ranges: tuple[bytes, bytes]) -> rpc.TxnRequest:
     return txn(Put(key=b"a"), compare=[Compare(key=key, range_end=end) for key, end in ranges])
 
@@ -128,6 +179,12 @@ def compares(*ranges: tuple[bytes, bytes]) -> rpc.TxnRequest:
         (compares(*[(b"k", b"\0")] * 5), TooManyOps),
         (compares(*[(b"k%03d" % n, b"k%03d" % (n + 1)) for n in range(100)], (b"k", b"\0")), None),
         (compares(*[(b"k", KEYS[16])] * 128), None),
+        (compares(*[(b"k", KEYS[2])] * 900, (b"k", b"l")), None),
+        (compares(*[(b"k", KEYS[2])] * 1100, (b"k", b"l")), TooManyOps),
+        (compares(*[(b"large", b"largf")] * 128), TooManyOps),
+        (txn(compare=[Compare(key=b"large", target="VALUE")] * 4), None),
+        (txn(compare=[Compare(key=b"large", target="VALUE")] * 128), TooManyOps),
+        (txn(compare=[Compare(key=b"large", target="VERSION")] * 128), None),
         (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:5]]), None),
         (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:11]]), RequestTooLarge),
         (txn(*[Put(key=b"%d" % n, ignore_value=True) for n in range(257)]), TooManyOps),
@@ -142,6 +199,7 @@ def test_transaction_is_refused_only_if_it_multiplies_the_work_for_its_keys(
     monkeypatch.setattr(txn_cost, "COPIED_BYTES_MAX", 1000)
     kv_store = MemoryStore()
     kv_store.txn(*[Put(key=key, value=bytes(100)) for key in KEYS])
+    kv_store.txn(Put(key=b"large", value=bytes(1_000_000)))
     if error is None:
         check_txn_cost(kv_store.store, request_, 128)
     else:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Any, Final
 
 from kvserver import errors
 from kvserver.apply.command import Kind
@@ -23,6 +23,7 @@ from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.storage.mvcc.range_cursor import is_long_range, open_range, read_range
+from kvserver.storage.mvcc.range_query import interval_end
 from kvserver.storage.mvcc.range_stream import range_stream
 from kvserver.storage.mvcc.txn import Choice, check_revision, execute
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
@@ -42,7 +43,10 @@ from kvserver.wire.plain_requests import PlainTxn, plain_get, plain_put, plain_t
 
 PREFIX: Final = "/etcdserverpb.KV/"
 SORTED_STREAMS_MAX: Final = 2
-"""The number of concurrent RangeStreams that aren't in key order. Each holds its whole range."""
+"""The number of RangeStreams that sort their range at once."""
+SORTED_KEYS_MAX = 2_000_000  # not Final: tests change it
+"""The limit for the keys whose order all sorted RangeStreams hold while they send. Above it, the
+oldest streams fail, but never the newest `SORTED_STREAMS_MAX`."""
 
 
 class KVService:
@@ -69,7 +73,8 @@ class KVService:
         self._request_times = times.times
         self._quick_seconds = times.quick_seconds
         self._turns = turns
-        self._sorted_streams = asyncio.Semaphore(SORTED_STREAMS_MAX)
+        self._sorting = asyncio.Semaphore(SORTED_STREAMS_MAX)
+        self._sorted_keys: dict[asyncio.Task[Any], int] = {}
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
@@ -284,22 +289,44 @@ class KVService:
             self._access.permit(stream, request)
             auth_revision = self._auth.revision
             if request.sort_target == rpc_pb2.RangeRequest.KEY:
-                await self._send_chunks(stream, request, auth_revision)
+                chunks = range_stream(self._store, request, self._member.header)
+                chunk = await self._next_chunk(chunks, auth_revision)
             else:
-                async with self._sorted_streams:
-                    await self._send_chunks(stream, request, auth_revision)
+                async with self._sorting:  # never held while waiting for the client
+                    chunks = range_stream(self._store, request, self._member.header)
+                    self._count_sorted_keys(request)
+                    chunk = await self._next_chunk(chunks, auth_revision)
+            while chunk:
+                stream.send(chunk)
+                await stream.drain()
+                # A client that reads fast never makes `drain` wait.
+                await self._member.scheduler.requests.next_turn()
+                chunk = await self._next_chunk(chunks, auth_revision)
             return
 
-    async def _send_chunks(
-        self, stream: AnyStream, request: rpc_pb2.RangeRequest, auth_revision: int
-    ) -> None:
-        for chunk in range_stream(self._member.store, request, self._member.header):
+    def _count_sorted_keys(self, request: rpc_pb2.RangeRequest) -> None:
+        """Count the keys of the current task's stream until it ends, and make room for them."""
+        task, held, index = asyncio.current_task(), self._sorted_keys, self._store.index
+        assert task is not None
+        end = interval_end(request.key, request.range_end)
+        keys = index.live.count(request.key, end)
+        if request.revision > 0:
+            keys += index.dead.count(request.key, end)
+        held[task] = min(keys, request.limit) if request.limit > 0 else keys
+        task.add_done_callback(lambda done: held.pop(done, 0))
+        while len(held) > SORTED_STREAMS_MAX and sum(held.values()) > SORTED_KEYS_MAX:
+            oldest = next(iter(held))
+            del held[oldest]
+            oldest.cancel()  # its client gets UNAVAILABLE
+
+    async def _next_chunk(self, chunks: Iterator[bytes | list[bytes]], auth_revision: int) -> bytes:
+        """Return the next response of a RangeStream, or b"" at its end."""
+        for chunk in chunks:
             self._check_revision(auth_revision)
             await failpoints.wait("beforeRangeStreamChunk")
             if isinstance(chunk, list):
                 await self._read_ahead.wait(chunk)
             elif chunk:
-                stream.send(chunk)
-                await stream.drain()
-            # A client that reads fast never makes `drain` wait.
+                return chunk
             await self._member.scheduler.requests.next_turn()
+        return b""

@@ -71,12 +71,17 @@ class Comparer:
                 self.holds = all(_relates(result, main_of(found), given) for found in page)
             else:
                 for records in fetch(self._store, page, self._answer):
-                    if not all(_holds(compare, decode_kv(record)) for record in records):
-                        self.holds = False
-                    yield 2 * cost_of(records)
+                    self.holds = self.holds and _all_hold(compare, records)
+                    cost = 2 * cost_of(records)
+                    records.clear()
+                    yield cost
             yield KEY_COST + len(page) if key is None else PAGE_KEYS_MIN
         if is_empty:
             self.holds = compare.target != _VALUE and _holds(compare, _MISSING)
+
+
+def _all_hold(compare: rpc_pb2.Compare, records: list[bytes]) -> bool:
+    return all(_holds(compare, decode_kv(record)) for record in records)
 
 
 def _holds(compare: rpc_pb2.Compare, kv: kv_pb2.KeyValue) -> bool:

@@ -92,12 +92,17 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
         size = sum(map(len, records))
         cost = len(records) + size // BYTES_PER_MICROSECOND
         if query.keys_only:
-            keeps_lease = query.target == _VALUE  # R11
-            records = [without_value(record, keeps_lease) for record in records]
+            records[:] = without_values(records, query)
             size = sum(map(len, records))
         answer.held_bytes += size
         _encode(records, answer)
+        records.clear()
         yield cost
+
+
+def without_values(records: list[bytes], query: RangeQuery) -> list[bytes]:
+    keeps_lease = query.target == _VALUE  # R11
+    return [without_value(record, keeps_lease) for record in records]
 
 
 def select(
@@ -192,7 +197,10 @@ def fetch(
     store: Store, revisions: list[RevisionKey], answer: Answer, size: int = 0
 ) -> Iterator[list[bytes]]:
     """Yield the records for `revisions` in lists of limited size, at first of at most `size`
-    records. An empty list tells the caller to preload the records in `answer.upcoming`."""
+    records. An empty list tells the caller to preload the records in `answer.upcoming`.
+
+    The caller must clear each list before it yields: no limit counts the records, and any number of
+    reads can be unfinished."""
     backend = store.backend
     at, size, total = 0, size or FETCH_RECORDS_MIN, len(revisions)
     while at < total:
@@ -206,8 +214,9 @@ def fetch(
             records += some
             at += len(some)
             size_bytes += sum(map(len, some)) if at < total else 0
-        yield records
+            some.clear()
         size = max(1, min(size * 4, FETCH_BYTES // (size_bytes // len(records) + 1)))
+        yield records
 
 
 def _filter_and_sort(
@@ -254,19 +263,26 @@ def _rows(
         yield [], cost
         at = 0
         for records in fetch(store, page, answer):
-            rows: list[Row] = []
-            for record in records:
-                revision = page[at]
-                at += 1
-                if filters is not None and not filters.pass_record(record):
-                    continue
-                if field is not None:
-                    rows.append((field(record), revision))
-                else:
-                    rows.append((main_of(revision) if by_mod else 0, revision))
+            rows = _rows_of(records, page[at : at + len(records)], query)
+            at += len(records)
             if query.target == _VALUE:
                 answer.held_bytes += sum(map(len, records))
-            yield rows, 2 * cost_of(records)
+            cost = 2 * cost_of(records)
+            records.clear()
+            yield rows, cost
+
+
+def _rows_of(records: list[bytes], revisions: list[RevisionKey], query: RangeQuery) -> list[Row]:
+    filters, field = query.filters, _SORT_FIELDS.get(query.target)
+    rows: list[Row] = []
+    for record, revision in zip(records, revisions, strict=True):
+        if filters is not None and not filters.pass_record(record):
+            continue
+        if field is not None:
+            rows.append((field(record), revision))
+        else:
+            rows.append((main_of(revision) if query.target == _MOD else 0, revision))
+    return rows
 
 
 def _encode(records: list[bytes], answer: Answer) -> None:

@@ -11,27 +11,37 @@ separately, and so loses and repeats keys.)
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Callable, Iterator
+from itertools import accumulate
 from typing import Final
 
 from kvserver.errors import Compacted
 from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_query import RangeQuery
-from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, Answer, count, fetch, page_of, select
+from kvserver.storage.mvcc.range_slices import (
+    PAGE_KEYS_MIN,
+    Answer,
+    count,
+    fetch,
+    page_of,
+    select,
+    without_values,
+)
 from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.validation import check_range_stream
-from kvserver.wire.key_value import without_value
 from kvserver.wire.responses import range_kvs_parts, range_stream_response, range_summary
 
 FIRST_CHUNK_KEYS: Final = 10
 CHUNK_KEYS_MAX: Final = 4096
 """The maximum number of keys in one RangeStream response. It limits how long building a response
 blocks the event loop."""
+CHUNK_BYTES_MAX: Final = 4 * REQUEST_BYTES_MAX
+"""The size of a response's records, apart from the last one."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
-_VALUE: Final = rpc_pb2.RangeRequest.VALUE
 
 
 def range_stream(
@@ -74,15 +84,17 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
             yield found[:size]
         _check_revision(store, query)
         records = next(filter(None, fetch(store, found[:size], answer, size)))
+        if query.keys_only:
+            records = without_values(records, query)
+        # No limit counts a chunk before it is sent.
+        del records[bisect(list(accumulate(map(len, records))), CHUNK_BYTES_MAX) + 1 :]
         size = len(records)  # fewer if they are large
         del found[:size]
         left -= size
-        if query.keys_only:
-            keeps_lease = query.target == _VALUE  # R11
-            records = [without_value(record, keeps_lease) for record in records]
         if pending:
             yield range_stream_response(pending)
         pending = b"".join(range_kvs_parts(records))
+        records.clear()
         if len(pending) < REQUEST_BYTES_MAX // 2:
             size = min(size * 2, CHUNK_KEYS_MAX)
         elif len(pending) > REQUEST_BYTES_MAX * 2:

@@ -12,16 +12,19 @@ from kvserver.limits import COPIED_BYTES_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_query import interval_end
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.mvcc.validation import KeyRanges
 
 VISITS_PER_KEY_MAX: Final = 4
 FREE_COMPARED_KEYS: Final = 2048
 FREE_DELETED_KEYS: Final = 5_000_000
 """The ranges of compares may contain each of their keys `VISITS_PER_KEY_MAX` times, and so many
 keys in addition. So may those of deletes, which quickly pass over keys that are already deleted."""
+FREE_COMPARED_BYTES: Final = 32 * 1024 * 1024
+"""The size of the records that those additional visits of compares may read."""
 NESTED_DELETED_KEYS_MAX: Final = 50_000
 """The maximum number of keys in the ranges of more deletes than one level can have. Each delete
 removes up to a hundred keys at once."""
+
+_VALUE: Final[int] = rpc_pb2.Compare.VALUE
 
 
 def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> None:
@@ -31,7 +34,9 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
     copied: set[bytes] = set()
     txns = [request]
     for txn in txns:  # the list grows
-        compared += [(c.key, c.range_end) for c in txn.compare[:] if c.range_end]
+        compared += [
+            (c.key, c.range_end) for c in txn.compare[:] if c.range_end or c.target == _VALUE
+        ]
         for op in txn.success[:] + txn.failure[:]:
             kind = op.WhichOneof("request")
             if kind == "request_txn":
@@ -41,18 +46,22 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
             elif kind == "request_delete_range" and op.request_delete_range.range_end:
                 deleted.append((op.request_delete_range.key, op.request_delete_range.range_end))
     for ranges, free in ((compared, FREE_COMPARED_KEYS), (deleted, FREE_DELETED_KEYS)):
-        if len(ranges) <= VISITS_PER_KEY_MAX:
-            continue
-        if _keys(store, ranges) > VISITS_PER_KEY_MAX * _distinct_keys(store, ranges) + free:
+        if sum([n * store.index.live.count(key, end) for key, end, n in _excess(ranges)]) > free:
             raise TooManyOps
+    compared_bytes = 0
+    for key, end, visits in _excess(compared):
+        for revision in store.index.page(key, end, FREE_COMPARED_KEYS)[0]:
+            compared_bytes += visits * len(store.record(revision))
+            if compared_bytes > FREE_COMPARED_BYTES:
+                raise TooManyOps
     if len(deleted) > 2 * ops_max and _keys(store, deleted) > NESTED_DELETED_KEYS_MAX:
         raise TooManyOps
     if len(copied) > 2 * ops_max:  # the values can grow before the transaction is applied
         raise TooManyOps
     copied_bytes = 0
     for key in copied:
-        if revision := store.index.revision(key):
-            copied_bytes += len(store.record(revision))
+        if current := store.index.revision(key):
+            copied_bytes += len(store.record(current))
         if copied_bytes > COPIED_BYTES_MAX:
             raise RequestTooLarge
 
@@ -61,9 +70,23 @@ def _keys(store: Store, ranges: list[tuple[bytes, bytes]]) -> int:
     return sum([store.index.live.count(key, interval_end(key, end)) for key, end in ranges])
 
 
-def _distinct_keys(store: Store, ranges: list[tuple[bytes, bytes]]) -> int:
-    open_ranges = sorted([(key, end) for key, end in ranges if end == b"\0"])[:1]
-    union = KeyRanges()
-    for key, end in ranges:
-        union.add(key, min(end, open_ranges[0][0]) if open_ranges else end)
-    return _keys(store, [*union, *open_ranges])
+def _excess(ranges: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes | None, int]]:
+    """Return the intervals that more than `VISITS_PER_KEY_MAX` of the ranges contain: their start,
+    their end, and the number of additional visits."""
+    if len(ranges) <= VISITS_PER_KEY_MAX:
+        return []
+    changes: dict[bytes, int] = {}
+    for key, range_end in ranges:
+        end = interval_end(key, range_end)
+        if end is None or key < end:
+            changes[key] = changes.get(key, 0) + 1
+            if end is not None:
+                changes[end] = changes.get(end, 0) - 1
+    starts = sorted(changes)
+    found: list[tuple[bytes, bytes | None, int]] = []
+    visits = -VISITS_PER_KEY_MAX
+    for following, start in enumerate(starts, 1):
+        visits += changes[start]
+        if visits > 0:
+            found.append((start, starts[following] if following < len(starts) else None, visits))
+    return found
