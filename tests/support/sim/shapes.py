@@ -82,8 +82,8 @@ class Builder(Admin):
         await self.ask(target, rpc.MemberPromoteRequest(ID=learner.id))
 
     async def _look_after_machines(self) -> None:
-        """Start the machines of new members, switch off those of removed ones, and follow the
-        guide's advice when damage has left the cluster without a majority."""
+        """Start new members and damaged ones that have given up, switch off removed ones, and
+        follow the guide's advice when damage has left the cluster without a majority."""
         cluster, stuck_since = self._cluster, self.world.now
         while True:
             await asyncio.sleep(self.rng.uniform(0, 1))
@@ -91,7 +91,8 @@ class Builder(Admin):
             for name in members.keys() - cluster.machines.keys():
                 cluster.restart(cluster.add_machine(name))
             for name, machine in cluster.machines.items():
-                if name in members and not machine.start_count - machine.failed_joins:
+                has_joined = machine.start_count > machine.failed_joins
+                if name in members and (machine.needs_majority or not has_joined):
                     cluster.restart(machine)
                 elif name not in members and self.rng.random() < 0.5:
                     self._switch_off(machine)
