@@ -75,10 +75,13 @@ class Access:
         if token is None:
             token = metadata.get("authorization")
         if token is not None:
-            return self._resolve(str(token).removeprefix(BEARER))
+            identity = self._resolve(str(token).removeprefix(BEARER))
+            call.remote.has_user = True
+            return identity
         if self._client_cert_auth and "grpcgateway-accept" not in metadata:
             name = call.remote.common_name
             if name:
+                call.remote.has_user = True
                 return Identity(name, self.store.revision)
         return NOBODY
 

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from kvserver.transport.admission import Evictable
 from kvserver.transport.errors import INTERNAL, RpcError
 from kvserver.transport.grpc.deadlines import DeadlineWheel
+from kvserver.transport.grpc.expansion_limit import ExpansionLimit
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse, text_response
 from kvserver.transport.limits import TransportLimits
@@ -58,6 +59,7 @@ class ServerContext:
     sending_threads: SendingThreads | None
     connections: set[Connection]
     memory: MemoryLimit
+    expansion: ExpansionLimit
     unused: Evictable = field(default_factory=Evictable)
     """The connections that have sent no request yet."""
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)

@@ -30,8 +30,6 @@ class TransportLimits:
     stream_high_water_bytes: int = 256 * 1024
     """When a stream has this many bytes of queued output, its handler must stop sending."""
     stream_low_water_bytes: int = 64 * 1024
-    unsent_bytes_max: int = 64 * 1024 * 1024
-    """A connection refuses new streams while it has this many bytes of unsent responses."""
     flush_bytes: int = 256 * 1024
     """When this much output is pending, it is written to the socket before more input is parsed."""
     socket_high_water_bytes: int = 1024 * 1024

@@ -2,8 +2,8 @@
 
 Connections report only that they may have grown. Once that adds up to the room that was left, all
 of them are measured, so no code has to report freed memory. Above the limit, connections are
-closed: the largest ones of the client address that holds the most. Refusing new work instead would
-let one client block all others.
+closed: anonymous ones first, and among those the largest ones of the client address that holds the
+most. Refusing new work instead would let one client block all others.
 
 Requests and responses have separate limits, because a client needs no permission to send a request,
 while lists and watches legitimately need much more. Used only on the event loop."""
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvserver.transport.limits import TransportLimits
@@ -29,6 +29,9 @@ class Usage(NamedTuple):
     """Headers, bodies and open calls, until they are answered."""
     response_bytes: int
     largest_response_bytes: int
+    shared: Sequence[tuple[int, int]] = ()
+    """The responses that other streams may be sending too: the `id` of their content, and how much
+    of `response_bytes` each one is."""
 
 
 class Holder(Protocol):
@@ -65,6 +68,12 @@ class MemoryLimit:
         usages = {connection: connection.measure() for connection in self._connections}
         requests = {connection: usage.request_bytes for connection, usage in usages.items()}
         responses = {connection: usage.response_bytes for connection, usage in usages.items()}
+        counted: dict[int, int] = {}
+        for connection, usage in usages.items():
+            for content, size in usage.shared:
+                before = counted.get(content, 0)
+                responses[connection] -= min(size, before)
+                counted[content] = max(size, before)
         if usages:  # a response of any size can be read, one at a time
             exempt = max(usages, key=lambda connection: usages[connection].largest_response_bytes)
             responses[exempt] -= usages[exempt].largest_response_bytes
@@ -83,7 +92,10 @@ class MemoryLimit:
             by_host: Counter[str] = Counter()
             for holder, size in sizes.items():
                 by_host[holder.remote.host] += size
-            ranked = sorted(sizes, key=lambda one: (by_host[one.remote.host], sizes[one]))
+            ranked = sorted(
+                sizes,
+                key=lambda one: (not one.remote.has_user, by_host[one.remote.host], sizes[one]),
+            )
             while total > bytes_max - bytes_max // SLACK:
                 holder = ranked.pop()
                 total -= sizes[holder]

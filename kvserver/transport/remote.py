@@ -26,6 +26,8 @@ class Remote:
     writes (author_log.py)."""
     encrypted: asyncio.Transport | None = field(default=None, compare=False, repr=False)
     """The transport below TLS, which has its own output buffer."""
+    has_user: bool = field(default=False, compare=False)
+    """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
     response_bytes: int = 0
     """Memory in which HTTP handlers keep parts of this connection's requests and responses."""

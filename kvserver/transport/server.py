@@ -19,6 +19,7 @@ from kvserver.transport.context import (
     WebSocketRefusal,
 )
 from kvserver.transport.grpc.deadlines import DeadlineWheel
+from kvserver.transport.grpc.expansion_limit import ExpansionLimit
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.memory_limit import MemoryLimit
@@ -72,6 +73,7 @@ class Server:
             sending_threads=threads,
             connections=traffic.connections,
             memory=MemoryLimit(loop, limits, traffic.connections, log),
+            expansion=ExpansionLimit(loop.time),
         )
         self._listeners: list[asyncio.Server] = []
         self._socket_files: list[str] = []

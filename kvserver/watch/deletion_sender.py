@@ -98,7 +98,9 @@ class ResponseQueue:
             return None
         self.responses.popleft()
         self._revisions.discard(events.next_revision)
-        send_large(self._output, watcher, events.entries, header, self._fragment_bytes)
+        send_large(
+            self._output, watcher, events.entries, header, self._fragment_bytes, events.bodies
+        )
         return events.event_count
 
 

@@ -10,7 +10,11 @@ from kvserver.watch.watcher import BEFORE_SEND, Sink, Watcher
 from kvserver.wire.watch_response import fragments
 
 GROUP_BYTES_MAX: Final = 8 * 1024
-"""Maximum total size of the responses that are sent to a stream together, in one HTTP/2 frame."""
+"""Maximum total size of the responses that are sent to a stream together, in one HTTP/2 frame.
+The events of a larger response aren't copied for each stream."""
+_SHORT_EVENT_BYTES: Final = 2048
+_JOINED: Final = 2**63
+"""The key of the concatenated events in a cache of responses by watch ID."""
 _ID_BYTES_MAX: Final = 11
 BODIES_MAX: Final = 16
 """The maximum number of encoded watch responses that are cached for reuse on other streams."""
@@ -33,10 +37,10 @@ def deliver(
         watchers = [watcher for watcher in watchers if watcher not in blocked]
     events_bytes = len(entries[0]) if len(entries) == 1 else sum(map(len, entries))
     response_bytes = len(header) + _ID_BYTES_MAX + events_bytes
-    if len(entries) > 1 and response_bytes >= limit_bytes:
+    if response_bytes > GROUP_BYTES_MAX or (len(entries) > 1 and response_bytes >= limit_bytes):
         for watcher in watchers:
             if watcher.stream.sink.writable:
-                send_large(watcher.stream.sink, watcher, entries, header, limit_bytes)
+                send_large(watcher.stream.sink, watcher, entries, header, limit_bytes, bodies)
             else:
                 blocked.append(watcher)
         return blocked
@@ -72,15 +76,25 @@ def _send(sink: Sink, bodies: list[bytes]) -> None:
 
 
 def send_large(
-    sink: Sink, watcher: Watcher, entries: Sequence[bytes], header: bytes, limit_bytes: int
+    sink: Sink,
+    watcher: Watcher,
+    entries: Sequence[bytes],
+    header: bytes,
+    limit_bytes: int,
+    bodies: dict[int, bytes],
 ) -> None:
     """Send the encoded events `entries` to a watcher. If the watcher allows fragmented responses,
-    split the response at `limit_bytes`."""
+    split the response at `limit_bytes`. `bodies` is the cache of `deliver`."""
     watcher.had_events = True
     prefix = header + watcher.id_field
-    if watcher.wants_fragments and len(prefix) + sum(map(len, entries)) >= limit_bytes:
+    size = len(bodies[_JOINED]) if _JOINED in bodies else sum(map(len, entries))
+    if watcher.wants_fragments and len(prefix) + size >= limit_bytes:
         for parts in fragments(prefix, entries, limit_bytes):
             sink.send_parts(parts)
+    elif size < _SHORT_EVENT_BYTES * len(entries):  # each stream would concatenate them
+        if _JOINED not in bodies:
+            bodies[_JOINED] = b"".join(entries)
+        sink.send_parts([prefix, bodies[_JOINED]])
     else:
         sink.send_parts([prefix, *entries])
 
@@ -102,7 +116,7 @@ class CachedResponse:
 
     def send(self, watcher: Watcher, header: bytes, limit_bytes: int) -> bool:
         """Send the response to a watcher, and return whether its stream accepted it."""
-        if header != self.header or len(self.bodies) >= BODIES_MAX:
+        if _JOINED not in self.bodies and (header != self.header or len(self.bodies) >= BODIES_MAX):
             self.header = header
             self.bodies = {}
         return not deliver((watcher,), self.entries, header, limit_bytes, self.bodies)

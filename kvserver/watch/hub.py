@@ -33,6 +33,8 @@ multiple of the normal limit."""
 MATCHES_MAX: Final = 100_000
 """The number of pairs of an event and a watched range above which the watchers of a revision get it
 in steps, like past events."""
+SENT_BYTES_MAX = 32 * 1024 * 1024  # not Final: tests change it
+"""When the responses for a revision would exceed this size, further watchers get it in steps."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
@@ -69,6 +71,10 @@ class WatchHub:
         self._sequence = 0
         self._unsynced_count = 0
         self._events_since_step = 0
+        self._revision_bytes = 0
+        """The size of the responses that have been sent for the current revision."""
+        self._postponed: list[Watcher] = []
+        """The watchers that exceeded `SENT_BYTES_MAX` in the current revision."""
         self._deletions = DeletionSender(fragment_bytes, self._fail)
         self._failed: list[tuple[list[Watcher], Exception]] = []
         """Synced watchers whose events couldn't be read. They are cancelled once the other watchers
@@ -87,9 +93,14 @@ class WatchHub:
             for _, watcher in self._take_due():
                 self._mark_synced(watcher)
         if self._synced.size:
+            self._revision_bytes = 0
             blocked = self._send_event(events[0]) if len(events) == 1 else self._send_events(events)
             for watcher in blocked:
                 self._block(watcher, revision)
+            while self._postponed:
+                watcher = self._postponed.pop()
+                self._synced.remove(watcher)
+                self._mark_unsynced(watcher, revision)
             while self._failed:
                 watchers, error = self._failed.pop(0)
                 self._fail(watchers, error)
@@ -334,8 +345,7 @@ class WatchHub:
                     except Exception as error:
                         self._failed.append((list(watchers), error))
                         continue
-                self.events_sent += len(watchers)
-                blocked += deliver(watchers, (entry,), header, self._fragment_bytes, {})
+                blocked += self._deliver(watchers, (entry,), len(entry), header)
         sent = self.events_sent - sent_before
         self.timer.sent(began, sent, sent)
         return blocked
@@ -362,10 +372,22 @@ class WatchHub:
                     continue
                 if entries:
                     responses += len(watchers)
-                    self.events_sent += len(entries) * len(watchers)
-                    blocked += deliver(watchers, entries, header, self._fragment_bytes, {})
+                    blocked += self._deliver(watchers, entries, sum(map(len, entries)), header)
         self.timer.sent(began, responses, self.events_sent - sent_before)
         return blocked
+
+    def _deliver(
+        self, watchers: dict[Watcher, None], entries: Sequence[bytes], size: int, header: bytes
+    ) -> list[Watcher]:
+        """Send encoded events of `size` bytes. Return the watchers whose stream is full."""
+        before = self._revision_bytes
+        self._revision_bytes += size * len(watchers)
+        if self._revision_bytes > SENT_BYTES_MAX:
+            ordered, count = list(watchers), max(0, (SENT_BYTES_MAX - before) // size + 1)
+            self._postponed += ordered[count:]
+            watchers = dict.fromkeys(ordered[:count])
+        self.events_sent += len(entries) * len(watchers)
+        return deliver(watchers, entries, header, self._fragment_bytes, {})
 
     def _send_queued(self) -> int:
         """Send one watch response that was queued while a large deletion was being encoded. Return

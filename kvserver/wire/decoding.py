@@ -24,6 +24,8 @@ M = TypeVar("M", bound=Message)
 
 _PARSED_TXN_LEVELS: Final = 50
 """The deepest nesting of transactions that the protobuf library parses."""
+_SHORT_BYTES_MAX: Final = 128
+"""A request of this size takes a few kilobytes at most after it is parsed."""
 _SUCCESS_TAG: Final = b"\x12"
 _NESTED_TXN_TAG: Final = b"\x22"
 
@@ -40,6 +42,11 @@ def decode_request(kind: type[M], body: bytes) -> M:
     else:
         request = kind.FromString(body)
     request.DiscardUnknownFields()
+    if len(body) > _SHORT_BYTES_MAX:
+        # A message keeps the memory of every field that a later one has replaced.
+        canonical = request.SerializeToString()
+        if canonical != body:
+            return kind.FromString(canonical)
     return request
 
 

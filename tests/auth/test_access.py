@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -201,3 +202,13 @@ async def test_call_with_a_jwt_of_a_future_auth_revision_waits_and_is_then_refus
         member.readable = readable  # type: ignore[method-assign]
         answers[ahead] = await answered(member, setup, call_of(None, token=token or ""))
     assert answers == {1: [b"u"], 2: ["etcdserver: revision of auth store is old"]}
+
+
+def test_only_a_valid_token_or_certificate_marks_the_connection_as_a_users() -> None:
+    setup = AuthSetup()
+    token = setup.store.authenticate("u", "x", 3)
+    calls = [call_of(token=token), call_of("alice"), call_of(), call_of(token="y.1")]
+    for call in calls:
+        with suppress(errors.InvalidAuthToken):
+            make_access(setup=setup).identity(call)
+    assert [call.remote.has_user for call in calls] == [True, True, False, False]

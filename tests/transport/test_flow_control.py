@@ -197,16 +197,14 @@ async def test_server_stops_parsing_requests_while_its_send_buffer_is_full() -> 
         sock.close()
 
 
-async def test_server_refuses_new_streams_while_the_client_leaves_responses_unread() -> None:
-    limits = TransportLimits(unsent_bytes_max=1000)
-    async with running(limits) as run:
+async def test_call_is_answered_while_a_huge_response_of_its_connection_is_unsent() -> None:
+    async with running() as run:
+        run.service.chunks, run.service.chunk = 1, bytes(70_000_000)
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
-        client.send(opened(1, "Echo", b"n" * 2000), opened(3, "Echo", b"x"))
-        assert (await client.first(frames.RST_STREAM, 3)).error_code == REFUSED_STREAM
-        client.send(frames.window_update(1, 10_000))
-        await client.answered(1)
-        client.send(opened(5, "Echo", b""), frames.window_update(5, 10))
-        await client.answered(5)
+        client.send(opened(1, "Source", b"go"))
+        await client.first(frames.HEADERS, 1)
+        client.send(opened(3, "Echo", b""), frames.window_update(3, 10))
+        assert (await client.answered(3))["grpc-status"] == "0"
         await client.close()
 
 

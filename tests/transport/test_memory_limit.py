@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from kvserver.transport.errors import RpcError
+from kvserver.transport.grpc.expansion_limit import ALLOWANCE_BYTES, ExpansionLimit
 from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.memory_limit import MemoryLimit, Usage
@@ -106,6 +108,61 @@ async def test_traffic_far_above_the_limit_closes_nothing(run: Running) -> None:
     await client.close()
 
 
+async def test_response_that_many_streams_share_counts_once(run: Running) -> None:
+    client = await RawClient.connect(run.port, calls(10, "Silent", b""))
+    await run.until(lambda: len(run.service.streams) == 10)
+    content = bytes(400_000)
+    for stream in run.service.streams:
+        stream.send_parts([b"prefix", content])
+    client.send(frames.ping(bytes(8)))
+    await client.first(frames.PING)
+    assert run.log == []
+    for stream in run.service.streams:
+        stream.send_parts([b"prefix", bytes(len(content))])
+    await run.until(lambda: run.log)
+    await client.close()
+
+
+async def test_parsed_request_counts_until_it_is_answered(run: Running) -> None:
+    client = await RawClient.connect(run.port, calls(1, "Never", message(b"x"), end=1))
+    await run.until(lambda: run.service.calls)
+    run.service.calls[0].count_parsed(2_000_000)
+    await run.until(lambda: run.log)
+    await client.close()
+
+
+async def test_repeated_references_to_one_header_count_once(run: Running) -> None:
+    references = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000 + b"\xbe" * 250
+    head = frames.frame(frames.HEADERS, frames.END_HEADERS, 1, block() + references)
+    client = await RawClient.connect(run.port, HELLO + head + frames.ping(bytes(8)))
+    await client.first(frames.PING)
+    (connection,) = run.server.context.connections
+    assert connection.open_streams == 1
+    assert connection.measure().request_bytes < 30_000
+    await client.close()
+
+
+async def test_expansion_beyond_the_allowance_is_refused(run: Running) -> None:
+    run.server.context.expansion = ExpansionLimit(lambda: 0.0)
+    run.server.context.expansion.charge("127.0.0.1", 0, ALLOWANCE_BYTES - 500_000)
+    client = await RawClient.connect(run.port, calls(2, "Refuse", BOMB, GZIP, end=1))
+    assert [(await client.answered(n))["grpc-status"] for n in (1, 3)] == ["9", "8"]
+    await client.close()
+
+
+def test_allowance_for_expansion_is_per_address_bounded_in_total_and_refilled() -> None:
+    now = 0.0
+    limit = ExpansionLimit(lambda: now)
+    for host in "abcd":
+        limit.charge(host, 0, ALLOWANCE_BYTES)
+    for host in "ae":
+        limit.charge(host, 1000, 16_000)
+        with pytest.raises(RpcError, match="without compression"):
+            limit.charge(host, 1000, 17_000)
+    now = 10.0
+    limit.charge("a", 2000, 2_000_000)
+
+
 async def closed_among(usages: dict[str, Usage]) -> list[str]:
     """Return the addresses of the connections that the limit closes."""
     closed: list[str] = []
@@ -119,7 +176,9 @@ async def closed_among(usages: dict[str, Usage]) -> list[str]:
         def abort(self) -> None:
             closed.append(self.remote.address)
 
-    connections: Any = [Connection(remote=Remote(address)) for address in usages]
+    connections: Any = [
+        Connection(remote=Remote(address, has_user=address.endswith("user"))) for address in usages
+    ]
     MemoryLimit(asyncio.get_running_loop(), LIMITS, connections, lambda *_: None).grew(10**9)
     await asyncio.sleep(0)
     return closed
@@ -129,6 +188,11 @@ async def test_largest_connection_of_the_address_that_holds_most_is_closed() -> 
     usages = {f"many:{port}": Usage(200_000, 0, 0) for port in range(3)}
     usages |= {"many:9": Usage(400_000, 0, 0), "one:1": Usage(500_000, 0, 0)}
     assert await closed_among(usages) == ["many:9"]
+
+
+async def test_anonymous_connections_are_closed_before_those_of_users() -> None:
+    usages = {"a:user": Usage(800_000, 0, 0), "a:1": Usage(500_000, 0, 0)}
+    assert await closed_among(usages) == ["a:1"]
 
 
 async def test_small_connections_are_never_closed() -> None:

@@ -484,3 +484,24 @@ def test_response_with_large_previous_values_ends_early_between_revisions(
     harness.create(b"0", b"9", start_revision=14, prev_kv=True)
     harness.settle()
     assert [found for _, _, found in harness.taken()] == [[], keys[:10], keys[10:]]
+
+
+@pytest.mark.parametrize("key_count", [1, 20])
+def test_revision_for_many_streams_is_sent_in_steps_without_copies(
+    monkeypatch: pytest.MonkeyPatch, key_count: int
+) -> None:
+    monkeypatch.setattr("kvserver.watch.hub.SENT_BYTES_MAX", 50_000, raising=False)
+    sent: list[list[bytes]] = []
+    monkeypatch.setattr(FakeSink, "send_parts", lambda sink, parts: sent.append(parts))
+    harness = HubHarness()
+    for _ in range(10):
+        harness.create(b"k", b"l")
+    harness.put(*[b"k%d" % n for n in range(key_count)], value=bytes(20_000 // key_count))
+    assert len(sent) == 3
+    harness.settle()
+    responses = [rpc_pb2.WatchResponse.FromString(b"".join(parts)) for parts in sent]
+    assert sorted((r.watch_id, len(r.events)) for r in responses) == [
+        (watch_id, key_count) for watch_id in range(10)
+    ]
+    assert len({id(content) for _, content in sent}) == 2  # one live, and one from the store
+    assert harness.hub.slow_watcher_count == 0

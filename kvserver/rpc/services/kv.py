@@ -35,9 +35,10 @@ from kvserver.storage.mvcc.validation import (
     check_range_stream,
     check_txn,
     txn_is_serializable,
+    txn_parsed_bytes,
 )
 from kvserver.transport import Method
-from kvserver.transport.http2.unary_call import reply_or_join
+from kvserver.transport.http2.unary_call import UnaryCall, reply_or_join
 from kvserver.transport.turns import Turns
 from kvserver.wire.plain_requests import PlainTxn, plain_get, plain_put, plain_txn
 
@@ -125,7 +126,10 @@ class KVService:
             if max(len(request.success), len(request.failure)) > self._txn_ops_max:
                 raise errors.TooManyOps  # before the operations are validated
             self._member.quota.check(txn_cost(request))
-        if check_txn(request, self._txn_ops_max):
+        is_read_only = check_txn(request, self._txn_ops_max)
+        if isinstance(call, UnaryCall):
+            call.count_parsed(txn_parsed_bytes(request))
+        if is_read_only:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))

@@ -70,6 +70,7 @@ class ReflectionService:
             except DecodeError as error:
                 raise RpcError(Code.INTERNAL, "grpc: not a ServerReflectionRequest") from error
             stream.send(self.answer(request).SerializeToString())
+            del request  # it can be many times as large as `body`
             await stream.drain()
 
     def answer(

@@ -94,21 +94,23 @@ class WatchService:
             watches.close()
 
     async def _read(self, stream: AnyStream, watches: WatchStream) -> None:
-        member = self._member
-        timer = member.hub.timer
-
         async for body in stream:
-            await self._interceptor.wait_for_token(stream)
-            request = await self._interceptor.parse_message(stream, rpc_pb2.WatchRequest, body)
-            began = timer.now()
-            watches.request(request)
-            timer.answered(began)
-            if self._on_create is not None and request.HasField("create_request"):
-                self._on_create(stream, request.create_request)
-            if member.hub.has_work:
-                member.schedule_hub()
+            await self._handle(stream, watches, body)
             if not stream.writable:
                 await stream.drain()
+
+    async def _handle(self, stream: AnyStream, watches: WatchStream, body: bytes) -> None:
+        """Handle one request. Its parsed form, which can be much larger, is freed on return."""
+        await self._interceptor.wait_for_token(stream)
+        request = await self._interceptor.parse_message(stream, rpc_pb2.WatchRequest, body)
+        hub = self._member.hub
+        began = hub.timer.now()
+        watches.request(request)
+        hub.timer.answered(began)
+        if self._on_create is not None and request.HasField("create_request"):
+            self._on_create(stream, request.create_request)
+        if hub.has_work:
+            self._member.schedule_hub()
 
     def _resume(self, state: StreamState) -> None:
         self._member.hub.resume(state)

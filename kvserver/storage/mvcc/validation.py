@@ -29,6 +29,7 @@ Interval = tuple[bytes, bytes]
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
 _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
+_PARSED_OP_BYTES: Final = 256
 
 NESTED_OPS_FACTOR: Final = 16
 """Limits the total number of operations, and that of compares, in a Txn and its nested Txns to this
@@ -75,6 +76,14 @@ def check_txn(request: rpc_pb2.TxnRequest, ops_max: int) -> bool:
         _changes(request.success)
         _changes(request.failure)
     return not check.changes and not check.is_nested
+
+
+def txn_parsed_bytes(request: rpc_pb2.TxnRequest) -> int:
+    """Estimate the memory of a parsed transaction that has passed `check_txn`, without its keys
+    and values."""
+    ops = request.success[:] + request.failure[:]
+    size = _PARSED_OP_BYTES * (len(request.compare) + len(ops))
+    return size + sum([txn_parsed_bytes(o.request_txn) for o in ops if o.HasField("request_txn")])
 
 
 def txn_is_serializable(request: rpc_pb2.TxnRequest) -> bool:

@@ -28,6 +28,7 @@ from kvserver.transport.http2.keepalive import DRAIN_PAYLOAD, PING_PAYLOAD, Keep
 from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.http2.request_reader import RequestReader
 from kvserver.transport.http2.stream_table import StreamTable
+from kvserver.transport.http2.streaming_call import StreamingCall
 from kvserver.transport.memory_limit import Usage
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
@@ -238,11 +239,14 @@ class Http2Connection(asyncio.Protocol):
         requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
         requests += len(self._held) + (0 if block is None else block.held_bytes)
         largest = 0
+        shared: list[tuple[int, int]] = []
         for stream in self.table.streams.values():
             requests += STREAM_BYTES + stream.request_bytes()
             largest = max(largest, stream.queued_bytes)
+            if stream.queued_bytes and isinstance(stream, StreamingCall):
+                shared += stream.uncopied_messages()
         unsent = self.remote.unsent_bytes(writer.transport)
-        return Usage(requests, writer.unsent_bytes + writer.pending_bytes + unsent, largest)
+        return Usage(requests, writer.unsent_bytes + writer.pending_bytes + unsent, largest, shared)
 
     # Shutdown
 

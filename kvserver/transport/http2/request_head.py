@@ -61,7 +61,10 @@ class RequestHead:
         self.refusal = refusal
         self.encoding = encoding
         self.content_length = content_length
-        self.memory_bytes = 2 * list_bytes(fields) + len(refusal)
+        # Repeated references to an entry of the HPACK table share their strings.
+        distinct = {(id(name), id(value)): (name, value) for name, value in fields}
+        kept = list(distinct.values()) if kind == "grpc" else fields
+        self.memory_bytes = 2 * list_bytes(kept) + 16 * len(fields) + len(refusal)
         """An estimate, which includes the decoded metadata."""
         self._metadata: Mapping[str, MetadataValue] | None = None
         self.parsed_metadata: Any = None

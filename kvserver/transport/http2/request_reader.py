@@ -80,11 +80,7 @@ class RequestReader:
         if not table.last_stream_id:
             self.on_first_request()
         table.last_stream_id = stream_id
-        if (
-            not table.is_accepting
-            or len(table.streams) >= self._limits.concurrent_streams_max
-            or self._writer.unsent_bytes > self._limits.unsent_bytes_max
-        ):
+        if not table.is_accepting or len(table.streams) >= self._limits.concurrent_streams_max:
             table.count_control_frame()
             table.reject(stream_id, REFUSED_STREAM, ended)  # the client may repeat the request
             return

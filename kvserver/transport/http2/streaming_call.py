@@ -44,6 +44,11 @@ class StreamingCall(GrpcCall):
     _handled_bytes = 0
     """The size of the message that the handler has read last, and probably still refers to."""
     _full = False
+    _enqueued_bytes = 0
+    """The size of all output that has ever been queued."""
+    _uncopied: tuple[tuple[int, int, int], ...] = ()
+    """For recent messages of `send_parts`: the `id` of the longest part, the size, and where the
+    message ends in `_enqueued_bytes`."""
     _turn_end = 0.0
     """The time after which the handler must pause for other connections before it reads on."""
     _messages: deque[bytes | Compressed]
@@ -186,8 +191,17 @@ class StreamingCall(GrpcCall):
             self.method.counters.sent(1, size)
             self.send_headers()
             self._queue_message([message_head(size), *filter(None, parts)])
+            end = self._enqueued_bytes
+            queued = [one for one in self._uncopied if one[2] > end - self.queued_bytes]
+            self._uncopied = (*queued, (id(max(parts, key=len, default=b"")), size, end))
+
+    def uncopied_messages(self) -> list[tuple[int, int]]:
+        """Return the queued messages whose parts other streams may share, as `Usage.shared`."""
+        sent = self._enqueued_bytes - self.queued_bytes
+        return [(part, min(size, end - sent)) for part, size, end in self._uncopied if end > sent]
 
     def _queue_message(self, parts: list[bytes]) -> None:
+        self._enqueued_bytes += sum(map(len, parts))
         self.table.writer.enqueue(self, parts)
         if self.queued_bytes >= self.table.limits.stream_high_water_bytes:
             self._full = True

@@ -23,6 +23,7 @@ class UnaryCall(GrpcCall):
     _is_compressed = False
     request = b""
     _held_bytes = 0
+    _parsed_bytes = 0
     is_monitored = False
     """Whether the call will be reported when it ends, usually because it is slow
     (slow_calls.py)."""
@@ -75,10 +76,6 @@ class UnaryCall(GrpcCall):
     def data(self, payload: bytes, ended: bool) -> None:
         if self.done:
             return
-        table = self.table
-        if table.writer.unsent_bytes > table.limits.unsent_bytes_max:  # as for a new stream
-            table.reset(self, REFUSED_STREAM)
-            return
         reader = self._reader
         if reader is None:
             if ended and is_one_message(payload, self.method.request_bytes_max):  # hot
@@ -114,8 +111,14 @@ class UnaryCall(GrpcCall):
         if self.table.hold(self, len(payload), REFUSED_STREAM):
             self.table.consumed(self, len(payload))
 
+    def count_parsed(self, size: int) -> None:
+        """Count `size` bytes that the parsed request takes beyond its encoding, until the call
+        ends."""
+        self._parsed_bytes = size
+        self.context.memory.grew(size)
+
     def request_bytes(self) -> int:
-        return self._held_bytes + len(self.request)
+        return self._held_bytes + len(self.request) + self._parsed_bytes
 
     def closed(self) -> None:
         self._release_held()

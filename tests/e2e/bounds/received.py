@@ -13,9 +13,10 @@ from pathlib import Path
 from kvserver.http.gateway.json_decoder import VALUES_MAX
 from kvserver.limits import HELD_REQUESTS_BYTES_MAX
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.transport.grpc.expansion_limit import RATIO_MAX
 from kvserver.transport.http2 import frames, hpack_encoder
 from tests.support.clusters import SECONDS_MAX
-from tests.support.cost import LARGE, Caller, Case
+from tests.support.cost import LARGE, PREFIX, Caller, Case
 from tests.support.servers import wait_until
 from tests.support.wire import delimited
 
@@ -71,8 +72,11 @@ def sent(
 
 
 @cache
-def compressed(body: bytes) -> bytes:
+def compressed(body: bytes, ratio: int = RATIO_MAX) -> bytes:
+    """Compress a message by at most `ratio`; a file name pads it. With the default, the member
+    decompresses any number of them."""
     data = gzip.compress(body, 6)
+    data = data[:3] + b"\x08" + data[4:10] + b"x" * (len(body) // ratio) + b"\0" + data[10:]
     return b"\1" + len(data).to_bytes(4) + data
 
 
@@ -132,7 +136,17 @@ def one_large_value() -> bytes:
 
 
 def long_key() -> bytes:
-    return compressed(delimited(1, bytes(2_000_000)))
+    return compressed(delimited(1, bytes(2_000_000)), 1000)
+
+
+def long_watch_keys() -> bytes:
+    return compressed(delimited(1, delimited(1, PREFIX + bytes(2_000_000))), 1000) * 100
+
+
+def replaced_fields() -> bytes:
+    """A transaction that waits for a read index. Its get replaces a nested transaction."""
+    get = delimited(1, delimited(1, PREFIX))
+    return compressed(delimited(2, delimited(4, b"\x0a\x00" * 32_000) + get))
 
 
 HPACK_BOMB = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000 + b"\xbe" * 250
@@ -143,13 +157,21 @@ ONE, ANY = {"user": "anonymous"}, {"user": "anonymous", "fills_limit": True}
 CASES = [
     sent(KV + "Range", "compressed, unfinished", calls(KV + "Range", 900, long_key, False)),
     sent(KV + "Range", "compressed, ended at once", calls(KV + "Range", 60, long_key, True)),
-    sent(KV + "Range", "unread", calls(KV + "Range", 500, one_large_value, True), user="reader"),
+    sent(KV + "Range", "unread", calls(KV + "Range", 60, one_large_value, True), user="reader"),
     sent(
         KV + "Txn",
         "a million compressed operations",
         calls(KV + "Txn", 2, lambda: compressed(b"\x12\x00" * 1_000_000), True),
     ),
     sent(WATCH, "repeated compressed fields", calls(WATCH, 4, cancellations, False)),
+    sent(WATCH, "compressed keys", calls(WATCH, 1, long_watch_keys, False), user="reader"),
+    sent(KV + "Txn", "replaced fields", calls(KV + "Txn", 200, replaced_fields, True), **ONE),
+    sent(
+        STREAMS[-1],
+        "replaced fields",
+        calls(STREAMS[-1], 400, lambda: compressed(b"\x2a\x00\x3a\x00" * 16_000), False),
+        **ONE,
+    ),
     sent(WATCH, "many short messages", calls(WATCH, 2, lambda: plain(b"") * 10_000, False)),
     *(
         sent(path, "compressed", calls(path, 10, lambda: repeated_fields(2_000_000) * 2, False))
