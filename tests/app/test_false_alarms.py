@@ -77,3 +77,12 @@ def test_check_accepts_writes_between_its_reads_of_log_and_database(
     asyncio.run(write(tmp_path, 1))
     monkeypatch.setattr(check, "open_database", open_after_a_write)
     assert kvutl(["check", str(tmp_path)]) == 0
+
+
+def test_check_without_the_wal_dir_names_it_and_reports_no_damage(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    asyncio.run(write(tmp_path / "data", 1, wal_dir=str(tmp_path / "wal")))
+    assert kvutl(["check", str(tmp_path / "data")]) == 1
+    out, err = capsys.readouterr()
+    assert f"--wal-dir {tmp_path / 'wal'}" in err and "✗" not in out

@@ -4,6 +4,7 @@ It reads them with the server's functions, so that the two reject the same direc
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 
@@ -17,7 +18,7 @@ from kvserver.app.bootstrap import (
     replace_lost_snapshot_files,
     with_ids_of_log,
 )
-from kvserver.errors import DamagedDatabase, DamagedLog
+from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
 from kvserver.proto import kv_pb2, lease_pb2
 from kvserver.storage.backend.check import has_content
 from kvserver.storage.backend.tables import (
@@ -45,9 +46,10 @@ from kvserver.tools.kvutl.options import one_file, utl_command
 
 PROBLEMS_MAX = 20
 GUIDE = "recovery#a-member-doesnt-start"
-REPLACE = (
-    "Replace the member: kvctl member remove ID, then add it again with an empty data directory. A "
-    "cluster of one member is restored from a backup (kvutl snapshot restore), or else salvaged "
+ADVICE = (
+    "Restart the member: if the others have a quorum, Keydeck repairs it from them. If the "
+    "problem remains, remove the member and add it again with an empty data directory. A "
+    "cluster of one or two is restored from a backup (kvutl snapshot restore), or else salvaged "
     "(kvutl salvage)"
 )
 
@@ -69,7 +71,7 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
             print("  … and perhaps more")
             break
     if problems:
-        print(f"→ {REPLACE}")
+        print(f"→ {ADVICE}")
         if sys.stdout.isatty():
             print(f"→ Guide: {guides.command(GUIDE)}")
         click.get_current_context().exit(EXIT_FAILED)
@@ -109,6 +111,10 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
     if not holds_etcd_database(fs, layout):
         has_format(fs, layout)
         record, end = read_record(fs, layout.member) or record, read_end(fs, layout.member)
+    earlier = os.path.abspath(os.path.join(layout.member, record.wal_dir))
+    is_elsewhere = record.member_id and earlier != os.path.abspath(layout.wal)
+    if is_elsewhere and not has_segments(fs, layout.wal):
+        raise FatalError(f"{layout.wal} has no log. The member last ran with --wal-dir {earlier}")
     refuse_unmounted(fs, layout.member, record, layout.wal)
     if not has_segments(fs, layout.wal):
         raise DamagedLog(f"{layout.wal} has no log: is --wal-dir right?")
