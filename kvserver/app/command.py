@@ -26,7 +26,7 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.memory import keep_freed_memory
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.storage.datadir import DataDir, prepare
+from kvserver.storage.datadir import DISK_FULL, DataDir, make_room, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record
 from kvserver.storage.wal.segment import has_segments
@@ -102,7 +102,7 @@ def with_discovered_members(config: Config, log: Logger) -> Config:
 
 async def serve(config: Config, log: Logger) -> int | None:
     """Run one member until SIGTERM, SIGINT or a fatal error. Return the code for `exit_process`, or
-    None if the member has set damaged files aside and must start again."""
+    None if the member has set damaged files aside or deleted them, and must start again."""
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     received: list[int] = []
@@ -115,7 +115,7 @@ async def serve(config: Config, log: Logger) -> int | None:
         loop.add_signal_handler(number, stop, number)
     server: MemberServer | None = None
     damage: FatalError | None = None
-    code = 0
+    code: int | None = 0
     try:
         server = MemberServer(config, log, loop)
         await _until_stopped(_run(server), stopping)
@@ -123,7 +123,8 @@ async def serve(config: Config, log: Logger) -> int | None:
     except DAMAGE as error:
         damage = error
     except (KeydeckError, OSError) as error:
-        code = _failed(log, error)
+        layout = DataDir.at(config.data_dir, config.wal_dir)
+        code = None if make_room(RealFileSystem(), layout, error, log) else _failed(log, error)
     if server is not None:
         await server.stop()
     if damage is not None:
@@ -131,8 +132,9 @@ async def serve(config: Config, log: Logger) -> int | None:
             await _until_stopped(_repair(config, log, damage), stopping)
         except (KeydeckError, OSError) as error:
             return _failed(log, error)
-        if not received:
-            return None
+        code = None
+    if code is None and not received:
+        return None
     return code or -next(iter(received), 0)
 
 
@@ -143,7 +145,10 @@ def _guide(error: Exception) -> dict[str, str]:
 
 
 def _failed(log: Logger, error: Exception) -> int:
-    log.fatal(f"the member stops: {error}", error=type(error).__name__, **_guide(error))
+    fields = _guide(error)
+    if DISK_FULL.search(str(error)):
+        fields["advice"] = "Enlarge the disk or make room, and start again. A repair then continues"
+    log.fatal(f"the member stops: {error}", error=type(error).__name__, **fields)
     return EXIT_FAILED
 
 

@@ -6,6 +6,7 @@ backup, found a cluster with the same IDs. So a peer that has just made a linear
 - list this member with client URLs, which only the member itself publishes;
 - have at least its revision;
 - if it is Keydeck, have the same `history_id` and at least the member's commit index;
+- if it is Keydeck, have the member's last intact record, unless it has compacted that;
 - have the same HashKV at the last revision before the damage, unless it has compacted that."""
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rpc.peers.peer_hashes import (
     APPLIED_HEADER,
     HISTORY_HEADER,
+    LOG_HEADER,
+    RECORD_HEADER,
     SIZE_HEADER,
     decode_hash,
     request_hash,
@@ -68,6 +71,8 @@ class KnownHistory:
     revision: int
     intact_revision: int
     """The revision up to which no record is damaged or missing."""
+    last_record: Pair
+    """The newest intact record, which may follow the damage, or two empty strings."""
 
     @classmethod
     def read(cls, fs: FileSystem, layout: DataDir, read_table: ReadTable) -> KnownHistory:
@@ -77,10 +82,11 @@ class KnownHistory:
             log.read_files(fs, layout.wal, None)
         meta = dict(filter(None, read_table(layout.database, META)))
         applied = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
-        revision, intact = 0, None
+        revision, intact, last = 0, None, (b"", b"")
         for record in read_table(layout.database, KEY):
             if record is not None:
-                revision = max(revision, main_of(record[0]))
+                last = max(last, record)
+                revision = main_of(last[0])
             elif intact is None:
                 intact = revision - 1  # the damage may be in the same transaction
         return cls(
@@ -88,19 +94,26 @@ class KnownHistory:
             max(applied, log.contents.hard_state.commit),
             revision,
             revision if intact is None else intact,
+            last,
         )
 
-    async def compare(self, client: HttpClient, url: str, record: MemberRecord, own: Member) -> int:
-        """Compare with the peer at `url`, which lists this member as `own`. Return the size of its
-        database in bytes, or 0 for etcd. Raises `OtherHistory` or `PeerUnreachable`."""
+    async def compare(
+        self, client: HttpClient, url: str, record: MemberRecord, own: Member
+    ) -> tuple[int, int]:
+        """Compare with the peer at `url`, which lists this member as `own`. Return the bytes of its
+        database and of the log that it would send, or zeros for etcd. Raises `OtherHistory` or
+        `PeerUnreachable`."""
         if not own.client_urls:
             raise OtherHistory("this member has never run in their cluster")
         cluster_id = record.cluster_id
-        answer = await request_hash(client, url, cluster_id, -1)  # hashes nothing
+        last_key, last_crc = self.last_record[0], extend_crc(0, self.last_record[1])
+        # The revision -1 hashes nothing.
+        answer = await request_hash(client, url, cluster_id, -1, revision_key=last_key)
         try:
             peer = decode_hash(answer)
             applied = int(answer.headers.get(APPLIED_HEADER, self.commit_index))
             size_bytes = int(answer.headers.get(SIZE_HEADER, 0))
+            log_bytes = int(answer.headers.get(LOG_HEADER, 0))
             history = int(answer.headers.get(HISTORY_HEADER, 0))
             if history and record.history_id not in (0, history):
                 raise OtherHistory("their cluster was founded again")
@@ -110,6 +123,9 @@ class KnownHistory:
                 )
             if applied < self.commit_index:
                 raise OtherHistory(f"their raft index is {applied}, not {self.commit_index}")
+            is_same = int(answer.headers.get(RECORD_HEADER, last_crc)) == last_crc
+            if peer.compact_revision < self.revision and not is_same:
+                raise OtherHistory(f"their keys differ at revision {self.revision}")
             if max(peer.compact_revision, 1) < (revision := self.intact_revision):
                 peer = decode_hash(
                     await request_hash(client, url, cluster_id, revision, HASH_SECONDS)
@@ -119,7 +135,7 @@ class KnownHistory:
                     raise OtherHistory(f"their keys differ at revision {revision}")
         except ValueError as error:  # e.g. after a compaction between the two requests
             raise PeerUnreachable(f"{url}: {error}") from None
-        return size_bytes
+        return size_bytes, log_bytes
 
     def hash(self, compact_revision: int) -> int | None:
         """Return HashKV at `intact_revision` as it is after a compaction at `compact_revision`, or

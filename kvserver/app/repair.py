@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 from collections import Counter
 from dataclasses import dataclass
 from itertools import count
@@ -27,7 +26,7 @@ from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import members_of
 from kvserver.rafthttp.new_term import end_term, has_quorum
 from kvserver.storage.backend.intact_rows import scan_table
-from kvserver.storage.datadir import DataDir
+from kvserver.storage.datadir import DataDir, data_directories, data_files
 from kvserver.storage.filesystem import (
     BAD_SECTOR,
     FileSystem,
@@ -46,10 +45,6 @@ DAMAGE = (DamagedDatabase, DamagedLog)
 REPAIRS_MAX = 3
 REPAIRS_DAYS = 7
 """A member repairs itself at most `REPAIRS_MAX` times in this many days."""
-DATA_FILE = re.compile(
-    r"(db(\.tmp\.\d+)?|[0-9a-f]{16}(-[0-9a-f]{16})?\.(snap|snap\.db|wal))(\.broken)?(\.damaged)?"
-)
-"""The names of a member's own files. Others, such as an operator's `db.bak`, are left alone."""
 RETRY_SECONDS = 0.5
 ATTEMPTS_PER_MESSAGE = 60
 DISCARDING = 2**64 - 1
@@ -161,7 +156,7 @@ class SelfRepair:
             own = next((member for member in found[1] if member.id == record.member_id), None)
             if own is None:
                 raise OtherHistory("this member was removed, or never belonged to their cluster")
-            database_bytes = await history.compare(self.client, url, record, own)
+            sizes = await history.compare(self.client, url, record, own)
         except PeerUnreachable:
             return ()
         except OtherHistory as error:
@@ -171,14 +166,14 @@ class SelfRepair:
                 "directories, stop them, and restore those or use `kvutl salvage` here. If their "
                 "data is right, remove this member and add it again with an empty data directory"
             ) from None
-        self._check_disks(database_bytes, reason)
+        self._check_disks(*sizes, reason)
         return found[1]
 
     # -- the files
 
-    def _check_disks(self, database_bytes: int, reason: str) -> None:
-        """Raise `FatalError` unless all files of a repair can be written. `database_bytes` is the
-        size of the others' database, or 0 if it is unknown."""
+    def _check_disks(self, database_bytes: int, log_bytes: int, reason: str) -> None:
+        """Raise `FatalError` unless all files of a repair can be written. The sizes are those of
+        the others' database and of the log that they would send. Both are 0 if unknown."""
         fs, layout = self.fs, self.layout
         wal = layout.wal if fs.is_dir(layout.wal) else os.path.dirname(os.path.abspath(layout.wal))
         try:
@@ -188,14 +183,12 @@ class SelfRepair:
             raise FatalError(
                 f"{reason}. This member can't repair itself: {error}. Nothing was changed"
             ) from error
-        # The received image shrinks while it is converted, if the file system supports that.
-        database_bytes = (database_bytes or sizes.get(layout.database, 0)) * (
-            1 if can_shrink else 2
-        )
-        log_bytes = self.segment_bytes
-        if not any(path.endswith(".snap") for path in sizes):  # the leader may send its whole log
-            log_bytes = max(log_bytes, sum(n for path, n in sizes.items() if path.endswith(".wal")))
-        needed = Counter({fs.volume(wal): log_bytes + self.segment_bytes})
+        if not database_bytes:  # etcd reports no sizes, and `make_room` makes up for its log
+            database_bytes = sizes.get(layout.database, 0)
+        # The received image shrinks while it is converted, if the file system supports that. A
+        # replay writes every value to the database, faster than compactions remove them.
+        database_bytes = database_bytes * (1 if can_shrink else 2) + log_bytes
+        needed = Counter({fs.volume(wal): log_bytes + 2 * self.segment_bytes})
         needed[fs.volume(layout.snap)] += database_bytes * 9 // 8 + SNAPSHOT_DISK_RESERVE_BYTES
         for path, size in sizes.items():
             if path.endswith(DAMAGED_SUFFIX):  # `_begin` deletes it
@@ -257,24 +250,11 @@ class SelfRepair:
         self.log.warn(
             "kept the damaged member's files until the next repair",
             paths=[
-                f"{directory}/*{DAMAGED_SUFFIX}" for directory in _directories(self.fs, self.layout)
+                f"{directory}/*{DAMAGED_SUFFIX}"
+                for directory in data_directories(self.fs, self.layout)
             ],
         )
 
     def _sync_directories(self) -> None:
-        for directory in _directories(self.fs, self.layout):
+        for directory in data_directories(self.fs, self.layout):
             self.fs.sync_dir(directory)
-
-
-def data_files(fs: FileSystem, layout: DataDir) -> list[str]:
-    """Return the paths of a member's log and database, and of those that were set aside."""
-    return [
-        os.path.join(directory, name)
-        for directory in _directories(fs, layout)
-        for name in fs.listdir(directory)
-        if DATA_FILE.fullmatch(name)
-    ]
-
-
-def _directories(fs: FileSystem, layout: DataDir) -> list[str]:
-    return [path for path in (layout.snap, layout.wal) if fs.is_dir(path)]

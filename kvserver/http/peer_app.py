@@ -8,6 +8,7 @@ import json
 from collections.abc import Awaitable, Callable
 
 from google.protobuf.message import DecodeError
+from google_crc32c import extend as extend_crc
 
 from kvserver import errors
 from kvserver.http.canonical_path import redirect_to_canonical_path
@@ -25,8 +26,11 @@ from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.peers.peer_hashes import (
     APPLIED_HEADER,
     HISTORY_HEADER,
+    LOG_HEADER,
+    RECORD_HEADER,
     SIZE_HEADER,
     local_store_hash,
+    replay_bytes,
 )
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.transport import HttpRequest, HttpResponse
@@ -186,6 +190,7 @@ class PeerApp:
                 return text_response(refusal.status, refusal.text)
         try:
             revision = JsonObject.parse(request.body).number("revision")
+            revision_key = bytes.fromhex(request.headers.get(RECORD_HEADER, ""))
         except ValueError:
             return text_response(400, "error unmarshalling request")
         try:
@@ -204,6 +209,11 @@ class PeerApp:
             SIZE_HEADER: str(self._member.store.backend.size_in_use_bytes),
             HISTORY_HEADER: str(self._history_id()),
         }
+        if revision < 0:  # as a damaged member asks
+            headers[LOG_HEADER] = str(replay_bytes(self._member))
+        if len(revision_key) in (17, 18):  # a put or a tombstone
+            rows = self._member.store.backend.scan(revision_key, revision_key + b"\0", 1)
+            headers[RECORD_HEADER] = str(extend_crc(0, rows[0][1] if rows else b""))
         return HttpResponse(200, headers, json.dumps(fields, separators=(",", ":")).encode())
 
     # -- downgrades

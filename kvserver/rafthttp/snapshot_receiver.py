@@ -14,6 +14,7 @@ flush thread, in slices for which the loop pauses (member/disk/flush_thread.py).
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
@@ -37,6 +38,7 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image
+from kvserver.storage.datadir import DataDir, make_room
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.mvcc.index_builder import IndexBuilder, ReceivedIndex
 from kvserver.transport import HttpRequest, HttpResponse
@@ -131,8 +133,10 @@ class SnapshotReceiver:
             self._log.error(
                 "cannot store the leader's database; the leader will send it again",
                 error=str(error),
-                advice="If the disk is full, enlarge it, or move files named *.damaged elsewhere",
+                advice="If the disk is full, enlarge it or make room",
             )
+            root = os.path.dirname(os.path.dirname(self._directory))
+            make_room(self._fs, DataDir.at(root), error, self._log)
             async for _ in body:  # the sender may read the response only afterwards
                 pass
             await asyncio.sleep(RETRY_SECONDS)

@@ -33,6 +33,7 @@ nevertheless. A mode that gives access to the group only, such as to a backup ag
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
@@ -50,13 +51,19 @@ from kvserver.storage.filesystem import (
 )
 from kvserver.storage.member_record import RECORD_NAME, read_record
 from kvserver.storage.wal.end_file import END_NAME
-from kvserver.storage.wal.segment import has_segments, is_locked
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX, has_segments, is_locked
 
 FORMAT = 3
 LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
 OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, RECORD_NAME, END_NAME})
 KNOWN_NAMES = frozenset({"member", "fixtures", LOST_AND_FOUND})
+DATA_FILE = re.compile(
+    r"(db(\.tmp\.\d+)?|[0-9a-f]{16}(-[0-9a-f]{16})?\.(snap|snap\.db|wal))(\.broken)?(\.damaged)?"
+)
+"""The names of a member's own files. Others, such as an operator's `db.bak`, are left alone."""
+DISK_FULL = re.compile("space left|quota exceeded")
+"""Matches the messages for ENOSPC and EDQUOT, also inside other errors."""
 BBOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 BBOLT_MAGIC_OFFSET = 16
 FORMAT_FILE_BYTES_MAX = 32
@@ -365,3 +372,31 @@ def remove_leftovers(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER)
     for path in removed:
         log.info("removed a leftover of an interrupted operation", path=path)
     return removed
+
+
+def data_files(fs: FileSystem, layout: DataDir) -> list[str]:
+    """Return the paths of a member's log and database, and of those that were set aside."""
+    return [
+        os.path.join(directory, name)
+        for directory in data_directories(fs, layout)
+        for name in fs.listdir(directory)
+        if DATA_FILE.fullmatch(name)
+    ]
+
+
+def data_directories(fs: FileSystem, layout: DataDir) -> list[str]:
+    return [path for path in (layout.snap, layout.wal) if fs.is_dir(path)]
+
+
+def make_room(fs: FileSystem, layout: DataDir, error: Exception, log: Logger) -> bool:
+    """If `error` reports a full disk, delete the files that a repair has set aside. The repair has
+    checked that the other members have their data. Return whether any were deleted."""
+    deleted = []
+    with suppress(OSError):
+        for path in data_files(fs, layout) if DISK_FULL.search(str(error)) else ():
+            if path.endswith(DAMAGED_SUFFIX):
+                fs.unlink(path)
+                deleted.append(path)
+    if deleted:
+        log.warn("the disk is full: deleted the damaged files", paths=deleted, error=str(error))
+    return bool(deleted)

@@ -54,7 +54,7 @@ async def peer_and_history(
 
 async def compare(
     history: KnownHistory, peer: Member, own: Listed = PUBLISHED, history_id: int = 0
-) -> int:
+) -> tuple[int, int]:
     client = HttpClient(asyncio.get_running_loop())
     cluster_id = (await peer.maintenance.Status(rpc.StatusRequest())).header.cluster_id
     try:
@@ -71,7 +71,7 @@ async def test_same_history_is_accepted_after_every_compaction(tmp_path: Path, d
         await write(peer, 40)
         for revision in range(5, 45):
             await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
-            assert await compare(history, peer) > 0
+            assert min(await compare(history, peer)) > 40 * 500
         with pytest.raises(OtherHistory, match="has never run"):
             await compare(history, peer, Listed(1, ("http://m:2380",)))
 
@@ -86,6 +86,15 @@ async def test_other_history_is_refused_even_if_it_is_longer(tmp_path: Path, dam
             with pytest.raises(OtherHistory, match="their keys differ"):
                 await compare(history, peer)
             await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
+
+
+async def test_history_that_differs_only_after_the_damage_is_refused(tmp_path: Path) -> None:
+    async with peer_and_history(tmp_path, DAMAGE["bit"]) as (peer, history):
+        await write(peer, 22)
+        for _ in range(20):
+            await peer.kv.Put(rpc.PutRequest(key=b"other"))
+        with pytest.raises(OtherHistory, match=f"keys differ at revision {history.revision}"):
+            await compare(history, peer)
 
 
 async def test_member_without_a_database_knows_the_commit_index_of_its_log(tmp_path: Path) -> None:

@@ -377,6 +377,27 @@ def test_repair_needs_room_and_counts_the_files_of_the_previous_one(scripted: Sc
     start_and_expect_data(scripted, machine)
 
 
+def test_repair_needs_room_for_the_log_that_was_written_while_the_member_was_down() -> None:
+    with closing(Scripted(3, has_damage=True, segment_bytes=1024)) as scripted:
+        machine = scripted.followers[0].machine
+        crash_and_damage(machine, "/db")
+        for _ in range(10):
+            revision = scripted.ask(scripted.leader.name, put(bytes(50_000))).header.revision
+            scripted.ask(scripted.leader.name, rpc.CompactionRequest(revision=revision))
+        scripted.run(1.0)
+        machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES + 900_000
+        expect_refusal(scripted, machine, r"needs \d+ bytes of free space")
+
+
+def test_member_without_room_for_the_database_deletes_its_damaged_files(scripted: Scripted) -> None:
+    machine = scripted.followers[0].machine
+    begin_repair(scripted, machine)
+    write_file(machine.disk.fs, f"{machine.disk.root}/data/member/snap/db.damaged", bytes(200_000))
+    machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES + 200_000
+    start_and_expect_data(scripted, machine)
+    assert not [path for path in contents(machine) if path.endswith("/db.damaged")]
+
+
 @pytest.mark.parametrize("directory", ["member", "snap", "wal"])
 def test_member_with_a_read_only_directory_changes_nothing(
     scripted: Scripted, monkeypatch: pytest.MonkeyPatch, directory: str

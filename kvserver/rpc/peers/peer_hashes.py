@@ -22,8 +22,20 @@ from kvserver.storage.mvcc.hash_scan import KVHash
 
 APPLIED_HEADER = "x-keydeck-applied-index"
 HISTORY_HEADER = "x-keydeck-history-id"
+LOG_HEADER = "x-keydeck-log-bytes"
+RECORD_HEADER = "x-keydeck-record"
 SIZE_HEADER = "x-keydeck-database-bytes"
-"""Keydeck adds these headers to a hash, for a member that is about to repair itself."""
+"""Keydeck adds these headers to a hash, for a member that is about to repair itself.
+`RECORD_HEADER` has a revision key in hex in the request, and its record's CRC in the response."""
+ENTRY_OVERHEAD_BYTES = 64
+"""What the WAL or the database adds to the data of an entry, roughly."""
+
+
+def replay_bytes(member: MemberLoop) -> int:
+    """Return the size of the log that this member would send to an empty one, or 0 if it would send
+    its database."""
+    log = member.node.storage
+    return 0 if log.offset else sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in log.entries)
 
 
 async def local_store_hash(member: MemberLoop, revision: int) -> KVHash:
@@ -71,10 +83,17 @@ class PeerHashes:
 
 
 async def request_hash(
-    client: HttpClient, url: str, cluster_id: int, revision: int, seconds: float = PEER_HASH_SECONDS
+    client: HttpClient,
+    url: str,
+    cluster_id: int,
+    revision: int,
+    seconds: float = PEER_HASH_SECONDS,
+    revision_key: bytes = b"",
 ) -> PeerResponse:
     """Request the KV hash of the member at `url`. Raises `PeerUnreachable`."""
     headers = {"Content-Type": "application/json", "X-Etcd-Cluster-ID": format_id(cluster_id)}
+    if revision_key:
+        headers[RECORD_HEADER] = revision_key.hex()
     body = b'{"revision":%d}' % revision
     return await client.request(url, "GET", "/members/hashkv", headers, body, seconds)
 

@@ -17,7 +17,6 @@ from google.protobuf.message import DecodeError
 
 from kvserver import guides
 from kvserver.app.bootstrap import map_bytes
-from kvserver.app.repair import data_files
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.backend.intact_rows import IntactRows, read_intact_rows
@@ -25,7 +24,7 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES, TERM
 from kvserver.storage.bbolt.importer import Bump, Importer
 from kvserver.storage.bbolt.restore import refuse_used_target, restore
-from kvserver.storage.datadir import LOCK_NAME, DataDir, holds_etcd_database
+from kvserver.storage.datadir import LOCK_NAME, DataDir, data_files, holds_etcd_database
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle
 from kvserver.storage.mvcc.revision import main_of
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX
