@@ -247,6 +247,7 @@ CASES = [
         "a put and nested compares of one value",
         txn(PUT, *[txn(compare=[differs(key=ONE_LARGE)] * 100)] * 15),
         "writer",
+        TOO_MANY,
     ),
     unary(
         KV + "Txn",
