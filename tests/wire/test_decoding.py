@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import mmap
+from pathlib import Path
+
 import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import given
@@ -147,3 +150,15 @@ def test_user_name_that_is_not_utf8_is_never_proposed() -> None:
 def test_decoder_for_trusted_input_still_rejects_a_truncated_message() -> None:
     with pytest.raises(DecodeError):
         decode_trusted(rpc_pb2.TxnRequest, nested(b"\x12\x05", 80))
+
+
+def test_decoded_request_does_not_keep_the_memory_of_replaced_fields() -> None:
+    def resident_bytes() -> int:
+        return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+    put = delimited(2, PUT)
+    body = delimited(2, delimited(4, b"\x0a\x00" * 32_000) + put)
+    before = resident_bytes()
+    kept = [decode_request(rpc_pb2.TxnRequest, body) for _ in range(100)]
+    assert resident_bytes() - before < 30_000_000
+    assert kept[0].SerializeToString() == delimited(2, put)

@@ -143,12 +143,6 @@ def long_watch_keys() -> bytes:
     return compressed(delimited(1, delimited(1, PREFIX + bytes(2_000_000))), 1000) * 100
 
 
-def replaced_fields() -> bytes:
-    """A transaction that waits for a read index. Its get replaces a nested transaction."""
-    get = delimited(1, delimited(1, PREFIX))
-    return compressed(delimited(2, delimited(4, b"\x0a\x00" * 32_000) + get))
-
-
 HPACK_BOMB = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000 + b"\xbe" * 250
 """Adds a field of 4 kB to the table, and refers to it until the headers have a megabyte."""
 MANY_VALUES = b'{"compare":[' + b"{}," * (VALUES_MAX // 2 - 2) + b"{}]}"
@@ -165,7 +159,6 @@ CASES = [
     ),
     sent(WATCH, "repeated compressed fields", calls(WATCH, 4, cancellations, False)),
     sent(WATCH, "compressed keys", calls(WATCH, 1, long_watch_keys, False), user="reader"),
-    sent(KV + "Txn", "replaced fields", calls(KV + "Txn", 200, replaced_fields, True), **ONE),
     sent(
         STREAMS[-1],
         "replaced fields",
