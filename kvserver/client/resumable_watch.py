@@ -195,7 +195,8 @@ class _Subscription:
         """The watch's ID on the current stream."""
         self.seen = rpc_pb2.ResponseHeader()
         """The cluster's ID, and the highest revision that it is known to have reached."""
-        self.created_revision = 0
+        self.created_revision = self.earlier_requests = 0
+        """The member's revision at the watch's creation, and the progress requests before that."""
         self.unread_bytes = 0
         self.is_paused = self.is_ended = self.was_denied = self.wants_progress = False
         self._updates = updates
@@ -255,7 +256,8 @@ class _SharedStream:
         self.stream: WatchStream | None = None
         self.endpoint: Endpoint | None = None
         self._transport = transport
-        self._changed = threading.Condition()  # reentrant, because finalizers close watches
+        self._lock = threading.RLock()  # reentrant, because finalizers close watches
+        self._changed = threading.Condition(self._lock)
         self._watches: dict[_Subscription, None] = {}
         self._by_id: dict[int, _Subscription] = {}
         self._uncreated: deque[_Subscription] = deque()
@@ -265,11 +267,12 @@ class _SharedStream:
         self._pause = PAUSE_SECONDS
         self._tick_at = self._used_at = 0.0
         self._trusts_progress: bool | None = None
+        self._progress_responses = 0
 
     # For any thread
 
     def add(self, watch: _Subscription) -> None:
-        with self._changed:
+        with self._lock:
             if watch.is_ended:
                 return
             if not self._is_running:
@@ -279,14 +282,14 @@ class _SharedStream:
             self._enqueue(watch)
 
     def remove(self, watch: _Subscription) -> None:
-        with self._changed:
+        with self._lock:
             self._watches.pop(watch, None)
             self._cancel(watch)
             self._used_at = monotonic()
             self._changed.notify_all()
 
     def note_read(self, watch: _Subscription, size_bytes: int) -> None:
-        with self._changed:
+        with self._lock:
             watch.unread_bytes -= size_bytes
             if watch.unread_bytes <= UNREAD_BYTES_MAX // 2:
                 self._changed.notify_all()
@@ -337,7 +340,7 @@ class _SharedStream:
                 self._read_stream()
             except Exception as error:
                 failure = error
-            with self._changed:
+            with self._lock:
                 self.stream = None
                 for watch in [*self._by_id.values()]:
                     self._cancel(watch)
@@ -389,15 +392,13 @@ class _SharedStream:
             self._transport, endpoint, needs_leader=True, probes_idle=True, on_tick=self._tick
         )
         try:
-            with self._changed:
-                self.stream, self._trusts_progress = stream, None
+            with self._lock:
+                self.stream, self._trusts_progress, self._progress_responses = stream, None, 0
                 self._tick_at = monotonic() + PROGRESS_SECONDS
                 for watch in [*self._watches]:
                     self._enqueue(watch)
-            handled_at = monotonic()
             for response in stream:
-                self._handle(response, endpoint, monotonic() - handled_at)
-                handled_at = monotonic()
+                self._handle(response, endpoint)
             if not stream.is_closed:
                 raise self._transport.unavailable("the member ended the watch")
         except CallFailed as error:
@@ -408,19 +409,20 @@ class _SharedStream:
         finally:
             stream.close()
 
-    def _handle(
-        self, response: rpc_pb2.WatchResponse, endpoint: Endpoint, silent_seconds: float
-    ) -> None:
+    def _handle(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
         if response.created:
             self._on_created(response, endpoint)
         elif response.watch_id == -1:
             if response.canceled:
                 raise cancellation_error(response, endpoint)
-            # In a busy stream, the answer for the earlier watches can arrive after a new watch was
-            # created. It doesn't have a later revision then.
-            revision, is_fresh = response.header.revision, silent_seconds > PROGRESS_SECONDS / 2
+            # The response to an earlier request can arrive after a new watch was created, and says
+            # nothing about that watch. A later revision rules that out, and so does the number of
+            # responses, because a request gets at most one.
+            self._progress_responses += 1
+            revision = response.header.revision
             for watch in [*self._by_id.values()]:
-                if is_fresh or revision > watch.created_revision or watch.wants_progress:
+                is_later = self._progress_responses > watch.earlier_requests
+                if is_later or revision > watch.created_revision:
                     watch.progress(revision, is_periodic=False)
         elif (found := self._by_id.get(response.watch_id)) is None:
             pass  # it was cancelled
@@ -428,7 +430,7 @@ class _SharedStream:
             gap = Gap(found.position, response.compact_revision, response.header)
             found.advance(gap.last)
             found.deliver(gap)
-            with self._changed:
+            with self._lock:
                 self._cancel(found)
                 self._enqueue(found)
         elif response.canceled:
@@ -441,11 +443,13 @@ class _SharedStream:
             found.progress(response.header.revision, is_periodic=True)
 
     def _on_created(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
-        with self._changed:
+        with self._lock:
+            assert self.stream
             watch = self._uncreated.popleft()
+            watch.earlier_requests = self.stream.progress_requests_before_create
             while self._uncreated and self._uncreated[0].is_ended:
                 self._uncreated.popleft()
-            if self._uncreated and self.stream:
+            if self._uncreated:
                 self.stream.create(self._uncreated[0].create_request(next(self._ids)))
             if not response.canceled:
                 watch.id, self._by_id[response.watch_id] = response.watch_id, watch
@@ -487,7 +491,7 @@ class _SharedStream:
     def _on_events(self, watch: _Subscription, update: Events) -> None:
         if not update.events:
             return watch.deliver(Progress(watch.position))
-        with self._changed:
+        with self._lock:
             watch.unread_bytes += update.size_bytes
             watch.deliver(update)
             if watch.unread_bytes <= UNREAD_BYTES_MAX:

@@ -67,6 +67,8 @@ class WatchStream:
         self._is_lost = False
         self._last_response_at = monotonic()
         self.polls_progress = False
+        self._progress_requests = self.progress_requests_before_create = 0
+        """How many progress requests were sent before the last create request."""
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
         self.is_closed = self._chooses_ids = False
         extra = REQUIRE_LEADER if needs_leader else ()
@@ -129,6 +131,9 @@ class WatchStream:
                 continue
             if request is None:
                 return
+            self._progress_requests += request.HasField("progress_request")
+            if request.HasField("create_request"):
+                self.progress_requests_before_create = self._progress_requests
             yield request
 
     def _check_member(self) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import shutil
 import uuid
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
 from kvserver.client import Client, Compacted, Put, Rewound
-from kvserver.client.resumable_watch import _SharedStream
+from kvserver.client.resumable_watch import Events, ResumableWatch, _SharedStream
 from kvserver.client.transport import Transport
+from kvserver.client.watch_stream import WatchStream
 from kvserver.proto import rpc_pb2
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds, wait_until
@@ -72,6 +74,31 @@ def test_progress_of_old_releases_is_not_trusted(version: str, is_safe: bool, mo
 
     monkeypatch.setattr(Transport, "send_to", send_to)
     assert _SharedStream(Client().transport)._has_safe_progress(None) is is_safe
+
+
+def test_late_progress_response_skips_no_events_of_a_newer_watch(etcd, key, monkeypatch) -> None:
+    """The response to an earlier request arrives between a watch's creation and its past events."""
+    real, held = WatchStream.__iter__, []
+
+    def reordered(stream: WatchStream) -> Iterator[rpc_pb2.WatchResponse]:
+        for response in real(stream):
+            if response.watch_id == -1:
+                held.append(response)
+                continue
+            yield response
+            if held and response.created:
+                new._subscription.wants_progress = True
+                yield held[0]
+
+    monkeypatch.setattr(WatchStream, "__iter__", reordered)
+    first = etcd.put(key, "").header.revision
+    new = ResumableWatch(etcd.transport, rpc_pb2.WatchCreateRequest(key=key.encode()), start=first)
+    with etcd.watch(key) as old, closing(new):
+        etcd.put(f"{key}-other", "")  # a member ignores requests before the start of a watch
+        wait_until(lambda: old._updates.request_progress() or held, SECONDS_MAX, "a response")
+        updates = iter(new)
+        assert next(updates).revision == first
+        assert isinstance(next(updates), Events)
 
 
 def test_unread_watch_is_bounded_and_stops_no_other(etcd: Client, key: str, monkeypatch) -> None:
