@@ -12,10 +12,8 @@ import inspect
 import math
 import os
 import threading
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
-from copy import copy
 from functools import wraps
 from typing import Any, ParamSpec, Self, TypeVar
 
@@ -49,19 +47,14 @@ class _Holder:
     def _reset(self) -> None:
         self._last: Session | None = None
         self._process = os.getpid()
-        self._owner: object = None
-        self._refused = weakref.WeakSet[Any]()
-        """The threads and tasks that have failed to acquire this from the current owner. Their
-        `release`, as in a `finally` block, does nothing."""
+        self._acquired: list[Session] = []
+        """The result of `acquire`, until a `release` takes it."""
+        self._block: object = None
+        """The thread or task whose `with` block holds this. It only serves to report a deadlock."""
         self._vacancy = Inbox[bool]()
         """Has an item unless a thread or task uses this object. Otherwise a holder that has lost
         the lock would see the state of its successor."""
         self._vacancy.put(True)
-
-    def _another(self) -> Self:
-        other = copy(self)
-        other._reset()
-        return other
 
     @property
     def _session(self) -> Session:
@@ -89,25 +82,25 @@ class _Holder:
     def __bool__(self) -> bool:
         return not self.is_lost
 
-    async def _acquire(self, timeout_seconds: float | None) -> bool:
+    async def _acquire(self, timeout_seconds: float | None, *, is_block: bool = False) -> bool:
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
-        owner = _caller()
         if self._process != os.getpid():
             self._reset()
-        if self._owner is owner and self.is_lost:
+        if self._acquired and self.is_lost:
             await self._release(0.0)
-        if self._owner is owner and deadline == math.inf:
-            raise RuntimeError("this is already held, and isn't reentrant")
-        has_turn = None
-        try:
-            if not (has_turn := await self._vacancy.take(deadline)):
+        if is_block and not self._acquired:
+            if self._block is _caller() and deadline == math.inf:
+                raise RuntimeError("this is already held, and isn't reentrant")
+            if not await self._vacancy.take(deadline):
                 return False
-        finally:
-            if not has_turn and self._owner is not owner:
-                self._refused.add(owner)
-        return await self._hold(owner, deadline)
+        elif not await self._vacancy.take(0.0):
+            raise RuntimeError(
+                "this object is in use, and isn't reentrant: threads and tasks can share it in "
+                "`with` blocks, but each needs a separate one for `acquire`"
+            )
+        return await self._hold(is_block, deadline)
 
-    async def _hold(self, owner: object, deadline: float) -> bool:
+    async def _hold(self, is_block: bool, deadline: float) -> bool:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
         session, seconds, is_held = Session(self._client, self._ttl_seconds), GIVE_UP_SECONDS, False
         try:
@@ -125,9 +118,11 @@ class _Holder:
             seconds = 0.0
             raise
         finally:
-            if is_held:
-                self._last, self._owner = session, owner
-                self._refused.clear()
+            if is_held and is_block:
+                self._last, self._block = session, _caller()
+            elif is_held:
+                self._last = session
+                self._acquired.append(session)
             else:
                 self._vacancy.put(True)
                 await session.release(seconds)
@@ -138,10 +133,17 @@ class _Holder:
         return not session.is_lost
 
     async def _release(self, seconds: float | None = None) -> bool:
+        try:
+            session = self._acquired.pop()
+        except IndexError:
+            raise RuntimeError(
+                "there is no successful `acquire` to release; a `with` block releases at its end"
+            ) from None
+        return await self._vacate(session, seconds)
+
+    async def _vacate(self, session: Session, seconds: float | None) -> bool:
         """Return whether this was held until now."""
-        if self._owner is None or (self._refused and _caller() in self._refused):
-            return False
-        session, was_held, self._owner = self._session, not self.is_lost, None
+        was_held, self._block = not session.is_lost, None
         try:
             await session.release(self._client._seconds if seconds is None else seconds)
         finally:
@@ -149,16 +151,17 @@ class _Holder:
         return was_held
 
     async def _enter(self) -> Self:
-        if not await self._acquire(None):
+        if not await self._acquire(None, is_block=True):
             raise TimeoutError(f"{self._describe()} is held by another client, thread or task")
         return self
 
     async def _exit(self, error: BaseException | None) -> None:
         is_interrupted = error is not None and not isinstance(error, Exception)
         seconds = 0.0 if isinstance(error, GeneratorExit) else GIVE_UP_SECONDS
-        was_released = self._owner is None
-        was_held = await self._release(seconds if is_interrupted else None)
-        if not was_held and not was_released and error is None:
+        if self._block is None:  # a child process has used the object inside its parent's block
+            return
+        was_held = await self._vacate(self._session, seconds if is_interrupted else None)
+        if not was_held and error is None:
             self._report_loss()
 
     async def _wait_lost(self, timeout_seconds: float | None) -> bool:
@@ -173,17 +176,23 @@ class _Holder:
 
 class Lease(_Holder):
     """A lease that is renewed in the background from `acquire` to `release`, during a `with` block,
-    or during each call of a function that it decorates. It can be acquired again."""
+    or during each call of a function that it decorates. It can be acquired again.
+
+    Blocks and calls of several threads take turns. `acquire` is for one caller at a time."""
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
         """Wait until this is held, and return True; False if another holder has it for longer than
         `timeout_seconds`, by default the object's. Raises `Unavailable` if the cluster doesn't
-        answer within that time, or within two seconds if that is longer."""
+        answer within that time, or within two seconds if that is longer, and RuntimeError if this
+        object is already in use."""
         return run(self._acquire(timeout_seconds))
 
     def release(self) -> bool:
         """Revoke the lease, which deletes its keys, and return whether it was held until now. If
-        the cluster doesn't answer within the client's timeout, this continues in the background."""
+        the cluster doesn't answer within the client's timeout, this continues in the background.
+
+        Any thread may call it, once for each successful `acquire`; otherwise it raises
+        RuntimeError. It can't end a `with` block."""
         return run(self._release())
 
     def wait_lost(self, timeout_seconds: float | None = None) -> bool:
@@ -205,7 +214,7 @@ class Lease(_Holder):
 
         @wraps(function)
         def call(*arguments: P.args, **options: P.kwargs) -> T:
-            with self._another():
+            with self:
                 return function(*arguments, **options)
 
         return call
@@ -238,7 +247,7 @@ class AsyncLease(_Holder):
 
         @wraps(function)
         async def call(*arguments: P.args, **options: P.kwargs) -> T:
-            async with self._another():
+            async with self:
                 result: T = await function(*arguments, **options)
                 return result
 
@@ -342,7 +351,7 @@ class _Queued(_Holder):
 
 
 class Lock(_Queued, Lease):
-    """A lock, used like a `Lease`. It isn't reentrant. Threads that share it take turns.
+    """A lock, used like a `Lease`. It isn't reentrant.
 
     `with` raises TimeoutError where `acquire` returns False, and `LockLost` at the end of the block
     if the lock ended earlier. A waiter whose lease ends joins the queue again."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 
-from kvserver.errors import Code, PermissionDenied
+from kvserver.errors import Code, PermissionDenied, RequestError
 
 TRANSIENT_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
@@ -48,6 +48,12 @@ TOKEN_FAILURES = (
 """The errors for a token that is no longer valid. etcd 3.4 and 3.5 report some as UNKNOWN."""
 DENIALS = (*SIGN_IN_FAILURES, *TOKEN_FAILURES, "auth: permission denied", PermissionDenied.message)
 """The errors that mean `Denied` whatever their code. etcd's gRPC proxy reports them as UNKNOWN."""
+CODES_BY_MESSAGE = {
+    kind.message: kind.code
+    for kind in RequestError.__subclasses__()
+    if kind.message.startswith("etcdserver: ")
+}
+"""The codes of etcd's errors, for those that arrive as UNKNOWN through its gRPC proxy."""
 
 
 class ClientError(Exception):
@@ -177,4 +183,5 @@ def is_unreachable(failure: CallFailed) -> bool:
 
 
 def code_of(error: grpc.RpcError) -> Code:
-    return Code(error.code().value[0])
+    code = Code(error.code().value[0])
+    return CODES_BY_MESSAGE.get(error.details() or "", code) if code is Code.UNKNOWN else code

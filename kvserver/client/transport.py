@@ -62,6 +62,7 @@ don't notice it."""
 WELL_SECONDS = 3.0
 """For how long after its last response a member gets writes without a probe."""
 CALL_SECONDS_MIN = 0.05
+CLOSE_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
 FAILED_ENDPOINT_SECONDS = 5.0
@@ -111,7 +112,10 @@ class Transport:
             opened, self._stubs = self._stubs, {}
         for (_, loop), stubs in opened.items():
             if loop is None:
-                stubs.channel.close()
+                try:  # gRPC waits for ever for a call whose start was interrupted
+                    await has_ended(in_thread(stubs.channel.close), monotonic() + CLOSE_SECONDS)
+                except RuntimeError:  # the interpreter exits
+                    stubs.channel.close()
             elif not loop.is_running() or loop is asyncio._get_running_loop():
                 await stubs.channel.close()
             else:

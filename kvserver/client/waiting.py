@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
+import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
@@ -48,7 +49,7 @@ class Inbox(Generic[T]):
     def put(self, item: T) -> None:
         self.items.append(item)
         for wake in self._waiters.copy():
-            with suppress(RuntimeError):  # the waiter's event loop is closed
+            with suppress(RuntimeError):  # it is already awake, or its event loop is closed
                 wake()
 
     async def wait(self, deadline: float = math.inf) -> bool:
@@ -68,10 +69,11 @@ class Inbox(Generic[T]):
         return None
 
     def _block(self, seconds: float) -> None:
-        filled = threading.Event()
-        with self._waking(filled.set):
+        empty = threading.Lock()  # an interrupted `Event.wait` can block the thread that sets it
+        empty.acquire()
+        with self._waking(empty.release):
             if not self.items:
-                filled.wait(seconds)
+                empty.acquire(timeout=seconds)
 
     async def _suspend(self, seconds: float) -> None:
         loop, filled = asyncio.get_running_loop(), asyncio.Event()
@@ -135,6 +137,23 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+    except BaseException as error:
+        _release_interrupted_conditions(error)
+        raise
     finally:
         is_blocking.reset(token)
     raise AssertionError("a coroutine of the client waited for something other than an Inbox")
+
+
+def _release_interrupted_conditions(error: BaseException) -> None:
+    """Release the locks that an exception from a signal handler has left held by this thread.
+
+    `with condition` runs Python code after it takes the lock and before it releases it. Each gRPC
+    call does that with a lock of its channel, for which other threads then wait without a timeout.
+    A new channel wouldn't help those that already wait."""
+    steps = threading.Condition.__enter__.__code__, threading.Condition.__exit__.__code__
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        lock = frame.f_locals["self"]._lock if frame.f_code in steps else None
+        if lock and isinstance(lock, type(threading.RLock())):
+            with suppress(RuntimeError):  # this thread doesn't hold it
+                lock.release()

@@ -147,6 +147,7 @@ def test_calls_to_a_member_that_is_well_need_no_probe_and_no_thread(
     etcd.put("k", "v")
     etcd.get("k")
     assert calls[2:] == ["PutRequest", "RangeRequest"]
+    monkeypatch.undo()
 
 
 def test_endpoints_that_are_no_members_are_skipped(connect) -> None:

@@ -403,7 +403,7 @@ asyncio.run(awaited.get("key"))
 etcd = kvserver.client.Client({server.client_url!r}, timeout_seconds=60)
 with etcd.lock({key!r}, ttl_seconds=60) as lock, etcd.watch({key!r}) as events:
     if os.fork() == 0:
-        assert lock.is_lost and not lock.release()
+        assert lock.is_lost
         with etcd.watch({key!r}) as own, etcd.lease():
             asyncio.run(awaited.put({key!r}, "child"))
             assert next(own)

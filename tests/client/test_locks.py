@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
+import grpc
 import pytest
 
 from kvserver.client import AsyncClient, CallFailed, Client, Code, LockLost, Unavailable
 from kvserver.client.transport import Transport
+from kvserver.client.waiting import in_thread
 from kvserver.testing import Member, running_member
 from tests.support.servers import wait_until
 
@@ -52,15 +56,17 @@ def queue_length(client: Client, name: str) -> int:
 
 def test_lock_is_acquired_released_and_used_again(etcd: Client, other: Client, name: str) -> None:
     lock = etcd.lock(name, ttl_seconds=600)
-    assert (lock.is_lost, lock.release()) == (True, False)
+    assert lock.is_lost
     with pytest.raises(RuntimeError, match="hasn't been acquired"):
         etcd.put(name, "", lease=lock.id)
     assert lock.acquire()
     first = lock.revision
     assert not other.lock(name).acquire(0)
-    with other.lock(f"{name}-own") as own, pytest.raises(RuntimeError, match="isn't reentrant"):
-        own.acquire()
-    assert (lock.release(), lock.release()) == (True, False)
+    with other.lock(f"{name}-own") as own, pytest.raises(RuntimeError, match="reentrant"), own:
+        pass
+    assert lock.release()
+    with pytest.raises(RuntimeError, match="no successful `acquire`"):
+        lock.release()
     with lock:
         assert lock.revision > first
     assert other.get(lock.key) is None
@@ -76,10 +82,10 @@ def test_lost_lock_is_false_and_its_guard_is_no_boolean(etcd: Client, name: str)
     assert is_noticed
 
 
-def test_lost_lock_is_acquired_again_without_a_release(other: Client, name: str) -> None:
-    lock = other.lock(name, ttl_seconds=600)
+def test_lost_lock_is_acquired_again_without_a_release(etcd: Client, name: str) -> None:
+    lock = etcd.lock(name, ttl_seconds=600)
     lock.acquire()
-    other.delete(lock.key)
+    etcd.delete(lock.key)
     assert lock.wait_lost(SECONDS_MAX) and lock.acquire() and lock.release()
 
 
@@ -88,7 +94,7 @@ def test_threads_that_share_a_lock_or_a_decorator_take_turns(other: Client, name
 
     def work() -> None:
         assert inside.acquire(blocking=False)
-        other.get(name)
+        assert other.txn([lock.guard]).succeeded and not lock.is_lost
         inside.release()
 
     def in_block() -> None:
@@ -100,10 +106,49 @@ def test_threads_that_share_a_lock_or_a_decorator_take_turns(other: Client, name
             call.result()
 
 
-def test_release_after_a_failed_acquire_leaves_the_holder_alone(other: Client, name: str) -> None:
-    with other.lock(name, ttl_seconds=600) as lock, ThreadPoolExecutor() as pool:
-        assert pool.submit(lambda: (lock.acquire(0), lock.release())).result() == (False, False)
+def test_only_its_end_releases_a_block(etcd: Client, name: str) -> None:
+    with etcd.lock(name, ttl_seconds=600) as lock:
+        for call in (lock.release, lambda: lock.acquire(0), lock.release):
+            with pytest.raises(RuntimeError):
+                call()
         assert not lock.is_lost
+
+
+def test_second_acquire_raises_and_any_thread_can_release(other: Client, name: str) -> None:
+    lock = other.lock(name, ttl_seconds=600)
+    with ThreadPoolExecutor(1) as pool:
+        assert lock.acquire()
+        with pytest.raises(RuntimeError, match="in use"):
+            pool.submit(lock.acquire, 0).result()
+        assert pool.submit(lock.release).result()
+    assert queue_length(other, name) == 0
+
+
+@pytest.mark.parametrize("step", ["__enter__", "__exit__"])
+def test_interrupt_inside_grpc_leaves_the_channel_usable(member, name: str, step: str) -> None:
+    """A signal handler raises just after gRPC has taken its lock, or just before it frees it."""
+    code = getattr(threading.Condition, step).__code__
+
+    def interrupt(frame, event: str, _: object) -> object:
+        if frame.f_code is code and event == ("return" if step == "__enter__" else "call"):
+            raise KeyboardInterrupt
+        return interrupt
+
+    etcd, tracer = Client(member.endpoint, timeout_seconds=SECONDS_MAX), sys.gettrace()
+    etcd.put(name, "")
+    with pytest.raises(KeyboardInterrupt):
+        sys.settrace(interrupt)
+        etcd.put(name, "")
+    sys.settrace(tracer)
+    assert in_thread(lambda: etcd.get(name)).result(SECONDS_MAX / 6)
+    etcd.close()
+
+
+def test_ended_lease_is_recognised_behind_a_proxy() -> None:
+    text = "etcdserver: requested lease not found"
+    error = SimpleNamespace(code=lambda: grpc.StatusCode.UNKNOWN, details=lambda: text)
+    failure = CallFailed.from_rpc(error, "", is_write=True)
+    assert (failure.code, failure.is_outcome_unknown) == (Code.NOT_FOUND, False)
 
 
 async def test_decorator_needs_the_matching_kind_of_function(member, other, name: str) -> None:
