@@ -8,9 +8,9 @@ blame` queries all members.
     <data-dir>/member/authors/<first revision>.json  the authors: address, user, request
 
 Within a file, revisions and times only grow, so lookups use binary search. A new file begins if the
-clock goes back. The log is written once a second without a sync, so a crash loses the last second.
-A snapshot from the leader leaves a gap, too. The oldest file is deleted when the log is too large
-or too old.
+clock goes back, and when it has made up for that. The log is written once a second without a sync,
+so a crash loses the last second. A snapshot from the leader leaves a gap, too. The oldest file is
+deleted when the log is too large or too old.
 
 A record has the time at which this member applied the revision. That is the time of the write for
 the leader and for the member that the client wrote through. Others may be catching up, so their
@@ -55,6 +55,15 @@ class Author(NamedTuple):
     request: str
 
 
+class _FileBounds(NamedTuple):
+    """The Unix times of a file's first and last record, and its bounds for a revision."""
+
+    first: int
+    last: int
+    lowest: int
+    highest: int
+
+
 class KnownAuthor:
     """The cached author of a client connection's writes. It is reused while the user and the
     request type stay the same."""
@@ -92,6 +101,8 @@ class AuthorLog:
         revision."""
         self._seconds = 0
         """The Unix time of the revisions in `_entries`."""
+        self._set_back_from = 0
+        """The Unix time from which the clock was set back, until it is reached again."""
         self._batch = object()
         """A marker that each flush replaces, which invalidates every cached `KnownAuthor`."""
         self._known_without_peer: KnownAuthor | None = None
@@ -145,8 +156,9 @@ class AuthorLog:
         self.flush()
         assert self._wall is not None and self._call_later is not None
         now = self._wall()
-        if now < self._seconds:
+        if now < self._seconds or now >= self._set_back_from > 0:
             self._size = self._file_bytes_max
+            self._set_back_from = self._seconds if now < self._seconds else 0
         self._seconds = int(now)
         self._call_later(self._seconds + 1 - now, self.flush)
 
@@ -255,21 +267,28 @@ class AuthorLog:
 
     def revision_at(self, seconds: int) -> tuple[int, int]:
         """Return lower and upper bounds for the store's revision at the end of the Unix second
-        `seconds`. An unknown bound is 0. The lower bound exceeds the upper one if the clock was set
-        back past that time. Call `flush` first."""
-        lowest, upper_bounds = 0, []
+        `seconds`. An unknown bound is 0. Call `flush` first.
+
+        If the clock was set back between two files, one of them has wrong times, so both are
+        left out."""
+        files: list[_FileBounds] = []
         now = self._wall() if self._wall else 0.0
         for start in list(self._starts):
             entries = self._read(start)
             numbers = entries[1::2]
             position = bisect_left(numbers, (seconds + 1) << AUTHOR_BITS)
-            if position:
-                lowest = max(lowest, entries[2 * (position - 1)])
+            lowest, highest = entries[2 * (position - 1)] if position else 0, 0
             for later in range(position, min(len(numbers), position + LATE_SKIPPED_MAX)):
                 if not numbers[later] & LATE and seconds < numbers[later] >> AUTHOR_BITS <= now:
-                    upper_bounds.append(entries[2 * later] - 1)
+                    highest = entries[2 * later] - 1
                     break
-        return lowest, min(upper_bounds, default=0)
+            if numbers:
+                first, last = numbers[0] >> AUTHOR_BITS, numbers[-1] >> AUTHOR_BITS
+                files.append(_FileBounds(first, last, lowest, highest))
+        steps = [n for n in range(1, len(files)) if files[n].first < files[n - 1].last - 1]
+        files = [file for n, file in enumerate(files) if n not in steps and n + 1 not in steps]
+        upper_bounds = [file.highest for file in files if file.highest]
+        return max([file.lowest for file in files], default=0), min(upper_bounds, default=0)
 
     def _read(self, start: int) -> array[int]:
         entries = array("q")

@@ -129,18 +129,20 @@ def test_lookup_by_time_returns_a_range_of_revisions_if_write_times_are_missing(
     assert log.find([21]) == [Author(21, 1_000_120, "", "ann", "Put")]
 
 
-def test_lookup_by_time_gives_no_wrong_revision_after_the_clock_was_set_back(
-    tmp_path: Path, time: Time
+@pytest.mark.parametrize("error_seconds", [-3600, -8, 8, 3600])
+def test_lookup_by_time_gives_no_wrong_revision_after_a_write_with_a_wrong_clock(
+    tmp_path: Path, time: Time, error_seconds: int
 ) -> None:
-    log = opened(tmp_path, time)
-    for revision, seconds in ((2, 3600), (3, -3590), (4, 10), (5, 10)):
+    log, start = opened(tmp_path, time), int(time.now)
+    written = {2: 0, 3: 4, 4: 8, 5: 12, 6: 4000, 7: 4004}
+    for revision, seconds in written.items():
+        time.pass_(start + seconds + (error_seconds if revision == 3 else 0) - time.now)
         log.record(revision, peer(""), "", 1)
-        time.pass_(seconds)
-    assert log.revision_at(1_000_005) == (2, 3), "a time in the future is no evidence"
-    assert log.revision_at(1_000_025) == (5, 0)
-    time.pass_(7200)
-    assert log.revision_at(1_000_025) == (5, 2)
-    assert log.revision_at(1_003_600) == (5, 0)
+    time.pass_(10)
+    for revision, seconds in written.items():
+        lowest, highest = log.revision_at(start + seconds + 1)
+        assert lowest <= revision <= (highest or 7)
+    assert log.revision_at(start + 4001) == (6, 6)
 
 
 def test_author_log_ignores_a_damaged_end_of_its_file(tmp_path: Path, time: Time) -> None:
