@@ -71,8 +71,8 @@ FAILED_PROBE_SECONDS = 1.0
 """The timeout for checking whether a recently failed endpoint is reachable again. It applies only
 if the client has other endpoints."""
 UNUSABLE_AFTER_FORK = (
-    "with grpcio before 1.80, a child process would hang if its parent has watches, locks or an "
-    "AsyncClient: upgrade grpcio, or close the client before the fork"
+    "gRPC can hang or crash in a child process whose parent had watches, leases, locks or an "
+    "AsyncClient: close the client before the fork, or start the child with `spawn`"
 )
 
 
@@ -546,11 +546,10 @@ _is_unusable = False
 def _after_fork() -> None:
     """Give a child process new connections. The parent's are kept, because closing them hangs."""
     global _is_unusable
-    is_old = [*map(int, grpc.__version__.split(".")[:2])] < [1, 80]
     for transport in _transports:
-        is_busy = any(getattr(user, "stream", None) for user in transport._shared.values())
-        is_busy |= any(loop for _, loop in transport._stubs)
-        _is_unusable |= is_old and not transport.is_closed and is_busy
+        # gRPC skips its own preparation for a fork if another thread is in a call.
+        has_threads = bool(transport._shared) or any(loop for _, loop in transport._stubs)
+        _is_unusable |= has_threads and not transport.is_closed
         _inherited.append((transport._stubs, [*transport._shared.values()]))
         transport._begin_in_process()
 

@@ -395,24 +395,23 @@ def test_asyncio_client_works_on_successive_and_concurrent_loops(server, key: st
     asyncio.run(etcd.close())
 
 
-def test_child_process_connects_again_and_leaves_the_lock_alone(server, key: str) -> None:
+def test_child_process_connects_again_unless_its_parent_has_a_lock(server, key: str) -> None:
     program = f"""
-import asyncio, os, kvserver.client
-awaited = kvserver.client.AsyncClient({server.client_url!r}, timeout_seconds=60)
-asyncio.run(awaited.get("key"))
+import os, kvserver.client
 etcd = kvserver.client.Client({server.client_url!r}, timeout_seconds=60)
-with etcd.lock({key!r}, ttl_seconds=60) as lock, etcd.watch({key!r}) as events:
+etcd.put({key!r}, "parent")
+if os.fork() == 0:
+    etcd.put({key!r}, "child")
+    os._exit(0)
+assert os.wait()[1] == 0 and etcd.get({key!r}).value == b"child"
+with etcd.lock({key!r}, ttl_seconds=60) as lock:
     if os.fork() == 0:
         assert lock.is_lost
-        with etcd.watch({key!r}) as own, etcd.lease():
-            asyncio.run(awaited.put({key!r}, "child"))
-            assert next(own)
         try:
-            events.get()
+            etcd.get({key!r})
         except RuntimeError:
             os._exit(0)
-    assert os.wait()[1] == 0 and next(events).kv.value == b"child"
-    assert etcd.get(lock.key)
+    assert os.wait()[1] == 0 and etcd.get(lock.key)
 """
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
