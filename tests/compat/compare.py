@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat import differences
-from tests.compat.driver import KEEP_ALIVE, KV, LEASE, MAINTENANCE, OWN_WATCH_IDS
+from tests.compat.driver import BARRIER, KEEP_ALIVE, KV, LEASE, MAINTENANCE, OWN_WATCH_IDS
 from tests.compat.operations import Operation, World
 
 REQUESTS: dict[str, type[Message]] = {
@@ -266,7 +266,9 @@ def _events(
         summary.complaints.append(f"{label}: an empty response for watcher {watch_id}")
         return
     for event in response.events:
-        watcher_events.append(f"{event.kv.mod_revision} " + str(event).replace("\n", " "))
+        # The cancellation that follows a barrier may overtake its event for other watchers.
+        if event.kv.key != BARRIER or event.type == event.DELETE:
+            watcher_events.append(f"{event.kv.mod_revision} " + str(event).replace("\n", " "))
     revisions = [event.kv.mod_revision for event in response.events]
     # The events of a revision come together, and revisions never decrease (spec/watch.md V4, V8).
     if revisions != sorted(revisions) or revisions[0] <= newest.get(watch_id, -1):
