@@ -124,7 +124,10 @@ async def serve(config: Config, log: Logger) -> int | None:
         damage = error
     except (KeydeckError, OSError) as error:
         layout = DataDir.at(config.data_dir, config.wal_dir)
-        code = None if make_room(RealFileSystem(), layout, error, log) else _failed(log, error)
+        # Without a leader that is sending the data, the files might be its only copy.
+        may_delete = server is not None and server.is_being_repaired
+        has_room = may_delete and make_room(RealFileSystem(), layout, error, log)
+        code = None if has_room else _failed(log, error)
     if server is not None:
         await server.stop()
     if damage is not None:
@@ -147,7 +150,10 @@ def _guide(error: Exception) -> dict[str, str]:
 def _failed(log: Logger, error: Exception) -> int:
     fields = _guide(error)
     if DISK_FULL.search(str(error)):
-        fields["advice"] = "Enlarge the disk or make room, and start again. A repair then continues"
+        fields["advice"] = (
+            "Enlarge the disk or make room, and start again. If the other members are healthy, "
+            "files named *.damaged can be deleted"
+        )
     log.fatal(f"the member stops: {error}", error=type(error).__name__, **fields)
     return EXIT_FAILED
 

@@ -226,6 +226,12 @@ class MemberServer:
         self._log.info("ready to serve client requests")
         notify_ready(os.environ, self._log)
 
+    @property
+    def is_being_repaired(self) -> bool:
+        """Whether a leader has begun to repair this member since its start, and isn't done."""
+        node = self._core.member.node
+        return node.is_repairing and node.leader != 0
+
     def _repair_progress(self) -> RepairProgress:
         node, stats = self._core.member.node, self._core.network.stats.values()
         return RepairProgress(

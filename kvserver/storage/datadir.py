@@ -389,8 +389,8 @@ def data_directories(fs: FileSystem, layout: DataDir) -> list[str]:
 
 
 def make_room(fs: FileSystem, layout: DataDir, error: Exception, log: Logger) -> bool:
-    """If `error` reports a full disk, delete the files that a repair has set aside. The repair has
-    checked that the other members have their data. Return whether any were deleted."""
+    """If `error` reports a full disk, delete the files that a repair has set aside. Only for a
+    member to which a leader is sending the data. Return whether any were deleted."""
     deleted = []
     with suppress(OSError):
         for path in data_files(fs, layout) if DISK_FULL.search(str(error)) else ():
