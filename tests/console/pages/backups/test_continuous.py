@@ -62,7 +62,8 @@ def restorable_time(backups, cluster: Cluster) -> datetime:
         nonlocal time
         spans = backup_state(cluster).spans
         time = max(time, spans[0].start) if spans else time
-        return bool(spans) and spans[0].end >= time
+        # A snapshot's time is rounded up, so a new period can end in the future.
+        return bool(spans) and time <= spans[0].end < now()
 
     run_until(backups, is_covered)
     return time
