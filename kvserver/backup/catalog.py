@@ -277,7 +277,7 @@ class Catalog:
         usable = {series.name for found in self.periods for series in found.series}
         return [
             f"Later changes, up to revision {series.head.revision}, are stored without the "
-            "snapshot that they need."
+            "snapshot or the head that they need."
             for name, series in self.series.items()
             if name not in usable and name > period.series[-1].name
         ][-1:]
@@ -361,18 +361,21 @@ class Catalog:
 
 
 def read_catalog(target: Target) -> Catalog:
-    """List a target's periods. That takes two listings, and one small request per series, however
+    """List a target's periods. That takes three listings, and one small request per series, however
     many changes there are. Raises `TargetError`."""
     snapshots: dict[str, dict[StoredSnapshot, bool]] = {}
     for snapshot, is_whole in format.list_snapshots(target).items():
         snapshots.setdefault(snapshot.series, {})[snapshot] = is_whole
+    recorded = format.list_recorded_series(target)
     origins = {origin.series: origin for origin in format.list_origins(target)}
+    names = {*snapshots, *origins}
+    names |= {name for name in recorded - names if any(format.list_changes(target, name))}
 
     def read(name: str) -> Series:
         return _read_series(target, name, origins.get(name), snapshots.get(name, {}))
 
     with ThreadPoolExecutor(PARALLEL_READS) as pool:
-        series = {found.name: found for found in pool.map(read, sorted({*snapshots, *origins}))}
+        series = {found.name: found for found in pool.map(read, sorted(names))}
     continued = {
         origin.parent
         for origin in origins.values()

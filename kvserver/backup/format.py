@@ -285,6 +285,13 @@ def list_users(target: Target, series: str) -> list[UsersFile]:
     return found
 
 
+def list_recorded_series(target: Target) -> set[str]:
+    """Return the series that have users, which all but single snapshots do. A directory lists the
+    folders, and an object store their files."""
+    found = (re.match(rf"{USERS}/{_SERIES}(/|$)", name) for name, _ in target.list(USERS))
+    return {parts[1] for parts in found if parts}
+
+
 def write_users(target: Target, file: UsersFile, users: Users) -> None:
     tables = {
         table: {key.hex(): value.hex() for key, value in rows.items()}

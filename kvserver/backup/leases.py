@@ -22,11 +22,11 @@ Ttls = dict[int, int | None]
 
 
 def known(revisions: Iterable[Ttls]) -> dict[int, int]:
-    """Merge the TTLs that have been read."""
+    """Merge the TTLs that have been read. A reused ID gets the longest, which keeps its keys."""
     found: dict[int, int] = {}
     for ttls in revisions:
         for lease, ttl in ttls.items():
-            if ttl is not None and (ttl > 0 or (ttl == 0 and lease not in found)):
+            if ttl is not None and ttl >= found.get(lease, 0):
                 found[lease] = ttl
     return found
 

@@ -1,8 +1,11 @@
 """Decides how a cluster relates to the backup in a target.
 
-A cluster ID is only a hash of URLs and a token, so the decision is made by content. Content can't
-tell a restored cluster from a copy that runs next to the original. Such a cluster is accepted only
-from the same *source*: the same machine, with the same endpoints.
+A cluster ID is only a hash of URLs and a token, and a restored cluster repeats revisions. So a
+history continues only on proof: all keys are equal at its newest revision. In doubt a new one
+begins, and retention keeps the last state of the old one.
+
+Content can't tell a restored cluster from a copy that runs next to the original. Such a cluster is
+accepted only from the same *source*: the same machine, with the same endpoints.
 """
 
 from __future__ import annotations
@@ -10,14 +13,16 @@ from __future__ import annotations
 import hashlib
 import socket
 import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvserver.backup import format, source
 from kvserver.backup.catalog import Catalog, Period, Series
 from kvserver.backup.errors import Damaged, ForeignBackup
-from kvserver.backup.recording import Sample
+from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample
 from kvserver.backup.restore import read_records
+from kvserver.backup.users import Users, users_in
 from kvserver.client import Client
 from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
@@ -25,8 +30,8 @@ from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 
-YOUNG_REVISIONS = 1000
-"""Two young clusters can have the same last revision by chance, so all their keys are compared."""
+Summary = tuple[int, int, int]
+"""The create revision, the mod revision and a hash of a record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +43,8 @@ class Place:
     """The series that it continues. Without one, it needs a snapshot."""
     reason: str = ""
     """Why it continues none of the existing ones."""
+    users: Users | None = None
+    """The cluster's, when it was compared with the parent."""
 
 
 def source_of(client: Client) -> str:
@@ -63,24 +70,27 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
     last, revision = period.series[-1], period.last_revision
     is_same_source = last.head.source == source_of(client)
     is_readable = sample.compact_revision <= revision <= sample.revision
-    is_repeatable = is_readable and last.head.digest and last.head.revision == revision
-    is_probed = is_same_source and is_repeatable and revision > YOUNG_REVISIONS
-    if is_probed and source.read_digest(client, revision) == last.head.digest:
-        return Place(period.history, last)
     found = _compare(client, period, sample, is_readable=is_readable)
     differs = found.differs or sample.revision < revision
-    if is_readable and not differs and found.is_compared:
-        return Place(period.history, last if last.origin else None)
+
+    def new_history(reason: str) -> Place:
+        return Place(catalog.next_number, reason=f"history {period.history} has ended: {reason}")
+
+    if is_readable and not differs and found.users:
+        if _is_clock_in_doubt(catalog, sample.answered):
+            return new_history("the clock was set")
+        return Place(period.history, last if last.origin else None, users=found.users)
     # Each revision takes a raft entry, unless a restore has bumped it.
     if (
         found.shares_past
         and not differs
         and sample.revision - revision <= client.status().raftIndex
     ):
-        return Place(period.history, reason=f"the changes after revision {revision} are compacted")
-    if is_same_source and (found.shares_past or not differs):
-        reason = "the cluster was restored" if differs else "the cluster can't be compared with it"
-        return Place(catalog.next_number, reason=f"history {period.history} has ended: {reason}")
+        return new_history(f"the changes after revision {revision} are compacted")
+    if is_same_source and not differs:
+        return new_history("the cluster can't be compared with it")
+    if is_same_source and (found.shares_past or _has_record(catalog, found.oldest)):
+        return new_history("the cluster was restored")
     raise ForeignBackup(
         f"{catalog.target.url} has backups of a cluster with the same ID but other data, up to "
         f"revision {revision} at {format.time_text(period.end)}. If this one has lost its data, "
@@ -88,12 +98,35 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
     )
 
 
+def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
+    """Whether the clock was set back, or has returned from that. The times of a history never go
+    back, and it doesn't claim the time in between."""
+    newest = catalog.periods[-1]
+    ends = (period.end for period in catalog.periods if period.history != newest.history)
+    step = CLOCK_STEP_SECONDS_MAX  # also covers that the time of a snapshot is rounded up
+    return now + step < newest.end or any(newest.end + step < end <= now + step for end in ends)
+
+
+def _has_record(catalog: Catalog, record: Summary | None) -> bool:
+    """Whether any period has a record, also if its newest snapshot no longer does."""
+    for period in reversed(catalog.periods):
+        if record and record[1] <= period.last_revision:
+            with suppress(Damaged):
+                moment = period.at_revision(max(record[1], period.snapshots[0].revision))
+                if any(_summary(kv) == record for _, kv in read_records(moment)):
+                    return True
+    return False
+
+
 class _Comparison(NamedTuple):
-    is_compared: bool = False
+    users: Users | None = None
+    """The cluster's; None if the backup is damaged, so that nothing was compared."""
     shares_past: bool = False
     """The cluster has a record that the backup has too, and no older one that it lacks."""
     differs: bool = False
     """The cluster never had the backup's newest state."""
+    oldest: Summary | None = None
+    """The cluster's oldest record."""
 
 
 def _compare(client: Client, period: Period, sample: Sample, *, is_readable: bool) -> _Comparison:
@@ -101,14 +134,17 @@ def _compare(client: Client, period: Period, sample: Sample, *, is_readable: boo
     or else with those of the current keys that are old enough. A snapshot is the fastest way to
     read them, and no compaction interrupts it."""
     last, live, stored, shared = period.last_revision, {}, {}, set()
+    first: Summary | None = None
     with source.download(client, "", 0, sample.revision, threading.Event()) as (snapshot, file):
         if is_readable and snapshot.compact_revision > last:
             raise BackupError("the cluster was compacted while it was compared with the backup")
-        for pairs in dict(SnapshotFile("", file.fileno()).image.tables())[KEY.encode()]:
+        users = users_in(image := SnapshotFile("", file.fileno()).image)
+        for pairs in dict(image.tables())[KEY.encode()]:
             for position, record in pairs:
                 if not is_readable or main_of(position) <= last:
                     kv = kv_pb2.KeyValue.FromString(record)
                     live[kv.key] = _summary(kv)
+                    first = first or (live[kv.key] if kv.mod_revision and kv.key else None)
                     if is_tombstone(position) or not kv.key or kv.create_revision > last:
                         del live[kv.key]
     try:
@@ -129,8 +165,8 @@ def _compare(client: Client, period: Period, sample: Sample, *, is_readable: boo
     compacted = period.snapshots[-1].compact_revision
     comparable = (key for key in live if key in shared or live[key][1] > compacted)
     oldest = min(comparable, key=lambda key: live[key][1], default=None)
-    return _Comparison(True, oldest in shared or last == 1, differs)
+    return _Comparison(users, oldest in shared or last == 1, differs, first)
 
 
-def _summary(kv: kv_pb2.KeyValue) -> tuple[int, int, int]:
+def _summary(kv: kv_pb2.KeyValue) -> Summary:
     return kv.create_revision, kv.mod_revision, hash(kv.SerializeToString())

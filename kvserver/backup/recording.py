@@ -75,8 +75,8 @@ class Recording:
     """The changes after the sample `first`, or after the head of a `parent`. It does no I/O, and is
     thread-safe.
 
-    `unobserved_seconds_max` is the longest time between two samples in which the cluster may
-    change, and so the largest error of a time."""
+    `unobserved_seconds_max` is the longest time between two samples, and so the largest
+    error of a time. After a longer one, even an equal revision may be a restored cluster's."""
 
     def __init__(
         self,
@@ -135,8 +135,8 @@ class Recording:
             return "the cluster was restored from a backup"
         if max(-unobserved, abs(sample.clock_offset - last.clock_offset)) > CLOCK_STEP_SECONDS_MAX:
             return "the clock was set"
-        if sample.revision > last.revision and unobserved > self._unobserved_seconds_max:
-            return f"the cluster has changed while it wasn't observed for {unobserved:.0f} s"
+        if unobserved > self._unobserved_seconds_max:
+            return f"the cluster wasn't observed for {unobserved:.0f} s"
         if len(self._samples) >= SAMPLES_MAX:
             return "the target was unavailable for too long"
         return ""

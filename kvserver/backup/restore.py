@@ -276,7 +276,7 @@ class _State:
             )
         if users.is_complete:
             return users
-        if users.version == stored.version:
+        if file and file.series == moment.snapshot.series and users.version == stored.version:
             return stored
         users, password = users.with_passwords_of(stored).with_usable_root()
         self.notes.append(

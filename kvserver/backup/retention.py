@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 from dataclasses import dataclass
-from itertools import accumulate
 
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Series, read_catalog
@@ -16,6 +15,7 @@ from kvserver.backup.target import PARTIAL, Target
 ABANDONED_SECONDS = 86400.0
 """The age at which a series without a snapshot is deleted. Until then, its first snapshot may still
 be on its way."""
+STOPPED_SECONDS = 60.0
 
 log = logging.getLogger(__name__)
 
@@ -33,12 +33,18 @@ class Retention:
 def expired(catalog: Catalog, retention: Retention, now: float) -> list[StoredSnapshot]:
     """Return the snapshots that are no longer needed, oldest first."""
     cutoff = now - retention.seconds if retention.seconds else 0.0
+    # An object is no older than those before it, whatever the clock said. Only a time that is still
+    # in the future says nothing about later objects.
+    latest: dict[str, float] = {}
+    floor = 0.0
+    for name, series in catalog.series.items():
+        for key, time in [*((s.name, s.time) for s in series.snapshots), (name, series.end.time)]:
+            latest[key] = max(floor, time)
+            floor = latest[key] if time <= now + 1 else floor  # a snapshot's is rounded up
     needed = set()
     for period in catalog.periods:
-        # A snapshot is needed until the next one, which can't be later than any that follows it.
-        times = [period.end, *(later.time for later in period.snapshots[:0:-1])]
-        ends = zip(reversed(period.snapshots), accumulate(times, min), strict=True)
-        needed |= {snapshot for snapshot, end in ends if end >= cutoff}
+        ends = [latest[s.name] for s in period.snapshots[1:]] + [latest[period.series[-1].name]]
+        needed |= {s for s, end in zip(period.snapshots, ends, strict=True) if end >= cutoff}
     needed &= set(catalog.snapshots[-retention.snapshots :])
     needed.update({period.history: period.snapshots[-1] for period in catalog.periods}.values())
     return [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
@@ -70,16 +76,23 @@ def apply_retention(target: Target, retention: Retention, now: float) -> list[St
     return old
 
 
-def delete_history(target: Target, history: int) -> None:
-    """Delete all objects of a history that has ended. Raises `NotRestorable` or `TargetError`."""
+def delete_history(target: Target, history: int, now: float) -> None:
+    """Delete all objects of a history, unless it is the only one or is being recorded at the Unix
+    time `now`. Raises `NotRestorable` or `TargetError`."""
     catalog = read_catalog(target)
     found = [
         series for name, series in catalog.series.items() if format.history_of(name) == history
     ]
     if not found:
         raise NotRestorable(f"there is no history {history} in {target.url}")
-    if history == catalog.newest().history:
-        raise NotRestorable(f"history {history} is the newest in {target.url}, and wasn't deleted")
+    if {period.history for period in catalog.periods} <= {history}:
+        raise NotRestorable(
+            f"history {history} is the only one in {target.url}, and wasn't deleted"
+        )
+    if history == catalog.newest().history and abs(now - catalog.newest().end) < STOPPED_SECONDS:
+        raise NotRestorable(
+            f"history {history} is still being recorded: stop its backup, and wait a minute"
+        )
     for series in found:
         delete_series(target, series)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from contextlib import suppress
+from itertools import pairwise
 
 from kvserver.backup import format, lineage, source
 from kvserver.backup.catalog import Catalog, read_catalog
@@ -106,6 +107,9 @@ class Runner:
         if catalog.periods and not self.progress.restorable_until:
             self.progress.restorable_until = catalog.periods[-1].end
             self._pause_retention(clock.wall() - catalog.periods[-1].end)
+            series = [one for one in catalog.series.values() if one.origin or one.snapshots]
+            for before, after in pairwise(series):
+                self._pause_retention(after.start - before.end.time, clock.wall() - after.start)
         sample = source.read_sample(client)
         source.check_watch(client)
         place = lineage.find_place(client, catalog, sample)
@@ -118,7 +122,7 @@ class Runner:
         self._writer = SeriesWriter(
             client, self.target, self.policy, self.progress, self._leases, earlier
         )
-        reason = self._writer.run(name, place.parent, sample, self.stopping)
+        reason = self._writer.run(name, place, sample, self.stopping)
         if not self.stopping.is_set():
             log.warning("the recording is interrupted, because %s", reason)
 
@@ -154,10 +158,10 @@ class Runner:
                 with self.progress.retried("retention"):
                     apply_retention(self.target, self.policy.retention, clock.wall())
 
-    def _pause_retention(self, leap_seconds: float) -> None:
+    def _pause_retention(self, leap_seconds: float, ago_seconds: float = 0.0) -> None:
         """After the time has leapt ahead, wait whether the clock is corrected."""
         if leap_seconds > 1:
-            pause = min(leap_seconds, RETENTION_PAUSE_SECONDS_MAX)
+            pause = min(leap_seconds, RETENTION_PAUSE_SECONDS_MAX) - abs(ago_seconds)
             self._retention_paused_until = max(
                 self._retention_paused_until, clock.monotonic() + pause
             )

@@ -45,7 +45,7 @@ class Policy:
     upload_seconds: float = 2.0
     """The time between two uploads of changes. The revision is sampled twice as often."""
     unobserved_seconds_max: float = 10.0
-    """A longer time in which the cluster changes without answering ends the series."""
+    """A longer time in which the cluster doesn't answer ends the series."""
 
 
 class Progress:
@@ -143,10 +143,10 @@ class SeriesWriter:
         self._batch: list[Revision] = []
         self._head = Head()
 
-    def run(self, name: str, parent: Series | None, seen: Sample, stopping: threading.Event) -> str:
+    def run(self, name: str, place: lineage.Place, seen: Sample, stopping: threading.Event) -> str:
         """Record until the series ends or `stopping` is set, and return why it has ended. `seen`
         is the sample by which the series was placed."""
-        self._begin(name, parent, seen)
+        self._begin(name, place, seen)
         threads = [self._spawn(work) for work in (self._watch, self._samples, self._snapshots)]
         try:
             self._upload_until_end(stopping)
@@ -158,12 +158,13 @@ class SeriesWriter:
             for thread in threads:
                 thread.join(max(0.0, deadline - clock.monotonic()))
         if self._fatal:
-            if not (parent or self._has_snapshot):
+            if not (place.parent or self._has_snapshot):
                 self._withdraw()
             raise self._fatal
         return self._recording.end_reason
 
-    def _begin(self, name: str, parent: Series | None, seen: Sample) -> None:
+    def _begin(self, name: str, place: lineage.Place, seen: Sample) -> None:
+        parent = place.parent
         first = source.read_sample(self._client, seen.compact_revision)
         if first.cluster_id != seen.cluster_id or first.revision < seen.revision:
             raise BackupError("the cluster was replaced while the backup began")
@@ -174,9 +175,15 @@ class SeriesWriter:
         limit = self._policy.unobserved_seconds_max
         self._recording = Recording(first, limit, self._lease_reader, head)
         self._users_file = UsersFile(name, -1, BEGINNING, BEGINNING)
-        self._add_users(self._users_of(parent) or read_users(self._client, first.auth))
-        if parent:
-            self._follow_users(first, Point.at(parent.head.sampled_revision, parent.head.time))
+        if parent and (users := place.users):
+            users = replace(users, version=seen.auth) if seen.auth.revision < 0 else users
+            since = Point.at(parent.head.sampled_revision, parent.head.time)
+            self._add_users(self._users_of(parent) or users)
+            if users != self._users:  # a restored cluster repeats versions
+                self._change_users(users, since, self._origin.start)
+            self._follow_users(first, since)
+        else:
+            self._add_users(read_users(self._client, first.auth))
         try:
             self._write_head()
             # Of two runners that begin at once, at least one sees the other here.
@@ -216,6 +223,7 @@ class SeriesWriter:
                 self._progress.retried("watch", recording.ended),
                 closing(source.open_watch(self._client, recording.received)) as self._stream,
             ):
+                self._sample()  # the cluster may have been replaced since the last watch
                 if not recording.ended.is_set():
                     source.follow(self._stream, recording, self._note_watching)
             recording.ended.wait(RETRY_SECONDS)
@@ -246,20 +254,23 @@ class SeriesWriter:
 
     # Users
 
-    def _users_of(self, parent: Series | None) -> Users | None:
+    def _users_of(self, parent: Series) -> Users | None:
         with suppress(Damaged):
-            for file in format.list_users(self._target, parent.name)[-1:] if parent else ():
+            for file in format.list_users(self._target, parent.name)[-1:]:
                 return format.read_users(self._target, file)
         return None
 
     def _follow_users(self, sample: Sample, since: Point) -> None:
-        """Record a change of users. It counts from the earliest point at which it can have
-        happened, or from the latest if authentication is off afterwards."""
         if sample.auth != self._users.version and not self._recording.ended.is_set():
             until = Point.at(self._client.revision(), clock.wall())
             users = read_users(self._client, sample.auth).with_passwords_of(self._users)
-            is_opened = self._users.version.is_enabled and not sample.auth.is_enabled
-            self._add_users(users, until if is_opened else since, until)
+            self._change_users(users, since, until)
+
+    def _change_users(self, users: Users, since: Point, until: Point) -> None:
+        """Record a change of users. It counts from the earliest point at which it can have
+        happened, or from the latest if authentication is off afterwards."""
+        is_opened = self._users.version.is_enabled and not users.version.is_enabled
+        self._add_users(users, until if is_opened else since, until)
 
     def _add_users(self, users: Users, *window: Point) -> None:
         """Without a `window`, these are a better copy of the current users."""

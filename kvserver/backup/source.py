@@ -7,15 +7,15 @@ import os
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import BinaryIO
 
 from kvserver.backup import format, users
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import StoredSnapshot
-from kvserver.backup.recording import Recording, Sample, digest_of, encoded
+from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.target import temporary_file
-from kvserver.client import CallFailed, Client, Compacted
+from kvserver.client import Client, Compacted
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.watch_stream import (
@@ -24,7 +24,7 @@ from kvserver.client.watch_stream import (
     cancellation_error,
     refuse_proxy,
 )
-from kvserver.errors import BackupError, Code
+from kvserver.errors import BackupError
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
@@ -34,7 +34,6 @@ from kvserver.storage.mvcc.revision import main_of
 
 DOWNLOAD_SECONDS = 86400.0
 """A download that stalls fails much sooner."""
-DIGEST_SECONDS = 30.0
 
 clock = SystemClock()
 
@@ -67,10 +66,10 @@ def check_watch(client: Client) -> None:
     refuse_proxy(client.transport, next(client.transport.reachable_endpoints()), FROM_NUL, FROM_NUL)
 
 
-def open_watch(client: Client, start_revision: int, seconds: float | None = None) -> WatchStream:
+def open_watch(client: Client, start_revision: int) -> WatchStream:
     endpoint = next(client.transport.reachable_endpoints())
     stream = WatchStream(
-        client.transport, endpoint, seconds=seconds, needs_leader=True, probes_idle=True
+        client.transport, endpoint, seconds=None, needs_leader=True, probes_idle=True
     )
     stream.create(
         rpc_pb2.WatchCreateRequest(
@@ -112,17 +111,6 @@ def follow(stream: WatchStream, recording: Recording, on_created: Callable[[], N
             recording.end(f"the changes after revision {recording.received} are compacted")
         if recording.ended.is_set():
             return
-
-
-def read_digest(client: Client, revision: int) -> str:
-    """Return the digest of the first events from `revision` on."""
-    with closing(open_watch(client, revision, DIGEST_SECONDS)) as stream:
-        try:
-            return digest_of(encoded(next(_revisions(stream, lambda: None), [])))
-        except CallFailed as error:
-            if error.code is not Code.DEADLINE_EXCEEDED:  # a bumped revision has no events
-                raise
-            return ""
 
 
 @contextmanager

@@ -42,8 +42,13 @@ def verify(moment: Moment) -> Restored:
 def find_problems(catalog: Catalog) -> Iterator[str]:
     """Read all objects, and yield a sentence for each problem. Also check that each snapshot and
     its changes lead to the keys of the next snapshot. Raises `BackupError`."""
+    usable = {series.name for period in catalog.periods for series in period.series}
     for series in catalog.series.values():
         yield from series.problems
+        parent = series.origin.parent if series.origin else ""
+        is_cut_off = series.name not in usable and series.name > min(usable, default="")
+        if is_cut_off and parent and parent not in catalog.series:
+            yield f"{format.HEADS}/{parent} is missing in {catalog.target.url}"
         files = format.list_users(catalog.target, series.name)
         indexes = {file.index for file in files}
         if not indexes >= set(range(min(indexes, default=0), series.head.users_files)):

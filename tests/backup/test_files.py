@@ -153,6 +153,23 @@ def test_changes_are_restorable_without_the_head(target, tmp_path: Path, damage)
     assert len(list(find_problems(read_catalog(target)))) == 1
 
 
+@pytest.mark.parametrize(("number", "last"), [(3, 24), (3, 26), (4, 26)])
+def test_missing_head_of_a_continued_series_is_a_problem(target, tmp_path, number: int, last: int):
+    for start, revisions in (T + 250, range(24, last + 1)), (T + 300, range(last, 29)):
+        series = write_series(target, start, revisions, snapshots=[], continues=True)
+        target.write(format.UsersFile(series, 0, *[format.BEGINNING] * 2).name, io.BytesIO())
+    next(tmp_path.glob(f"heads/{number:08}-*")).unlink()
+    catalog = read_catalog(target)
+    assert any(f"heads/{number:08}-" in problem for problem in find_problems(catalog))
+    assert "up to revision 28" in catalog.find().notes[-1]
+
+
+def test_retention_takes_no_time_for_earlier_than_those_before_it(target: Target) -> None:
+    write_series(target, T - 10**7, range(24, 27), snapshots=[24, 25, 26], continues=True)
+    write_series(target, T + 300, range(26, 27), snapshots=[26], continues=True)
+    assert apply_retention(target, Retention(seconds=1000), T + 400) == []
+
+
 def test_continued_series_is_one_period_that_names_what_was_unobserved(target: Target) -> None:
     write_series(target, T + 260, range(25, 28), snapshots=[], continues=True)
     write_series(target, T + 900, range(27, 29), snapshots=[], continues=True)
@@ -215,9 +232,13 @@ def test_last_state_of_an_ended_history_is_deleted_only_by_name(target: Target, 
     assert caplog.text.count("deleted the snapshot") == 3
     assert (value(target, time=T + 245), value(target)) == ("v24", "new3")
     assert "also has history 1" in read_catalog(target).find().notes[0]
-    with pytest.raises(NotRestorable, match="history 3 is the newest"):
-        delete_history(target, 3)
-    delete_history(target, 1)
+    write_series(target, T + 400, range(2, 3), snapshots=[2], value="unwanted", history=4)
+    with pytest.raises(NotRestorable, match="history 4 is still being recorded"):
+        delete_history(target, 4, T + 410)
+    for history in (4, 1):
+        delete_history(target, history, T + 500)
+    with pytest.raises(NotRestorable, match="history 3 is the only one"):
+        delete_history(target, 3, T + 500)
     assert len(files_in(Path(target.url))) == 3 and value(target) == "new3"
 
 

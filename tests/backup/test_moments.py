@@ -86,3 +86,14 @@ def test_script_of_an_etcdrestore_restores_its_time_or_the_newest(
     subprocess.run(["sh", "-euc", restores.SCRIPT], env=os.environ | variables, check=True)
     status, report = (tmp_path / "result").read_text().splitlines()
     assert json.loads(status)["revision"] == revision and report.startswith("It is the state of")
+
+
+def test_list_shows_the_period_of_two_runners_once(url: str) -> None:
+    target, start = open_target(url), int(time.time()) - 3000
+    write_series(target, start, range(4, 6), snapshots=[], continues=True)
+    head = max(Path(url).glob("heads/*"))
+    hidden = head.rename(Path(url) / "hidden")
+    write_series(target, start, range(4, 7), snapshots=[], continues=True)
+    hidden.rename(head)
+    [part] = json.loads(call("backup", "list", url, "-w=json").out)["periods"]
+    assert part["lastRevision"] == 6

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.backup import recording as module
-from kvserver.backup.leases import LeaseReader
+from kvserver.backup.leases import LeaseReader, known
 from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.source import follow
 from kvserver.proto import rpc_pb2
@@ -83,15 +83,15 @@ def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None
         assert written[revision.number] <= revision.time_ms / 1000 <= seen
 
 
-def test_long_silence_without_changes_is_no_gap(recording: Recording) -> None:
-    recording.add_sample(sample(5, 5000))
-    assert (recording.end_reason, end_of(recording)) == ("", (5, 5000))
+def test_reused_lease_gets_the_longer_ttl() -> None:
+    assert known([{1: 3000, 2: 0}, {1: 5, 2: 7, 3: None}, {2: 0, 4: -1}]) == {1: 3000, 2: 7}
 
 
 @pytest.mark.parametrize(
     ("second", "reason"),
     [
         (sample(6, 110), "wasn't observed for 10 s"),
+        (sample(5, 110), "wasn't observed for 10 s"),
         (sample(4, 101), "restored from a backup"),
         (replace(sample(5, 101), term=2), "restored from a backup"),
         (replace(sample(5, 101), cluster_id=2), "another cluster"),

@@ -21,7 +21,6 @@ from kvserver.backup import (
     TargetError,
     apply_retention,
     find_problems,
-    lineage,
     open_target,
     read_catalog,
     read_keys,
@@ -29,6 +28,7 @@ from kvserver.backup import (
     save_snapshot,
     series_writer,
     snapshot_file,
+    source,
     store_snapshot,
     verify,
     write_snapshot,
@@ -54,6 +54,7 @@ from tests.backup.helpers import (
     files_in,
     run_briefly,
     wait_restorable,
+    write_series,
 )
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.etcd_binaries import etcd_release
@@ -160,9 +161,7 @@ def test_idle_cluster_stays_restorable_without_new_objects(client: Client, targe
     assert_equal(client, read_catalog(target).find(time=later))
 
 
-def test_restarted_runner_continues_without_reading_all_keys(client, target, monkeypatch) -> None:
-    monkeypatch.setattr(lineage, "YOUNG_REVISIONS", 0)
-    monkeypatch.delattr(lineage, "_compare")
+def test_restarted_runner_continues_without_a_snapshot(client, target) -> None:
     with backing_up(client, target):
         pass
     lease = client.grant_lease(3000).ID
@@ -195,7 +194,7 @@ def test_runner_on_another_machine_continues_only_after_the_first_has_stopped(
 
 
 @pytest.mark.parametrize("has_old_key", [True, False])
-def test_compaction_while_the_runner_is_stopped_ends_the_history_only_without_evidence(
+def test_compaction_while_the_runner_is_stopped_ends_the_history(
     client: Client, target, has_old_key: bool
 ) -> None:
     with backing_up(client, target):
@@ -205,7 +204,7 @@ def test_compaction_while_the_runner_is_stopped_ends_the_history_only_without_ev
     with backing_up(client, target):
         pass
     histories = [period.history for period in read_catalog(target).periods]
-    assert histories == ([1, 1] if has_old_key else [1, 2])
+    assert histories == [1, 2]
 
 
 def test_restore_repeats_the_compactions(client: Client, target) -> None:
@@ -435,6 +434,67 @@ def test_cluster_restored_under_the_runner_begins_a_new_history(target, tmp_path
         assert catalog.periods[1].history > 1
 
 
+def test_restored_cluster_is_told_apart_although_its_counters_are_equal(target, tmp_path) -> None:
+    def restore(moment: Moment) -> None:
+        member.kill()
+        restore_over(member, moment)
+        member.start()
+        wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
+
+    with (
+        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member) as client,
+    ):
+        for name in ("alice", "bob"):
+            client.add_user(name, "password")
+        client.put("config", "first")
+        with backing_up(client, target) as runner:
+            before = wait_restorable(runner)
+            wait_restorable(runner)
+            early = read_catalog(target).find(time=before)
+            client.delete_user("alice")
+            wait_restorable(runner)
+        restore(early)
+        client.delete_user("bob")
+        with backing_up(client, target):
+            client.put("config", "bad")
+            client.compact(client.put("deployed", "2").header.revision)
+        assert list(restored_users(read_catalog(target).find())[1]) == ["alice"]
+        with backing_up(client, target, snapshot_seconds=0.1):
+            wait_until(lambda: read_catalog(target).snapshots[1:], SECONDS_MAX, "a snapshot")
+        restore(early)  # the newest snapshot has none of its records
+        with backing_up(client, target):
+            client.put("config", "bad")
+            client.put("deployed", "2")
+        restore(early)
+        client.put("config", "good")
+        client.put("deployed", "2")
+        with backing_up(client, target):
+            pass
+        assert len({period.history for period in read_catalog(target).periods}) == 3
+        assert_equal(client, read_catalog(target).find())
+
+
+def test_times_of_a_clock_that_is_behind_get_their_own_history(client, target, monkeypatch) -> None:
+    for error in (0, -30 * 86400, 0):
+        monkeypatch.setattr(type(source.clock), "wall", lambda _, error=error: time.time() + error)
+        runner = Runner(client, target, QUICK)
+        runner.start()
+        wait_until(lambda r=runner: r.progress.has_begun, SECONDS_MAX, "a snapshot")
+        runner.stop()
+    assert apply_retention(target, Retention(seconds=86400), time.time()) == []
+    with pytest.raises(NotRestorable):
+        read_catalog(target).find(time=time.time() - 86400)
+
+
+def test_restarted_runner_remembers_that_the_clock_has_jumped(client: Client, target) -> None:
+    write_series(target, int(time.time()) - 30 * 86400, range(2, 3), snapshots=[2])
+    write_series(target, int(time.time()) - 10, range(2, 3), snapshots=[2], continues=True)
+    with pytest.raises(ForeignBackup):
+        (runner := Runner(client, target)).run()
+    assert runner._retention_paused_until > source.clock.monotonic() + 80_000
+
+
 def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path) -> None:
     with running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member]:
         with client_of(member) as client:
@@ -524,3 +584,10 @@ def _writes(client: Client) -> bool:
     except CallFailed:
         return False
     return True
+
+
+def _answers(client: Client) -> bool:
+    try:
+        return bool(client.revision())
+    except CallFailed:
+        return False

@@ -172,6 +172,7 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     catalog = read_catalog(open_target(arguments[0]))
     age = SystemClock().wall() - catalog.newest().end
     parts = [part for period in catalog.periods for part in _parts(period)]
+    parts = [p for n, p in enumerate(parts, 1) if not any(_covers(q, p) for q in parts[n:])]
     lines = [*_period_lines(catalog, parts), f"The newest restorable time was {_age(age)}."]
     if parts[-1]["lastRevision"] < catalog.newest().last_revision:
         lines[-1] = "Changes are missing, so the newest state can't be restored."
@@ -179,6 +180,11 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     problems = [problem for series in catalog.series.values() for problem in series.problems]
     data = {"lagSeconds": abs(age), "periods": parts, "problems": problems}
     Output(settings.write_out).show([*lines, *(f"Warning: {p}" for p in problems)], data=data)
+
+
+def _covers(part: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Two runners record the same changes after the same snapshots."""
+    return set(other["snapshots"]) <= set(part["snapshots"])
 
 
 def _parts(period: Period) -> Iterator[dict[str, Any]]:
@@ -282,5 +288,5 @@ def delete(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
     if len(arguments) != 2 or not arguments[1].isdecimal():
         bad_arguments("backup delete needs a URL or directory, and the number of a history")
-    delete_history(open_target(arguments[0]), int(arguments[1]))
+    delete_history(open_target(arguments[0]), int(arguments[1]), SystemClock().wall())
     print(f"History {int(arguments[1])} deleted")
