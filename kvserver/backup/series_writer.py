@@ -147,8 +147,10 @@ class SeriesWriter:
         """Record until the series ends or `stopping` is set, and return why it has ended. `seen`
         is the sample by which the series was placed."""
         self._begin(name, place, seen)
-        threads = [self._spawn(work) for work in (self._watch, self._samples, self._snapshots)]
+        threads = [self._spawn(self._samples)]  # first, because the target may be slow
         try:
+            self._announce()
+            threads += [self._spawn(work) for work in (self._watch, self._snapshots)]
             self._upload_until_end(stopping)
         finally:
             self._recording.end("it was stopped")
@@ -184,6 +186,9 @@ class SeriesWriter:
             self._follow_users(first, since)
         else:
             self._add_users(read_users(self._client, first.auth))
+
+    def _announce(self) -> None:
+        name = self._origin.series
         try:
             self._write_head()
             # Of two runners that begin at once, at least one sees the other here.
@@ -194,8 +199,8 @@ class SeriesWriter:
             self._withdraw()
             raise
         self._progress.note_success("start", "watch", "sample", "snapshot")
-        if parent:
-            log.info("continuing after revision %d", parent.end.revision)
+        if self._origin.parent:
+            log.info("continuing after revision %d", self._origin.parent_end.revision)
 
     def _withdraw(self) -> None:
         with suppress(TargetError):
