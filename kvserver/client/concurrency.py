@@ -86,8 +86,6 @@ class _Holder:
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()
-        if self._acquired and self.is_lost:
-            await self._release(0.0)
         if is_block and not self._acquired:
             if self._block is _caller() and deadline == math.inf:
                 raise RuntimeError("this is already held, and isn't reentrant")
@@ -95,8 +93,8 @@ class _Holder:
                 return False
         elif not await self._vacancy.take(0.0):
             raise RuntimeError(
-                "this object is in use, and isn't reentrant: threads and tasks can share it in "
-                "`with` blocks, but each needs a separate one for `acquire`"
+                "this object is in use until its `release`, even if it is lost: threads and tasks "
+                "can share it in `with` blocks, but each needs a separate one for `acquire`"
             )
         return await self._hold(is_block, deadline)
 

@@ -82,11 +82,16 @@ def test_lost_lock_is_false_and_its_guard_is_no_boolean(etcd: Client, name: str)
     assert is_noticed
 
 
-def test_lost_lock_is_acquired_again_without_a_release(etcd: Client, name: str) -> None:
+def test_lost_lock_is_acquired_again_only_after_its_release(etcd: Client, name: str) -> None:
+    """Otherwise its holder would see the `guard` of the next one."""
     lock = etcd.lock(name, ttl_seconds=600)
     lock.acquire()
     etcd.delete(lock.key)
-    assert lock.wait_lost(SECONDS_MAX) and lock.acquire() and lock.release()
+    assert lock.wait_lost(SECONDS_MAX)
+    with pytest.raises(RuntimeError, match="in use"):
+        lock.acquire()
+    assert not etcd.txn([lock.guard]).succeeded
+    assert not lock.release() and lock.acquire() and lock.release()
 
 
 def test_threads_that_share_a_lock_or_a_decorator_take_turns(other: Client, name: str) -> None:
