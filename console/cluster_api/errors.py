@@ -62,7 +62,9 @@ def cluster_errors() -> Iterator[None]:
 
 
 def domain_error(error: CallFailed) -> ClusterError:
-    kind = KINDS.get(type(error), ClusterError)
+    # A full database is shown as a rejection, although the write that filled it may be applied.
+    is_full = error.message.endswith("database space exceeded")
+    kind = ClusterError if is_full else KINDS.get(type(error), ClusterError)
     if kind is ClusterError and _is_too_large(error):
         kind = TooLarge
     return kind(error.code.name, error.message, error.endpoint)

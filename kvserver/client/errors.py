@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 
-from kvserver.errors import Code, PermissionDenied, RequestError
+from kvserver.errors import Code, NoSpace, PermissionDenied, RequestError
 
 TRANSIENT_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
@@ -144,7 +144,7 @@ def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
     if code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or message.endswith(DENIALS):
         return Denied
     is_dropped = RESPONSE_DROPPED in message or message.startswith(RESPONSE_REFUSED)
-    if is_sent_write and (code in TRANSIENT_CODES or is_dropped):
+    if is_sent_write and (code in TRANSIENT_CODES or is_dropped or message == NoSpace.message):
         return OutcomeUnknown
     if code in FAILOVER_CODES or _is_from_no_member(code, message):
         return Unavailable

@@ -27,7 +27,7 @@ from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.transport import Transport
 from kvserver.client.txn import Compare, Get
 from kvserver.client.waiting import Inbox, in_thread, monotonic, run, sleep
-from kvserver.errors import Code
+from kvserver.errors import Code, NoSpace
 from kvserver.proto import rpc_pb2
 
 T = TypeVar("T")
@@ -46,7 +46,7 @@ IDLE_SECONDS = 2.0
 def is_temporary(failure: CallFailed) -> bool:
     """Whether the same request may succeed later."""
     return (
-        isinstance(failure, OutcomeUnknown)
+        (isinstance(failure, OutcomeUnknown) and failure.message != NoSpace.message)
         or failure.message == "etcdserver: too many requests"
         or (is_member_at_fault(failure) and not isinstance(failure, TlsFailed))
         or (isinstance(failure, TlsFailed) and not failure.affects_all)
