@@ -15,7 +15,6 @@ import resource
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from urllib.parse import parse_qs
 
 from kvserver import errors
 from kvserver.apply.alarms import CORRUPT, NOSPACE, alarm_name
@@ -163,7 +162,7 @@ class MonitoringApp:
     # -- /health
 
     async def _health(self, request: HttpRequest) -> HttpResponse:
-        query = parse_qs(request.query)
+        query = request.parameters()
         reason = await self._unhealthy_reason(
             set(query.get("exclude", ())), query.get("serializable", [""])[0] == "true"
         )
@@ -200,7 +199,7 @@ class MonitoringApp:
     # -- /livez and /readyz
 
     async def _probe(self, request: HttpRequest, root: str, names: tuple[str, ...]) -> HttpResponse:
-        query = parse_qs(request.query, keep_blank_values=True)
+        query = request.parameters()
         excluded = set(query.get("exclude", ()))
         if unknown := excluded.difference(names):
             shown = [name[:100] for name in sorted(unknown)[:10]]  # the caller is anonymous

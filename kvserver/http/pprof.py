@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from urllib.parse import parse_qs
 
 from kvserver.config.sources import redacted_arguments
 from kvserver.limits import PROFILE_SECONDS_DEFAULT, PROFILE_SECONDS_MAX, PROFILE_TASKS_MAX
@@ -64,7 +63,7 @@ class Pprof:
         if page is None:
             suffix = " in a Python process" if name in ABSENT else ""
             raise HttpError(404, f"Unknown profile{suffix}: {name}")
-        return await page(parse_qs(request.query))
+        return await page(request.parameters())
 
     async def _index(self, query: dict[str, list[str]]) -> HttpResponse:
         return HttpResponse(200, TEXT_HEADERS, INDEX.encode())
@@ -115,7 +114,7 @@ def _packed(body: bytes) -> HttpResponse:
 
 
 def _number(query: dict[str, list[str]], name: str, default: int) -> int:
-    text = query.get(name, [str(default)])[0]
+    text = query.get(name, [""])[0] or str(default)
     try:
         return int(text)
     except ValueError:

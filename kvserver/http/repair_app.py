@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import NamedTuple
-from urllib.parse import parse_qs
 
 from kvserver.membership.ids import format_id
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
@@ -62,6 +61,6 @@ class RepairApp:
             return text_response(200, "ok")
         if request.path != "/health":
             return text_response(503, "this member is repairing itself")
-        if parse_qs(request.query).get("serializable") == ["true"]:  # the older liveness probe
+        if request.parameters().get("serializable") == ["true"]:  # the older liveness probe
             return HttpResponse(200, TEXT_HEADERS, b'{"health":"true","reason":""}')
         return text_response(503, '{"health":"false","reason":"REPAIRING"}')

@@ -122,7 +122,8 @@ class LocalCall(FutureWaiter):
 
 
 class LocalStream:
-    """An in-process streaming RPC. Requests come from an iterator; `take` returns the responses."""
+    """An in-process streaming RPC. Requests come from an iterator; `take` returns the responses.
+    They count as unread responses of the connection until they are taken or `close` is called."""
 
     def __init__(
         self,
@@ -142,7 +143,7 @@ class LocalStream:
         self.queued_bytes = 0
         self._failures: list[BaseException] = []
         self._requests = requests
-        self._replies: deque[bytes] = deque()
+        self._replies: deque[list[bytes]] = deque()
         self._is_full = False
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
@@ -168,17 +169,19 @@ class LocalStream:
         return self.queued_bytes < HIGH_WATER_BYTES
 
     def send(self, body: bytes) -> None:
-        if self.done:
-            return
-        if self.method is not None:
-            self.method.counters.sent(1, len(body))
-        self._replies.append(body)
-        self.queued_bytes += len(body)
-        self._is_full = self._is_full or not self.writable
-        self._changed.set()
+        self.send_parts([body])
 
     def send_parts(self, parts: list[bytes]) -> None:
-        self.send(b"".join(parts))
+        if self.done:
+            return
+        size = sum(map(len, parts))
+        if self.method is not None:
+            self.method.counters.sent(1, size)
+        self._replies.append(parts)  # not joined: many streams may get them before a limit can act
+        self.queued_bytes += size
+        self.remote.hold(self, self.queued_bytes)
+        self._is_full = self._is_full or not self.writable
+        self._changed.set()
 
     def send_many(self, bodies: list[bytes]) -> None:
         for body in bodies:
@@ -209,8 +212,8 @@ class LocalStream:
         self._task = self._loop.create_task(work)
         self._task.add_done_callback(self._handler_done)
 
-    async def take(self) -> bytes | None:
-        """Wait for the handler's next response and return it, or None if the stream has ended
+    async def take(self) -> list[bytes] | None:
+        """Wait for the next response and return its parts, or None if the stream has ended
         normally. If the stream has failed, raise its error, once."""
         while not self._replies:
             if self.done:
@@ -219,18 +222,21 @@ class LocalStream:
                 return None
             self._changed.clear()
             await self._changed.wait()
-        body = self._replies.popleft()
-        self.queued_bytes -= len(body)
+        parts = self._replies.popleft()
+        self.queued_bytes -= sum(map(len, parts))
+        self.remote.hold(self, self.queued_bytes)
         if self._is_full and self.queued_bytes <= LOW_WATER_BYTES:
             self._is_full = False
             self._drained.set()
             if self.on_writable is not None:
                 self._loop.call_soon(self._notify_writable)
-        return body
+        return parts
 
     def close(self) -> None:
         """End the stream, because the caller no longer reads it."""
         self._cancel(RequestError("context canceled", Code.CANCELLED))
+        self._replies.clear()
+        self.remote.hold(self, 0)
 
     def _expire(self) -> None:
         self._cancel(RequestError(DEADLINE_TEXT, Code.DEADLINE_EXCEEDED))

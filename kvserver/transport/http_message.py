@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
+from urllib.parse import parse_qs
 
 from kvserver.transport.remote import Remote
 
 TEXT_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 JSON_HEADERS = {"Content-Type": "application/json"}
 BODILESS = frozenset((204, 304))
+QUERY_BYTES_MAX, QUERY_FIELDS_MAX = 1024, 16
 
 
 class HttpError(Exception):
@@ -33,6 +35,13 @@ class HttpRequest(NamedTuple):
     remote: Remote
     chunks: AsyncIterator[bytes] | None = None
     """The body of a streamed request; `body` is then empty."""
+
+    def parameters(self) -> dict[str, list[str]]:
+        """Parse the query. Raises `HttpError` unless it is small, because the parsed form is many
+        times larger and no memory limit counts it."""
+        if len(self.query) > QUERY_BYTES_MAX or self.query.count("&") >= QUERY_FIELDS_MAX:
+            raise HttpError(414, "the query is too long or has too many parameters")
+        return parse_qs(self.query, keep_blank_values=True)
 
 
 WritePiece = Callable[[bytes], bool]

@@ -29,8 +29,9 @@ class Remote:
     has_user: bool = field(default=False, compare=False)
     """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
-    response_bytes: int = 0
-    """Memory in which HTTP handlers keep parts of this connection's requests and responses."""
+    """Memory in which HTTP handlers keep parts of this connection's requests."""
+    responses: dict[int, int] = field(default_factory=dict, compare=False, repr=False)
+    """The bytes that HTTP handlers keep for responses, by the `id` of their owner; see `hold`."""
     grew: Callable[[int], None] = field(default=lambda size: None, compare=False, repr=False)
     """`MemoryLimit.grew` of the connection's server."""
 
@@ -38,10 +39,18 @@ class Remote:
     def host(self) -> str:
         return self.address.rpartition(":")[0]
 
+    def hold(self, owner: object, size: int) -> None:
+        """Count `size` bytes of responses for `owner`, instead of its previous size. The owner must
+        end with a size of 0."""
+        before = self.responses.pop(id(owner), 0)
+        if size:
+            self.responses[id(owner)] = size
+            self.grew(max(size - before, 0))
+
     def unsent_bytes(self, transport: asyncio.Transport) -> int:
         """Return the size of the output in `transport`, below it, and in HTTP handlers."""
         below = 0 if self.encrypted is None else self.encrypted.get_write_buffer_size()
-        return transport.get_write_buffer_size() + below + self.response_bytes
+        return transport.get_write_buffer_size() + below + sum(self.responses.values())
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:

@@ -15,16 +15,14 @@ from kvserver.errors import Code, RequestError
 from kvserver.http.gateway import responses
 from kvserver.http.gateway.bindings import Binding, bindings
 from kvserver.http.gateway.json_decoder import JsonSplitter, decode
-from kvserver.http.gateway.json_encoder import encode_in_slices
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
-from kvserver.http.gateway.responses import JsonLines
+from kvserver.http.gateway.responses import JsonLines, ReplyConverter
 from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError
 from kvserver.transport.grpc.deadlines import TIMER_SECONDS
 from kvserver.transport.grpc.framing import too_large
-from kvserver.wire.decoding import decode_trusted
 
 JSON_BYTES_PER_BYTE = 2
 """Ratio of a message's JSON size to its binary size, due to base64 and field names."""
@@ -33,8 +31,6 @@ BYTES_PER_TURN = 1024
 """How much of a stream's body is processed before other work on the event loop may run."""
 REQUEST_COST_BYTES = 64
 """Each request of a stream counts towards `BYTES_PER_TURN` with this many additional bytes."""
-MEMORY_PER_REPLY_BYTE = 4
-"""A reply is held encoded, parsed and as JSON text while it is converted."""
 
 
 class Gateway:
@@ -45,6 +41,7 @@ class Gateway:
     ) -> None:
         self._access = access
         self._queue = queue
+        self._converter = ReplyConverter(queue)
         self._bindings = bindings(methods)
         self._log = log
 
@@ -74,14 +71,7 @@ class Gateway:
         body = await self._request(binding, call, request.body)
         if seconds is not None:
             call.deadline = asyncio.get_running_loop().time() + seconds
-        reply = await call.run(body)
-        remote, held_bytes = request.remote, len(reply) * MEMORY_PER_REPLY_BYTE
-        remote.response_bytes += held_bytes
-        remote.grew(held_bytes)
-        try:
-            json = await encode_in_slices(decode_trusted(binding.response, reply)[0], self._queue)
-        finally:
-            remote.response_bytes -= held_bytes
+        json = await self._converter.json(binding.response, [await call.run(body)], request.remote)
         return HttpResponse(200, responses.OK_HEADERS, json)
 
     # -- streams
@@ -96,7 +86,7 @@ class Gateway:
         stream = LocalStream(
             metadata_of(request), request.remote, _chain(first, rest), binding.method
         )
-        lines = JsonLines(stream, binding.response, self._queue, self._log)
+        lines = JsonLines(stream, binding.response, self._converter, self._log)
         stream.start(binding.method.handler(stream), seconds)
         try:
             return await lines.response()
@@ -112,21 +102,30 @@ class Gateway:
         caller = LocalCall(metadata_of(request), remote)
         splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
         is_first, cost, held_bytes = True, 0, 0
+
+        def count(size: int) -> None:
+            nonlocal held_bytes
+            remote.request_bytes += size - held_bytes
+            held_bytes = size
+
         try:
-            async for part in _parts(request):
-                cost += len(part)
-                for json in splitter.feed(part):
-                    yield await self._request(binding, caller, json)
-                    is_first = False
-                    cost += REQUEST_COST_BYTES
+            async for piece in _chain(request.body, request.chunks):
+                for start in range(0, len(piece), BYTES_PER_TURN):
+                    count(len(piece) + splitter.held_bytes)
+                    part = piece[start : start + BYTES_PER_TURN]
+                    cost += len(part)
+                    for json in splitter.feed(part):
+                        yield await self._request(binding, caller, json)
+                        is_first = False
+                        cost += REQUEST_COST_BYTES
+                        if cost >= BYTES_PER_TURN:
+                            cost = 0
+                            await self._queue.next_turn()
                     if cost >= BYTES_PER_TURN:
                         cost = 0
                         await self._queue.next_turn()
-                remote.request_bytes += splitter.held_bytes - held_bytes
-                held_bytes = splitter.held_bytes
-                if cost >= BYTES_PER_TURN:
-                    cost = 0
-                    await self._queue.next_turn()
+                piece = json = b""  # an idle stream must not keep them
+                count(splitter.held_bytes)
             splitter.end()
         except ConnectionResetError:
             return
@@ -134,7 +133,7 @@ class Gateway:
             if is_first:
                 raise
         finally:
-            remote.request_bytes -= held_bytes
+            count(0)
 
     async def _request(self, binding: Binding, caller: LocalCall, json: bytes) -> bytes:
         """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError`."""
@@ -155,16 +154,11 @@ def _timer_seconds(request: HttpRequest) -> float | None:
     return None if seconds is None else seconds + 2 * TIMER_SECONDS
 
 
-async def _parts(request: HttpRequest) -> AsyncIterator[bytes]:
-    """Yield the body in parts of at most `BYTES_PER_TURN`."""
-    async for piece in _chain(request.body, request.chunks):
-        for start in range(0, len(piece), BYTES_PER_TURN):
-            yield piece[start : start + BYTES_PER_TURN]
-
-
 async def _chain(first: bytes | None, rest: AsyncIterator[bytes] | None) -> AsyncIterator[bytes]:
     if first is not None:
         yield first
+        del first  # an idle stream must not keep what it has passed on
     if rest is not None:
         async for body in rest:
             yield body
+            del body

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 from kvserver.errors import Code, RequestError
@@ -64,7 +64,7 @@ class LocalClient:
         """Send one keep-alive for a lease. A missing lease is not an error."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
         stream = LocalStream(caller.metadata, caller.remote, _once(request.SerializeToString()))
-        with suppress(RequestError):
+        with closing(stream), suppress(RequestError):
             await self._lease.keep_alive(stream)
 
     def watch(self, caller: Caller, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:

@@ -373,6 +373,7 @@ class Http1Connection(asyncio.Protocol):
             self._write(self._head(response, head_only, keep_alive) + _body_of(response, head_only))
         else:
             keep_alive = await self._stream_body(response, head_only, keep_alive)
+        del response  # only the transport's copy is counted
         await self._writable.wait()
         if isinstance(item, HttpRequest) and item.chunks is not None and self._stream is not None:
             return False  # the handler didn't read the whole body
@@ -389,6 +390,7 @@ class Http1Connection(asyncio.Protocol):
                 async for piece in response.body:
                     if piece:
                         self._write(b"%x\r\n%b\r\n" % (len(piece), piece))
+                    del piece  # only the transport's copy is counted
                     await self._writable.wait()
                 self.transport.write(b"0\r\n\r\n")
         except Exception as error:

@@ -215,6 +215,7 @@ class WebSocketConnection(asyncio.Protocol):
             request = await self._whole_request()
             await HandlerTurns(self._context.loop, self._context.turns).begin(request.body)
             await self._send(await handler(request))
+            await self._writable.wait()
         except (ConnectionResetError, WebSocketException):
             return
         except Exception as error:
@@ -235,20 +236,21 @@ class WebSocketConnection(asyncio.Protocol):
 
     async def _send(self, response: HttpResponse) -> None:
         if isinstance(response.body, bytes):
-            await self._send_lines(response.body)
+            self._send_lines(response.body)
             return
         try:
             async for piece in response.body:
-                await self._send_lines(piece)
+                self._send_lines(piece)
+                del piece  # only the transport's copy is counted
+                await self._writable.wait()
         finally:
             await close_body(response.body)
 
-    async def _send_lines(self, piece: bytes) -> None:
+    def _send_lines(self, piece: bytes) -> None:
         for line in piece.splitlines():
             if line:
                 self._protocol.send_text(line)
                 self._flush()
-        await self._writable.wait()
 
     def _close(self, code: int, reason: str) -> None:
         with contextlib.suppress(WebSocketException):  # it is closed, or closing

@@ -238,7 +238,7 @@ class Http2Connection(asyncio.Protocol):
         heads = {stream.head for stream in self.table.streams.values()}
         requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
         requests += len(self._held) + (0 if block is None else block.held_bytes)
-        largest = 0
+        largest = max([0, *self.remote.responses.values()])
         shared: list[tuple[int, int]] = []
         for stream in self.table.streams.values():
             requests += STREAM_BYTES + stream.request_bytes()

@@ -117,6 +117,7 @@ class HttpExchange(Http2Stream):
             async for piece in response.body:
                 if piece:
                     self.table.writer.enqueue(self, [piece])
+                del piece  # no longer counted once it is sent
                 if self.queued_bytes > self.table.limits.stream_high_water_bytes:
                     self._drained.clear()
                     await self._drained.wait()

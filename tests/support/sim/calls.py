@@ -292,7 +292,8 @@ class StreamPipe:
     async def _pump(self, process: Process, inner: LocalStream) -> None:
         reason = "the stream ended"
         try:
-            while (body := await inner.take()) is not None:
+            while (parts := await inner.take()) is not None:
+                body = b"".join(parts)
                 if self.read_seconds:
                     await asyncio.sleep(self.read_seconds)
                 self._pass(self._to_client, self._loop, self._on_body, body)
