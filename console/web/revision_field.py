@@ -37,7 +37,7 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
         return None
     query = request.GET.copy()
     try:
-        found = _look_up(request.reader, query.get(name, ""))  # type: ignore[attr-defined]
+        found = look_up(request.reader, query.get(name, ""))  # type: ignore[attr-defined]
     except (BadAddress, NoRevisionAtTime) as error:
         del query[name]
         back = f"{request.path}?{query.urlencode(safe='/:')}"
@@ -57,7 +57,7 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
 def revision_of(request: HttpRequest, reader: Reader, text: str) -> int:
     """Convert the field of a posted form to a revision; 0 if it is empty. Raises BadAddress and
     NoRevisionAtTime."""
-    found = _look_up(reader, text)
+    found = look_up(reader, text)
     if found is None:
         return number_of(text.strip())
     if not found.is_exact:
@@ -76,7 +76,9 @@ def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) ->
         raise BadAddress(re.sub("`(.*?)`", r"“\1”", f"{error}.")) from None
 
 
-def _look_up(reader: Reader, text: str) -> RevisionAtTime | None:
+def look_up(reader: Reader, text: str) -> RevisionAtTime | None:
+    """The revision at a time; None if the text is empty or a number. Raises BadAddress and
+    NoRevisionAtTime."""
     asked = now()
     requested = time_of(text, asked)
     if requested is None:

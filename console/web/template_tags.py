@@ -9,6 +9,7 @@ from hashlib import blake2s
 from typing import Any
 
 from django import template
+from django.forms import BoundField
 from django.template import Context
 from django.urls import reverse
 from django.utils.html import escape, format_html, format_html_join
@@ -33,6 +34,7 @@ from console.monitoring.recorder import leader_tenure
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
 from console.web import key_urls
+from console.web.forms import Form
 from console.web.help import guide_url
 from console.web.icons import PATHS
 from kvserver import guides
@@ -46,6 +48,27 @@ register.filter(show)
 register.simple_tag(describe_range, name="range_words")
 
 NAME_END_CHARACTERS = 8
+
+
+@register.inclusion_tag("_field.html")
+def field(bound: BoundField, **options: Any) -> dict[str, Any]:
+    """Render a form's field with its label, help and error. The options are `label`, `help`,
+    `optional`, and `class` for the enclosing element; any others are attributes of the input."""
+    bound.help_text = options.pop("help", bound.help_text)
+    context = {name: options.pop(name, "") for name in ("label", "optional", "class")}
+    context["label"] = context["label"] or bound.label
+    return context | {
+        "field": bound,
+        "help": bound.help_text,
+        "input": bound.as_widget(attrs=options),
+    }
+
+
+@register.simple_tag(takes_context=True)
+def confirmed(context: Context, form: Form) -> SafeString:
+    """The CSRF token and the values of a previewed form, as hidden fields (forms.py)."""
+    pairs = [("csrfmiddlewaretoken", context.get("csrf_token")), *form.confirmed_values()]
+    return format_html_join("", '<input type="hidden" name="{}" value="{}">', pairs)
 
 
 @register.filter

@@ -342,11 +342,6 @@
   document.addEventListener("htmx:load", countSelected);
   addEventListener("pageshow", countSelected);
 
-  // A preview is out of date once its form is changed.
-  document.querySelector("[data-previews]")?.addEventListener("input", () => {
-    for (const part of document.querySelectorAll("form.confirm, details.command")) part.remove();
-  });
-
   // --- continue a search until it ends or the user stops it --------------------------------------
   const MATCHES_PER_RUN = 2000; // more rows at once would slow down the page
   let scan = null;

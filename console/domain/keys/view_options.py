@@ -84,6 +84,6 @@ def number_of(text: str) -> int:
     """Parse a revision, count or ID from a URL. An empty text is 0. Raises BadAddress."""
     if not text:
         return 0
-    if not (text.isascii() and text.isdecimal()) or int(text) > INT64_MAX:
+    if not (text.isascii() and text.isdecimal()) or len(text) > 19 or int(text) > INT64_MAX:
         raise BadAddress(f"{text[:30]!r} is not a revision")
     return int(text)

@@ -1,0 +1,181 @@
+"""The base class and the shared fields of the console's forms.
+
+A view never reads `request.POST`: it binds a `Form`. A template renders a field with its label,
+help and error as `{% field form.name %}` (template_tags.py).
+
+**Previews.** A page that shows the effect of an action before it is confirmed has two HTML forms
+and one `Form`, which the view binds with `Form.previewed(request)` for both GET and POST:
+
+    <form data-previews="preview">{% field form.prefix %}<button>Preview</button></form>
+    <div id="preview">
+      {% if plan %}<form method="post">{% confirmed form %}…</form>{% endif %}
+    </div>
+
+- `{% confirmed form %}` repeats the cleaned values that the preview was computed from, as hidden
+  fields. A time is repeated as its revision. So the POST acts on the values that were shown.
+- `data-previews` lists the ids of the elements that depend on the fields. They must always be
+  rendered, even if empty. When a field changes, static/preview.js disables them at once, requests
+  the page with the new values, and replaces them and the fields' errors. If the first form is
+  posted (an upload), or the request fails, it empties them instead.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Self
+
+from django import forms
+from django.http import HttpRequest
+
+from console.domain.byte_text import show
+from console.domain.durations import parse_seconds
+from console.monitoring.time_lookup import NoRevisionAtTime
+from console.web.errors import sentence
+from console.web.key_urls import BadAddress, bytes_of, lease_id, number_of
+from console.web.revision_field import look_up
+
+TTL_SECONDS_MAX = 9_000_000_000  # spec/lease.md G3
+
+
+class Form(forms.Form):
+    """A form that knows its request. The id of each input is the field's name."""
+
+    def __init__(self, request: HttpRequest, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **{"auto_id": "%s", "label_suffix": "", **options})
+        self.request: Any = request
+        for field in self.fields.values():
+            if isinstance(field, RevisionField):
+                field.request = request
+
+    @classmethod
+    def posted(cls, request: HttpRequest, **options: Any) -> Self:
+        """The form with the posted values. For a GET it is unbound, and so not valid."""
+        if request.method == "POST":
+            return cls(request, request.POST, request.FILES, **options)
+        return cls(request, **options)
+
+    @classmethod
+    def previewed(cls, request: HttpRequest, **options: Any) -> Self:
+        """The form with the posted values, or else with those in the URL. If the URL lacks a
+        required field, the form is unbound and the URL's values are its initial ones."""
+        if request.method == "POST":
+            return cls.posted(request, **options)
+        if all(name in request.GET for name, field in cls.base_fields.items() if field.required):
+            return cls(request, request.GET, **options)
+        options["initial"] = options.get("initial", {}) | request.GET.dict()
+        return cls(request, **options)
+
+    @property
+    def status(self) -> int:
+        """The HTTP status of a page that shows this form."""
+        return 422 if self.errors else 200
+
+    def confirmed_values(self) -> list[tuple[str, str]]:
+        """The names and texts that clean to the same values again, at any later time. Passwords
+        and files are left out."""
+        pairs: list[tuple[str, str]] = []
+        for name, field in self.fields.items():
+            if isinstance(field.widget, forms.PasswordInput | forms.FileInput):
+                continue
+            value = self[name].value()
+            if isinstance(field, RevisionField):
+                value = self.cleaned_data.get(name, value) or None
+            values = value if isinstance(value, list) else [value]
+            pairs += [(name, str(one)) for one in values if one is not None and one is not False]
+        return pairs
+
+
+class CodeInput(forms.TextInput):
+    """An input for text that browsers must not correct or complete."""
+
+    def __init__(self, attrs: dict[str, Any] | None = None) -> None:
+        plain = {"autocomplete": "off", "autocapitalize": "off", "spellcheck": "false"}
+        super().__init__({"class": "mono", **plain, **(attrs or {})})
+
+
+class ParsedField(forms.Field):
+    """A text that `parse` converts, or rejects with `BadAddress`. Without text it is `empty`."""
+
+    widget = CodeInput
+    empty: Any = 0
+
+    def parse(self, text: str) -> Any:
+        raise NotImplementedError
+
+    def clean(self, value: str | None) -> Any:
+        self.validate(value)
+        try:
+            return self.parse(value) if value else self.empty
+        except BadAddress as error:
+            raise forms.ValidationError(sentence(error)) from None
+
+
+class KeyField(ParsedField):
+    r"""A key or a prefix, as bytes. Any byte can be entered as `\xNN`. Spaces are kept."""
+
+    empty = b""
+
+    def parse(self, text: str) -> bytes:
+        return bytes_of(text)
+
+    def prepare_value(self, value: bytes | str | None) -> str | None:
+        return show(value) if isinstance(value, bytes) else value
+
+
+class KeysField(KeyField):
+    """Any number of keys under one name, such as checkboxes, as a sorted list without repeats."""
+
+    widget = forms.MultipleHiddenInput  # type: ignore[assignment]
+
+    def clean(self, value: Any) -> list[bytes]:
+        keys = sorted({KeyField(required=False).clean(text) for text in value or ()} - {b""})
+        self.validate(keys)
+        return keys
+
+
+class NumberField(ParsedField):
+    """A revision, a count or an ID from 0 to 2**63 - 1, usually hidden. It takes no time."""
+
+    def parse(self, text: str) -> int:
+        return number_of(text.strip())
+
+
+class RevisionField(ParsedField):
+    """A revision, or a time in the user's zone, as a revision of the request's cluster. After
+    cleaning, `note` says which revision a time stands for."""
+
+    widget = CodeInput({"placeholder": "Revision, or a time: 10 min ago"})  # type: ignore[assignment]
+    request: Any
+    note = ""
+
+    def parse(self, text: str) -> int:
+        try:
+            found = look_up(self.request.reader, text)
+        except NoRevisionAtTime as error:
+            raise forms.ValidationError(str(error)) from None
+        if found is None:
+            return number_of(text.strip())
+        self.note = found.description
+        return found.revision
+
+
+class DurationField(ParsedField):
+    """A duration such as `90`, `10m`, `2h` or `1d`, as seconds from 1 to `seconds_max`."""
+
+    def __init__(self, *, seconds_max: int = TTL_SECONDS_MAX, **options: Any) -> None:
+        super().__init__(**options)
+        self.seconds_max = seconds_max
+
+    def parse(self, text: str) -> int:
+        seconds = parse_seconds(text)
+        if not seconds:
+            raise BadAddress("enter a duration such as 90s, 10m, 2h or 1d")
+        if seconds > self.seconds_max:
+            raise BadAddress(f"enter at most {self.seconds_max:,} seconds")
+        return seconds
+
+
+class LeaseField(ParsedField):
+    """A lease ID in hexadecimal, as an integer."""
+
+    def parse(self, text: str) -> int:
+        return lease_id(text.strip())
