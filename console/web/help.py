@@ -137,10 +137,6 @@ PAGES: dict[str, tuple[str, ...]] = {
         "Deletes the selected keys in one transaction, unless one of them has changed since this "
         "page was opened.",
     ),
-    "build_txn": (
-        "A transaction checks its conditions and then runs one of two lists of operations. All "
-        "its changes get the same revision; if one fails, nothing is changed.",
-    ),
     "favourite": (
         "The search field (Ctrl K) lists your favorites and recently opened keys. Other "
         "accounts don't see them.",

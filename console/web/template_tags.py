@@ -39,8 +39,7 @@ from console.web.help import guide_url
 from console.web.icons import PATHS
 from kvserver import guides
 from kvserver.admin.diagnosis import Health
-from kvserver.client.key_ranges import FROM_NUL, KeyRange
-from kvserver.client.txn import Compare, Operation, Put
+from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()
 register.filter(bytesize)
@@ -122,12 +121,6 @@ def preview(value: bytes) -> SafeString:
 
 def summary_html(summary: Summary) -> SafeString:
     return mark_safe(mark_invisible(escape(summary.text) + " " * summary.has_trailing_space))
-
-
-@register.filter
-def value_of(value: bytes, key: bytes) -> bytes:
-    """A value that wasn't read from a cluster, prepared for masking by the name of its key."""
-    return masking.labelled(key, value)
 
 
 @register.inclusion_tag("_reveal.html", takes_context=True)
@@ -306,20 +299,6 @@ def icon(name: str) -> SafeString:
     )
 
 
-@register.filter
-def op_name(operation: Operation) -> str:
-    return type(operation).__name__.lower()
-
-
-@register.filter
-def op_range(operation: Operation) -> str:
-    """Format the key or the range of an operation."""
-    end = b"" if isinstance(operation, Put) else operation.end
-    if not end:
-        return show(operation.key)
-    return f"[{show(operation.key)}, {'∞' if end == FROM_NUL else show(end)})"
-
-
 @register.simple_tag(takes_context=True)
 def under(context: Context, keys: KeyRange) -> SafeString | str:
     """A range in a sentence: `under /config/`, with the exact interval as a tooltip."""
@@ -330,14 +309,6 @@ def under(context: Context, keys: KeyRange) -> SafeString | str:
     if keys.is_prefix:
         return format_html('under <code title="[{}, {})">{}</code>', start, end, start)
     return format_html("in <code>[{}, {})</code>", start, end)
-
-
-@register.simple_tag
-def given(guard: Compare) -> str:
-    """Format the value that a transaction's compare tests against."""
-    if isinstance(guard.given, bytes):
-        return show(masking.masked(masking.labelled(guard.key, guard.given)))
-    return f"{guard.given:x}" if guard.target == "lease" else str(guard.given)
 
 
 @register.filter

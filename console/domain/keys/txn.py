@@ -1,15 +1,12 @@
-"""Defines the results of etcd transactions, and rates how destructive a transaction is."""
+"""The results of etcd transactions."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from console.domain.records import Key
-from kvserver.client.key_ranges import KeyRange, after
-from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn
-
-TARGETS = ("mod", "create", "version", "lease", "value")
-SIGNS = ("=", "!=", ">", "<")
+from kvserver.client.key_ranges import KeyRange
+from kvserver.client.txn import Compare, Delete, Operation, Put
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,18 +40,3 @@ class TxnResult:
 def none_newer(keys: KeyRange, revision: int) -> Compare:
     """A compare that succeeds if no key of the range was written after `revision`."""
     return Compare(keys.start, "mod", "<", revision + 1, keys.end)
-
-
-def is_range(operation: Delete | Get | Compare) -> bool:
-    return bool(operation.end) and operation.end != after(operation.key)
-
-
-def danger(txn: Txn) -> int:
-    """Rate how destructive a transaction is, by its most destructive operation in either branch."""
-    level = 0
-    for operation in txn.operations:
-        if isinstance(operation, Delete):
-            level = max(level, 3 if is_range(operation) else 2)
-        elif isinstance(operation, Put):
-            level = max(level, 1)
-    return level

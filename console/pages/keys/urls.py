@@ -10,7 +10,6 @@ from console.pages.keys import (
     views_search,
     views_selected,
     views_tree,
-    views_txn,
     views_upload,
     views_write,
 )
@@ -30,7 +29,6 @@ pages = [
     path("/key/delete", views_write.delete_key, name="delete_key"),
     path("/key/rename", views_copy.rename_key, name="rename_key"),
     path("/key/duplicate", views_copy.duplicate_key, name="duplicate_key"),
-    path("/keys/txn", views_txn.build_txn, name="build_txn"),
     path("/keys/delete", views_range.delete_range, name="delete_range"),
     path("/keys/delete-selected", views_selected.delete_selected, name="delete_selected"),
     path("/key/undo", views_write.undo_put, name="undo_put"),

@@ -45,7 +45,6 @@ PAGES = (
     Page("keys", "copy_keys", "Compare and copy", "diff promote", leads_to_write=True),
     Page("keys", "move_keys", "Move or rename a folder", "prefix"),
     Page("keys", "rewind", "Rewind keys", "restore roll back rollback undo"),
-    Page("keys", "build_txn", "Run a transaction", "txn"),
     Page("history", "history", "Deleted keys", "restore undelete", "?show=deleted"),
     Page("leases", "grant_lease", "Grant lease", "ttl"),
     Page("leases", "locks", "Locks and elections", "mutex"),

@@ -223,31 +223,6 @@ def test_keys_are_exported_and_imported_by_keyboard(keys: Keyboard, served_store
     expect(page.locator("h1")).to_have_text("Keys")
 
 
-def test_transaction_is_built_and_sent_by_keyboard(keys: Keyboard, served_store: Store) -> None:
-    page = keys.page
-    keys.open("/c/local/keys")
-    keys.menu("More for these keys")
-    keys.link("Transaction")
-    compare = page.get_by_role("group", name="Compare 1")
-    keys.choose("Of the key", "ver", within=compare)
-    keys.field("Key", "/hand/txn", within=compare, exact=True)
-    keys.field("Given", "0", within=compare)
-    then = page.get_by_role("group", name="Then 1")
-    keys.choose("Operation", "put", within=then)
-    keys.field("Key", "/hand/txn", within=then, exact=True)
-    keys.field("Value", "made", within=then)
-    keys.button("Add lines")
-    then = page.get_by_role("group", name="Then 2")
-    keys.choose("Operation", "get", within=then)
-    keys.field("Key", "/hand/", within=then, exact=True)
-    keys.choose("Range", "every", within=then)
-    keys.button("Review transaction")
-    expect(page.get_by_role("button", name="Send transaction")).to_be_focused()
-    keys.press("Enter")
-    expect(page.locator("h1")).to_have_text("Transaction: then")
-    assert served_store.get(b"/hand/txn").value == b"made"
-
-
 def test_keys_and_values_are_searched_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     served_store.put(b"/hand/needle", b"in a haystack")

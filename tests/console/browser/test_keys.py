@@ -389,23 +389,3 @@ def test_exported_file_can_be_imported(tab: Visit, keys: Store) -> None:
     page.get_by_role("button", name="Import keys").click()
     expect_job(page)
     assert keys.get(b"/out/007\xff").value == keys.get(b"/out/008\xff").value == b"\x00\xff"
-
-
-def test_transaction_is_built_by_keyboard(tab: Visit, keys: Store) -> None:
-    page = tab.page
-    keys.delete(b"/txn/new")
-    tab.open("/c/local/keys/txn")
-    page.get_by_role("group", name="Compare 1").get_by_label("Key", exact=True).fill("/txn/new")
-    page.keyboard.press("Tab")
-    page.keyboard.press("Tab")
-    page.keyboard.type("0")
-    page.get_by_role("group", name="Then 1").get_by_label("Key", exact=True).fill("/txn/new")
-    page.get_by_role("group", name="Then 1").get_by_label("Value").fill("made")
-    page.get_by_role("button", name="Review transaction").press("Enter")
-    expect(page.locator(".txn-summary")).to_contain_text("mod /txn/new = 0")
-    expect(page.get_by_role("button", name="Send transaction")).to_be_focused()
-    tab.assert_accessible()
-    page.keyboard.press("Enter")
-    expect(page.locator("h1")).to_have_text("Transaction: then")
-    tab.assert_accessible()
-    assert keys.get(b"/txn/new").value == b"made"

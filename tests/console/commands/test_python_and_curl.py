@@ -12,7 +12,7 @@ import pytest
 from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
 from console.commands.users import add_user, grant_permission, revoke_permission
-from console.domain.keys.txn import danger, none_newer
+from console.domain.keys.txn import none_newer
 from console.domain.users.directory import Permission
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Compare, Delete, Get, Put, Txn, unchanged
@@ -162,12 +162,3 @@ def test_generated_commands_contain_no_secrets_or_long_values() -> None:
 
 def test_command_without_a_gateway_call_has_no_python_or_curl_code() -> None:
     assert Etcdctl(("http://h:1",)).line("snapshot save", "f").calls == ()
-
-
-def test_txn_needs_the_same_confirmation_as_its_most_dangerous_operation() -> None:
-    read, put, single, many = Get(b"a"), Put(b"a", b"v"), Delete(b"a"), Delete(b"a", b"b")
-    assert danger(Txn((), (read,))) == 0
-    assert danger(Txn((), (read, put))) == 1
-    assert danger(Txn((), (put,), (single,))) == 2  # in either branch
-    assert danger(Txn((), (put,), (single, many))) == 3
-    assert danger(Txn((), (Delete(b"a", b"a\0"),))) == 2

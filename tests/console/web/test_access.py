@@ -54,7 +54,6 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "export_keys": (Role.VIEWER, False),
     "export_selected": (Role.VIEWER, False),
     "import_keys": (Role.EDITOR, True),
-    "build_txn": (Role.EDITOR, True),
     "move_keys": (Role.EDITOR, True),
     "delete_range": (Role.EDITOR, True),
     "delete_selected": (Role.EDITOR, True),

@@ -103,7 +103,6 @@ DANGER_LEVELS: dict[str, Action] = {
     "delete_selected": Action(3, "?key=/guarded/key"),
     "rewind": Action(3, "?prefix=/guarded/&to={revision}"),
     "import_keys": Action(3),
-    "build_txn": Action(3),
     "compact": Action(3, "?revision={revision}"),
     "defragment": Action(3, "?member={member}"),
     "defragment_all": Action(3),
@@ -121,9 +120,6 @@ DANGER_LEVELS: dict[str, Action] = {
     "enable_auth": Action(4),
     "disable_auth": Action(4),
 }
-
-TXN = {"then_op": "delete", "then_key": "/guarded/", "then_span": "prefix"}
-TXN |= {"then_value": "", "then_lease": ""}
 
 IN_BATCHES = {"rewind"}
 """Routes that write many guarded transactions, each with an audit row and a command."""
@@ -239,8 +235,6 @@ def shown(browser: Browser, name: str, objects: dict[str, str]) -> str:
     if name == "import_keys":
         file = SimpleUploadedFile("keys.ndjson", b'{"key": "/guarded/new", "value": "v"}\n')
         answer = browser.post(url, {"file": file})
-    elif name == "build_txn":
-        answer = browser.post(url, {**TXN, "step": "review"})
     else:
         answer = browser.get(url)
     assert answer.status_code == 200, (name, answer.text[-2000:])
@@ -292,8 +286,6 @@ def test_dangerous_action_requires_typing_the_name_of_a_production_cluster(
     text = shown(admin, name, objects)
     assert 'class="command"' in text or name in IN_BATCHES, "the equivalent command"
     fields = fields_of(confirming(text), name, objects)
-    if name == "build_txn":
-        fields = {**TXN, "step": "start"}
     fields["reason"] = "a good one"
     for typed in ("", "another"):
         answer = admin.post(address(name, objects), {**fields, "confirm": typed})
@@ -334,9 +326,8 @@ def test_error_of_the_cluster_is_shown_and_audited(
     name: str, admin, enabled, objects, production: Cluster
 ) -> None:
     # The connection loses its permission after the page was opened.
-    step = {"build_txn": {**TXN, "step": "start"}, "try_passwords": {}}
-    if name in step:
-        fields = step[name]
+    if name == "try_passwords":
+        fields = {}
     else:
         page = html.unescape(shown(admin, name, objects).partition("<main")[2])
         fields = fields_of(page, name, objects)

@@ -110,11 +110,6 @@ def test_responses_to_forms_are_escaped(
     send("edit_key", at, **conflict | {"base": base, "step": "review"})
     send("new_key", key=show(name), value="\u202e")  # the key already exists
     send("rename_key", at, new=show(name), base=base)
-    line = {"if_target": "mod", "if_key": show(name), "if_sign": "=", "if_given": str(base)}
-    line |= {"then_op": "get", "then_key": show(name), "then_span": "key"}
-    line |= {"then_value": "", "then_lease": ""}
-    send("build_txn", **line, step="review")
-    send("build_txn", **line, step="start")
     entry = json.dumps({"key_base64": "", "value": ""}).replace('""', '"eA=="', 1)
     for title, data in ((show(key) or "x", entry), ("\u202egpj.ndjson", "{")):
         file = SimpleUploadedFile(title.replace("/", "_"), data.encode())

@@ -55,7 +55,6 @@ EMPTY_FORMS = {
     "/c/local/keys/search",
     "/c/local/keys/copy",
     "/c/local/keys/import",
-    "/c/local/keys/txn",
     "/c/local/keys/rewind?prefix=/app/",
 }
 """Empty forms, which show no command until they are submitted."""

@@ -514,7 +514,7 @@ def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
     """GET requests don't even add a Raft entry, as an Alarm request would."""
     store.put(prefix, b"v")
     urls = [reverse("overview", args=["one"]), reverse("overview_live", args=["one"])]
-    plain_views = ("keys", "new_key", "key_search", "import_keys", "export_keys", "build_txn")
+    plain_views = ("keys", "new_key", "key_search", "import_keys", "export_keys")
     urls += [reverse(name, args=["one"]) for name in plain_views]
     key_views = ("key", "key_raw", "edit_key", "delete_key", "rename_key", "duplicate_key")
     urls += [page_url(prefix, name) for name in key_views]
