@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvserver.client import CallFailed, errors
-from kvserver.errors import Code
+from kvserver.errors import Code, NoSpace
 
 
 class ClusterError(Exception):
@@ -17,6 +17,10 @@ class ClusterError(Exception):
         self.code = code
         self.message = message
         self.endpoint = endpoint
+
+    @property
+    def is_database_full(self) -> bool:
+        return self.message == NoSpace.message
 
 
 class Unreachable(ClusterError):
@@ -40,7 +44,7 @@ class TooLarge(ClusterError):
 
 
 class OutcomeUnknown(ClusterError):
-    """A write was sent and no response came, so it may or may not have been executed."""
+    """A write got no response or found the database full, so it may have been executed."""
 
 
 KINDS: dict[type[CallFailed], type[ClusterError]] = {
@@ -62,9 +66,7 @@ def cluster_errors() -> Iterator[None]:
 
 
 def domain_error(error: CallFailed) -> ClusterError:
-    # A full database is shown as a rejection, although the write that filled it may be applied.
-    is_full = error.message.endswith("database space exceeded")
-    kind = ClusterError if is_full else KINDS.get(type(error), ClusterError)
+    kind = KINDS.get(type(error), ClusterError)
     if kind is ClusterError and _is_too_large(error):
         kind = TooLarge
     return kind(error.code.name, error.message, error.endpoint)

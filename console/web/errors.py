@@ -89,6 +89,9 @@ def _outcome(request: HttpRequest) -> str:
 def _state(request: HttpRequest, error: ClusterError) -> tuple[dict[str, str], int]:
     """The texts and the status of an error page."""
     headline, status, explanation = STATES[type(error)]
+    if error.is_database_full:
+        headline, status = "The database is full", 507
+        explanation = "The cluster accepts no new data until you free up space."
     outcome = "unknown" if isinstance(error, OutcomeUnknown) else _outcome(request)
     if outcome == "applied":
         headline = "Saved, but the result can't be shown"

@@ -64,3 +64,10 @@ def test_full_database_accepts_writes_after_the_free_space_job(
     client.close()
     actions = set(AuditRow.objects.values_list("action", flat=True))
     assert actions == {"compact", "defragment member", "disarm alarm"}
+
+
+def test_write_to_a_full_database_has_an_unknown_outcome(as_operator: Browser) -> None:
+    page = as_operator.post(reverse("grant_lease", args=["full"]), {"ttl": "60"})
+    assert "The database is full" in page.text and 'data-outcome="unknown"' in page.text
+    assert f'href="{reverse("maintenance", args=["full"])}">Go to Maintenance' in page.text
+    assert AuditRow.objects.get().outcome == "sent"
