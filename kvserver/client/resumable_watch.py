@@ -433,6 +433,9 @@ class _SharedStream:
             with self._lock:
                 self._cancel(found)
                 self._enqueue(found)
+        elif response.canceled and not response.cancel_reason:
+            text = "an administrator has cancelled the watch"
+            self._end(found, CallFailed(Code.ABORTED, text, str(endpoint), was_sent=True))
         elif response.canceled:
             if self._may_recover(error := cancellation_error(response, endpoint)):
                 raise error

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import grpc
 import pytest
 
+from kvserver.client import CallFailed, Client
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from tests.support.servers import ServerProcess
 from tests.tools.cli.calling import Result
@@ -48,6 +49,23 @@ def test_clients_command_lists_and_cancels_the_watch_of_a_client(
     assert next(watch).canceled
     again = kvctl("clients", "cancel-watch", address, name)
     assert again.code == 1 and "there is no such watch" in again.err
+
+
+def test_cancelled_watch_of_our_client_ends_alone(
+    server: ServerProcess, kvctl: Run, done: Done
+) -> None:
+    with Client(server.client_url, timeout_seconds=60) as etcd:
+        cancelled, other = etcd.watch("cancelled"), etcd.watch("other")
+        etcd.put("other", "1")
+        assert other.get(60)  # so both watches exist
+        for client in json.loads(done("clients", "list", "-w", "json")):
+            for line in kvctl("clients", "list", client["address"]).out.splitlines():
+                if "'cancelled'" in line:
+                    done("clients", "cancel-watch", client["address"], line.split()[1].rstrip(":"))
+        with pytest.raises(CallFailed, match="administrator has cancelled"):
+            cancelled.get(60)
+        etcd.put("other", "2")
+        assert other.get(60).kv.value == b"2"
 
 
 def test_clients_disconnect_closes_the_connection(watch: grpc.Call, kvctl: Run, done: Done) -> None:
