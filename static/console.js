@@ -76,62 +76,91 @@
     if (cancel) cancel.focus();
   });
 
-  // If the request for a fragment fails, replace the main content with the error page.
-  document.addEventListener("htmx:beforeSwap", (event) => {
-    const detail = event.detail;
-    if (detail.xhr.status < 400) return;
-    // A proxy responds while the console restarts. Keep the page, so that it continues to poll.
-    const isPoll = detail.requestConfig.elt.matches("[hx-trigger*=every]");
-    if (isPoll && !detail.xhr.responseText.includes('id="main"')) return;
-    detail.shouldSwap = true;
-    detail.isError = false;
-    detail.target = document.getElementById("main");
-    detail.selectOverride = "#main";
-    detail.swapOverride = "outerHTML";
+  // If the request for a fragment fails, show the console's error page as the main content. A live
+  // region stays and keeps polling, unless access to it has ended.
+  const isPoll = (element) => element.matches("[hx-trigger*=every], [hx-trigger*=poll]");
+  document.addEventListener("htmx:beforeSwap", ({ detail }) => {
+    const source = detail.requestConfig.elt;
+    const { status, responseText } = detail.xhr;
+    if (status < 400) {
+      if (!isPoll(source)) return;
+      detail.swapOverride = source.matches("[hx-swap=outerHTML]") ? "morph" : "morph:innerHTML";
+    } else if (responseText.includes('id="main"') && !(isPoll(source) && status >= 500)) {
+      detail.shouldSwap = true;
+      detail.isError = false;
+      detail.target = document.getElementById("main");
+      detail.selectOverride = "#main";
+      detail.swapOverride = "outerHTML";
+    }
   });
 
   document.addEventListener("htmx:load", (event) => reveal(event.detail.elt));
 
-  // Keep the focus and the open <details> when a live region is swapped. htmx restores the focus
-  // only for elements with an id, and not after WebSocket messages. An element without an id is
-  // identified by its tag, link target and label.
-  const FOCUSABLE = "a[href], button, summary, [tabindex]";
-  const signature = (element) =>
-    [element.tagName, element.getAttribute("href"), element.ariaLabel ?? element.textContent].join(
-      "\n",
-    );
-  let savedState = null;
-  function saveState() {
-    const focused = document.activeElement;
-    savedState = {
-      find: focused && focused !== document.body && makeLocator(focused),
-      open: all("main details[open][id]").map((element) => element.id),
-    };
+  // --- morphing: change only what differs, so that focus, selection and scroll positions stay -----
+  // Idiomorph pairs elements by id, and others by tag. So an element needs an id if it must never
+  // become another one: a row with a checkbox, or a link that htmx handles.
+  const USER_INPUT = "input:not([type=hidden]), textarea, option";
+  // A fresh page has these elements without the content that htmx or a script has put into them.
+  const FILLED_LATER = "[id][hx-trigger=load], [id][data-drawn]";
+  Object.assign(Idiomorph.defaults.callbacks, {
+    beforeNodeMorphed(node, fresh) {
+      if (node.matches?.(FILLED_LATER) && node.id === fresh.id) return false;
+      if (node.dataset?.revision !== fresh.dataset?.revision) flash(node);
+      return !node.isEqualNode(fresh);
+    },
+    afterNodeAdded(node) {
+      if (node.dataset?.revision) flash(node);
+    },
+    beforeAttributeUpdated(name, element, change) {
+      if (["value", "checked", "selected"].includes(name)) return !element.matches(USER_INPUT);
+      if (name === "hidden") return change === "remove"; // scripts show their controls
+      if (name === "tabindex") return change === "update"; // keys.js makes the title focusable
+      return name !== "open";
+    },
+  });
+  function flash(element) {
+    if (matchMedia("(prefers-reduced-motion: reduce)").matches) return;
+    const color = getComputedStyle(element).getPropertyValue("--warn-soft");
+    element.animate({ backgroundColor: [color, "transparent"] }, 2000);
   }
-  function makeLocator(focused) {
-    if (focused.id) return () => document.getElementById(focused.id);
-    const wanted = signature(focused);
-    const containerId = focused.parentElement?.closest("[id]")?.id;
-    return () => {
-      const candidates = all(FOCUSABLE, document.getElementById(containerId) ?? document);
-      return candidates.find((element) => signature(element) === wanted);
-    };
-  }
-  function restoreState() {
-    if (!savedState) return;
-    savedState.open.forEach((id) => {
-      const details = document.getElementById(id);
-      if (details) details.open = true;
+
+  // --- a page that can't update says since when ---------------------------------------------------
+  // Whatever updates a page triggers `live:result` on its element, with a `failure` or without.
+  const POLL_TIMEOUT_MS = 20000;
+  const failures = new Map();
+  let updatedAt = new Date();
+  document.addEventListener("live:result", ({ target, detail }) => {
+    if (detail.failure) failures.set(target, detail.failure);
+    else failures.delete(target);
+    for (const source of failures.keys()) if (!source.isConnected) failures.delete(source);
+    const notice = document.getElementById("stalled");
+    const timeZone = /keydeck_utc=\w/.test(document.cookie) ? "UTC" : undefined;
+    const dateStyle = Date.now() - updatedAt > 12 * 3600e3 ? "medium" : undefined;
+    const since = updatedAt.toLocaleString("en-GB", { dateStyle, timeStyle: "medium", timeZone });
+    const [reason] = failures.values();
+    const text = reason ? `Not updating since ${since}. ${reason} Trying again…` : "";
+    if (notice.textContent !== text) notice.textContent = text;
+    if (!reason) updatedAt = new Date();
+  });
+  document.addEventListener("htmx:configRequest", ({ detail }) => {
+    if (isPoll(detail.elt)) detail.timeout = POLL_TIMEOUT_MS;
+  });
+  document.addEventListener("htmx:afterRequest", ({ detail: { requestConfig, xhr } }) => {
+    if (!isPoll(requestConfig.elt)) return;
+    let failure = "";
+    if (!xhr.status || xhr.status >= 400) {
+      const page = new DOMParser().parseFromString(xhr.responseText, "text/html");
+      const title = page.querySelector("#main h1")?.textContent.trim();
+      failure = title ? `${title}.` : "The console doesn't respond.";
+    }
+    htmx.trigger(requestConfig.elt, "live:result", { failure });
+  });
+  // A click must not fail silently: without an error page, open the link the ordinary way.
+  for (const name of ["htmx:sendError", "htmx:responseError"])
+    document.addEventListener(name, ({ detail: { requestConfig, xhr } }) => {
+      const isProxy = !xhr.status || xhr.status >= 500;
+      if (isProxy && requestConfig.elt.matches("a[href]")) location.assign(requestConfig.elt.href);
     });
-    const locate = savedState.find;
-    savedState = null;
-    if (locate && document.activeElement === document.body)
-      locate()?.focus({ preventScroll: true });
-  }
-  for (const before of ["htmx:beforeSwap", "htmx:wsBeforeMessage"])
-    document.addEventListener(before, saveState);
-  for (const after of ["htmx:afterSwap", "htmx:wsAfterMessage"])
-    document.addEventListener(after, restoreState);
 
   // --- theme: changed in place, so that nothing typed on the page is lost -----------------------
   document.addEventListener("submit", async (event) => {
@@ -209,6 +238,9 @@
     clearInterval(pollTimer);
     pollTimer = null;
     setLiveState(event.target, "on", "live");
+  });
+  document.addEventListener("htmx:wsAfterMessage", ({ target }) => {
+    if (target.dataset.livePoll) htmx.trigger(target.dataset.livePoll, "live:result");
   });
   document.addEventListener("htmx:wsClose", (event) => {
     if (!event.target.matches("[data-live-source]")) return;

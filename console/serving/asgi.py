@@ -13,9 +13,7 @@ from channels.routing import ProtocolTypeRouter, URLRouter  # noqa: E402
 from channels.sessions import CookieMiddleware  # noqa: E402
 from django.urls import path  # noqa: E402
 
-from console.pages.maintenance.consumer import JobConsumer  # noqa: E402
 from console.pages.overview.consumer import OverviewConsumer  # noqa: E402
-from console.pages.transfer.views_job import KeyJobConsumer  # noqa: E402
 from console.pages.watch.consumer import WatchConsumer  # noqa: E402
 from console.serving.handler import Handler  # noqa: E402
 from console.web.live import NoSuchSocket  # noqa: E402
@@ -40,8 +38,6 @@ class BasePath:
 
 sockets = [
     path("ws/c/<slug:cluster>/overview", OverviewConsumer.as_asgi()),
-    path("ws/c/<slug:cluster>/jobs/<int:job>", JobConsumer.as_asgi()),
-    path("ws/c/<slug:cluster>/keys/jobs/<int:job>", KeyJobConsumer.as_asgi()),
     path("ws/c/<slug:cluster>/watch", WatchConsumer.as_asgi()),
     path("<path:anything>", NoSuchSocket.as_asgi()),
 ]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from django.template.loader import render_to_string
 from django.urls import reverse
+from django_htmx.http import HTMX_STOP_POLLING
 
 from console.domain.maintenance.plan import Sizes
 from console.jobs.maintenance.free_space import TITLES
@@ -161,7 +161,6 @@ def _result_url(job: Job, name: str) -> str:
     return query_url(url, file=job.steps[0]["member"]) if job.kind == Job.Kind.OPEN else url
 
 
-def fragment(job: Job) -> str:
-    """Render the job's status as an htmx out-of-band fragment."""
-    context = job_context(job) | {"oob": True, "cluster": job.cluster}
-    return render_to_string(context["region"], context)
+def poll_status(job: Job) -> int:
+    """Return the HTTP status for a poll of the job's progress. It ends the polling with the job."""
+    return 200 if job.state == Job.State.RUNNING else HTMX_STOP_POLLING

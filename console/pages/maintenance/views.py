@@ -14,7 +14,7 @@ from console.domain.maintenance.preflight import MEANINGS, REMEDIES
 from console.domain.roles import Role
 from console.jobs.worker import READS_ONLY
 from console.models import Job
-from console.pages.maintenance.job_context import job_context
+from console.pages.maintenance.job_context import job_context, poll_status
 from console.pages.overview.context import MemberRow, health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
@@ -85,7 +85,7 @@ def job(request: ConsoleRequest, job: int) -> HttpResponse:
 @allow(Role.OPERATOR)
 def job_live(request: ConsoleRequest, job: int) -> HttpResponse:
     context = job_context(job_of(request, job))
-    return render(request, context["region"], context)
+    return render(request, context["region"], context, status=poll_status(context["job"]))
 
 
 @allow(Role.OPERATOR, "POST")

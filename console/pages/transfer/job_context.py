@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from django.db.models import Count, Sum
-from django.template.loader import render_to_string
 
 from console.domain.transfer.move import Move
 from console.domain.transfer.revert import rewind_of
@@ -17,11 +16,6 @@ DONE_SHOWN = 20
 FAILED_SHOWN = 100
 """Maximum number of unwritten batches that the page lists."""
 ENDED = {"done": "done", "stopped": "stopped", "aborted": "stopped"}
-
-
-def fragment(job: Job) -> str:
-    """Render the job's status as an htmx out-of-band fragment."""
-    return render_to_string("transfer/_job.html", job_context(job) | {"oob": True})
 
 
 def job_context(job: Job) -> dict[str, Any]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
@@ -16,8 +14,8 @@ from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.models import Job, JobBatch
 from console.pages.keys.context import keys_context
-from console.pages.maintenance.consumer import JobConsumer
-from console.pages.transfer.job_context import fragment, job_context
+from console.pages.maintenance.job_context import poll_status
+from console.pages.transfer.job_context import job_context
 from console.pages.transfer.jobs import busy
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import plain
@@ -34,7 +32,8 @@ def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 @allow(Role.EDITOR)
 def key_job_live(request: ConsoleRequest, job: int) -> HttpResponse:
     """Render the progress of an import or a rewind, for browsers that poll."""
-    return render(request, "transfer/_job.html", job_context(job_of(request, job)))
+    found = job_of(request, job)
+    return render(request, "transfer/_job.html", job_context(found), status=poll_status(found))
 
 
 @allow(Role.EDITOR, "POST")
@@ -95,12 +94,3 @@ def job_of(request: ConsoleRequest, pk: int) -> Job:
     if found is None:
         raise Http404("This import or rewind was not found on this cluster.")
     return found
-
-
-class KeyJobConsumer(JobConsumer):
-    """The WebSocket that sends a job's progress to its page."""
-
-    needs: ClassVar[Role] = Role.EDITOR
-
-    def html_of(self, job: Job) -> str:
-        return fragment(job) if job.lane == Job.Lane.KEYS else ""

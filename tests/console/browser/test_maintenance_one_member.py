@@ -49,7 +49,6 @@ def test_defragmentation_by_mouse_shows_the_new_size(tab: Visit) -> None:
     page.get_by_role("button", name=re.compile("^Defragment ")).click()
     expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
     expect_job(page)
-    expect(page.locator("#live-chip")).to_contain_text("live")
     expect(page.locator('#job [data-label="After"]')).to_contain_text(re.compile("[KM]iB"))
 
 

@@ -173,7 +173,6 @@ def test_size_analysis_shows_why_a_database_is_large(tab: Visit, store) -> None:
     page.get_by_role("link", name="Storage by prefix").click()
     page.get_by_role("button", name="Scan the keyspace").click()
     expect_job(page)
-    expect(page.locator("#live-chip")).to_contain_text("live")
     tab.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Storage by prefix").click()
     expect(page.locator("#prefixes")).to_contain_text("/big/hot/")

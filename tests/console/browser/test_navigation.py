@@ -254,11 +254,31 @@ def test_sign_in_after_an_expired_session_returns_to_the_previous_page(
         assert [text for text in tab.errors if "401" not in text] == []
 
 
-def test_alerts_page_updates_itself_also_after_a_proxy_error(tab: Visit) -> None:
+@pytest.mark.parametrize("path", ["/alerts", "/c/local", "/c/local/keys"])
+@pytest.mark.parametrize("has_proxy", [True, False])
+def test_live_page_says_since_when_it_is_not_updating_and_recovers(
+    tab: Visit, path: str, has_proxy: bool
+) -> None:
     page = tab.page
-    tab.open("/alerts")
-    html = page.content().replace('id="alerts"', 'id="alerts" data-state="refreshed"')
-    responses = iter([{"status": 502, "body": "Bad Gateway"}])
-    page.route("**/alerts", lambda route: route.fulfill(**next(responses, {"body": html})))
-    expect(page.locator("#alerts")).to_have_attribute("data-state", "refreshed", timeout=60_000)
-    tab.errors.clear()  # the browser has logged the 502
+    page.route_web_socket(re.compile("/ws/"), lambda socket: socket.close(code=1011))
+    page.clock.install()
+    tab.open(path)
+    title = page.locator("main h1").first.inner_text()
+    is_down = True
+
+    def respond(route: Route) -> None:
+        if not is_down:
+            route.continue_()
+        elif has_proxy:
+            route.fulfill(status=502, body="<h1>502 Bad Gateway</h1>")
+        else:
+            route.abort()
+
+    page.route(lambda url: "/static/" not in url, respond)
+    page.clock.run_for(5000)
+    expect(page.locator("#stalled")).to_contain_text(re.compile(r"Not updating since \d\d:\d\d"))
+    expect(page.locator("main h1").first).to_have_text(title)
+    is_down = False
+    page.clock.run_for(5000)
+    expect(page.locator("#stalled")).to_be_empty()
+    tab.ignore_errors("502|ERR_FAILED|htmx:")

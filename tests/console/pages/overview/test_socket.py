@@ -24,9 +24,9 @@ async def test_overview_socket_sends_updates_to_a_viewer(server: ServerProcess) 
     await communicator.connect(timeout=SECONDS_MAX)
     blocks = await communicator.receive_from(timeout=SECONDS_MAX)
     rows = await communicator.receive_from(timeout=SECONDS_MAX)
-    assert 'id="health-sentence" hx-swap-oob="true"' in blocks
-    assert 'id="figures" hx-swap-oob="true"' in blocks
-    assert '<tbody id="member-rows" hx-swap-oob="true">' in rows
+    assert 'id="health-sentence" hx-swap-oob="morph"' in blocks
+    assert 'id="figures" hx-swap-oob="morph"' in blocks
+    assert '<tbody id="member-rows" hx-swap-oob="morph">' in rows
     await communicator.disconnect(timeout=SECONDS_MAX)
 
 
