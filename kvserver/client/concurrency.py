@@ -35,6 +35,13 @@ GIVE_UP_SECONDS = 0.5
 """How long a call that has timed out or was cancelled still waits for its lease's revocation."""
 
 
+class _Use:
+    """One acquisition of a lease or lock, from the first wait to the release."""
+
+    session: Session | None = None
+    is_over = False
+
+
 class _Holder:
     """What leases and locks have in common. Each acquisition has a new `Session`."""
 
@@ -47,14 +54,15 @@ class _Holder:
     def _reset(self) -> None:
         self._last: Session | None = None
         self._process = os.getpid()
-        self._acquired: list[Session] = []
+        self._acquired: list[_Use] = []
         """The result of `acquire`, until a `release` takes it."""
         self._block: object = None
         """The thread or task whose `with` block holds this. It only serves to report a deadlock."""
+        self._use: dict[None, _Use] = {}
+        """The only current use, which `setdefault` claims in one step. With two, a holder that has
+        lost the lock would see the state of its successor."""
         self._vacancy = Inbox[bool]()
-        """Has an item unless a thread or task uses this object. Otherwise a holder that has lost
-        the lock would see the state of its successor."""
-        self._vacancy.put(True)
+        """Wakes a block that waits for the end of the current use."""
 
     @property
     def _session(self) -> Session:
@@ -82,27 +90,41 @@ class _Holder:
     def __bool__(self) -> bool:
         return not self.is_lost
 
-    async def _acquire(self, timeout_seconds: float | None, *, is_block: bool = False) -> bool:
+    def _run(self, use: _Use | None, step: Coroutine[Any, Any, T]) -> T:
+        """Run a step of a use. An exception from a signal handler can skip any clean-up in it, and
+        the lease would then be renewed for ever."""
+        try:
+            return run(step)
+        except BaseException:
+            if use and not use.is_over:
+                run(self._end(use, 0.0))
+            raise
+
+    async def _acquire(
+        self, use: _Use, timeout_seconds: float | None, *, is_block: bool = False
+    ) -> bool:
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()
-        if is_block and not self._acquired:
+        may_wait = is_block and not self._acquired
+        while self._use.setdefault(None, use) is not use:
+            if not may_wait:
+                raise RuntimeError(
+                    "this object is in use until its `release`, even if it is lost: threads and "
+                    "tasks can share it in `with` blocks, but each needs its own for `acquire`"
+                )
             if self._block is _caller() and deadline == math.inf:
                 raise RuntimeError("this is already held, and isn't reentrant")
             if not await self._vacancy.take(deadline):
                 return False
-        elif not await self._vacancy.take(0.0):
-            raise RuntimeError(
-                "this object is in use until its `release`, even if it is lost: threads and tasks "
-                "can share it in `with` blocks, but each needs a separate one for `acquire`"
-            )
-        return await self._hold(is_block, deadline)
+        return await self._hold(use, is_block, deadline)
 
-    async def _hold(self, is_block: bool, deadline: float) -> bool:
+    async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
-        session, seconds, is_held = Session(self._client, self._ttl_seconds), GIVE_UP_SECONDS, False
+        seconds, is_held = GIVE_UP_SECONDS, False
         try:
             while True:
+                session = use.session = Session(self._client, self._ttl_seconds)
                 await session.grant(answer_by)
                 is_held = await self._obtain(session, deadline, answer_by)
                 if is_held or not session.is_lost:
@@ -111,7 +133,6 @@ class _Holder:
                 if monotonic() + RETRY_SECONDS >= answer_by:
                     raise self._client.transport.unavailable("the lease has ended too early")
                 await sleep(RETRY_SECONDS)
-                session = Session(self._client, self._ttl_seconds)
         except (Unavailable, GeneratorExit):
             seconds = 0.0
             raise
@@ -120,36 +141,43 @@ class _Holder:
                 self._last, self._block = session, _caller()
             elif is_held:
                 self._last = session
-                self._acquired.append(session)
+                self._acquired.append(use)
             else:
-                self._vacancy.put(True)
-                await session.release(seconds)
+                await self._end(use, seconds)
 
     async def _obtain(self, session: Session, deadline: float, answer_by: float) -> bool:
         """Wait for whatever is held with the lease. Return False at the `deadline` or if the lease
         ends. Raises `Unavailable` if a request has no response at `answer_by`."""
         return not session.is_lost
 
-    async def _release(self, seconds: float | None = None) -> bool:
+    async def _release(self) -> bool:
         try:
-            session = self._acquired.pop()
+            use = self._acquired.pop()
         except IndexError:
             raise RuntimeError(
                 "there is no successful `acquire` to release; a `with` block releases at its end"
             ) from None
-        return await self._vacate(session, seconds)
+        return await self._end(use, self._client._seconds)
 
-    async def _vacate(self, session: Session, seconds: float | None) -> bool:
-        """Return whether this was held until now."""
-        was_held, self._block = not session.is_lost, None
+    async def _end(self, use: _Use, seconds: float) -> bool:
+        """End a use at any stage, and return whether it was held until now. Safe to repeat."""
+        was_held = use.session is not None and not use.session.is_lost
+        with suppress(ValueError):
+            self._acquired.remove(use)
         try:
-            await session.release(self._client._seconds if seconds is None else seconds)
+            if use.session:
+                await use.session.release(seconds)
         finally:
-            self._vacancy.put(True)
+            if self._use.get(None) is use:
+                self._block = None
+                del self._use[None]
+            if not self._vacancy.items:
+                self._vacancy.put(True)
+        use.is_over = True
         return was_held
 
-    async def _enter(self) -> Self:
-        if not await self._acquire(None, is_block=True):
+    async def _enter(self, use: _Use) -> Self:
+        if not await self._acquire(use, None, is_block=True):
             raise TimeoutError(f"{self._describe()} is held by another client, thread or task")
         return self
 
@@ -158,7 +186,9 @@ class _Holder:
         seconds = 0.0 if isinstance(error, GeneratorExit) else GIVE_UP_SECONDS
         if self._block is None:  # a child process has used the object inside its parent's block
             return
-        was_held = await self._vacate(self._session, seconds if is_interrupted else None)
+        was_held = await self._end(
+            self._use[None], seconds if is_interrupted else self._client._seconds
+        )
         if not was_held and error is None:
             self._report_loss()
 
@@ -183,7 +213,7 @@ class Lease(_Holder):
         `timeout_seconds`, by default the object's. Raises `Unavailable` if the cluster doesn't
         answer within that time, or within two seconds if that is longer, and RuntimeError if this
         object is already in use."""
-        return run(self._acquire(timeout_seconds))
+        return self._run(use := _Use(), self._acquire(use, timeout_seconds))
 
     def release(self) -> bool:
         """Revoke the lease, which deletes its keys, and return whether it was held until now. If
@@ -191,17 +221,17 @@ class Lease(_Holder):
 
         Any thread may call it, once for each successful `acquire`; otherwise it raises
         RuntimeError. It can't end a `with` block."""
-        return run(self._release())
+        return self._run(next(iter(self._acquired), None), self._release())
 
     def wait_lost(self, timeout_seconds: float | None = None) -> bool:
         """Wait until `is_lost` is true or the time is up, and return `is_lost`."""
         return run(self._wait_lost(timeout_seconds))
 
     def __enter__(self) -> Self:
-        return run(self._enter())
+        return self._run(use := _Use(), self._enter(use))
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        run(self._exit(error))
+        self._run(self._use.get(None), self._exit(error))
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
@@ -223,7 +253,7 @@ class AsyncLease(_Holder):
 
     async def acquire(self, timeout_seconds: float | None = None) -> bool:
         """Wait until this is held; see `Lease.acquire`."""
-        return await self._acquire(timeout_seconds)
+        return await self._acquire(_Use(), timeout_seconds)
 
     async def release(self) -> bool:
         """Revoke the lease; see `Lease.release`. That continues if the task is cancelled."""
@@ -234,7 +264,7 @@ class AsyncLease(_Holder):
         return await self._wait_lost(timeout_seconds)
 
     async def __aenter__(self) -> Self:
-        return await self._enter()
+        return await self._enter(_Use())
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self._exit(error)

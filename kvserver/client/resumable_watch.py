@@ -136,8 +136,8 @@ class ResumableWatch:
 
     def open(self) -> None:
         """Begin to collect updates, without waiting for a member."""
-        self._is_open = True
         self._shared.add(self._subscription)
+        self._is_open = True
 
     def close(self) -> None:
         self.is_closed = self._subscription.is_ended = True
@@ -152,23 +152,32 @@ class ResumableWatch:
         if stream := self._shared.stream:
             stream.request_progress()
 
-    async def take(self, deadline: float = math.inf) -> WatchUpdate | None:
-        """Return the next update; None at the deadline, and once this or the client is closed."""
+    async def peek(self, deadline: float = math.inf) -> WatchUpdate | Exception | None:
+        """Return the next update or the permanent error, and keep it until `drop`. Return None at
+        the deadline, and once this or the client is closed."""
         if self._process != os.getpid():
             raise RuntimeError("this watch belongs to the parent process: create it after the fork")
         if not self._is_open:
             self.open()
-        update = None if self.is_closed else await self.updates.take(deadline)
+        self._shared.resume(self._subscription)
+        has_update = not self.is_closed and await self.updates.wait(deadline)
         if self.is_closed or self._transport.is_closed:
             self.close()
             return None
-        if isinstance(update, Exception):
+        return self.updates.items[0] if has_update else None
+
+    def drop(self, update: WatchUpdate) -> None:
+        """Remove the update that `peek` has returned."""
+        self.next_revision = update.revision
+        self._shared.drop(self._subscription, update)
+
+    async def take(self, deadline: float = math.inf) -> WatchUpdate | None:
+        """Like `peek`, but remove the update and raise the error."""
+        if isinstance(update := await self.peek(deadline), Exception):
             self.close()
             raise update
-        if isinstance(update, Events):
-            self._shared.note_read(self._subscription, update.size_bytes)
         if update:
-            self.next_revision = update.revision
+            self.drop(update)
         return update
 
     def __iter__(self) -> Iterator[WatchUpdate]:
@@ -199,7 +208,7 @@ class _Subscription:
         """The member's revision at the watch's creation, and the progress requests before that."""
         self.unread_bytes = 0
         self.is_paused = self.is_ended = self.was_denied = self.wants_progress = False
-        self._updates = updates
+        self.updates = updates
         self._on_change = on_change
         self._delivered = self._skipped = 0
         """How many events of the revision at `position` were delivered, and how many of them the
@@ -214,15 +223,16 @@ class _Subscription:
         return request
 
     def deliver(self, update: WatchUpdate | Exception) -> None:
-        is_state, waiting = isinstance(update, Progress | Resuming), self._updates.items
+        is_state, waiting = isinstance(update, Progress | Resuming), self.updates.items
         if self._on_change:
             if not is_state:
                 self._on_change(isinstance(update, Events))
             return
         with suppress(IndexError):  # the reader has taken everything meanwhile
             if is_state and len(waiting) > 16 and isinstance(waiting[-1], Progress | Resuming):
-                waiting.pop()
-        self._updates.put(update)
+                waiting[-1] = update
+                return
+        self.updates.put(update)
 
     def advance(self, revision: int) -> None:
         """Record that no events are left up to `revision`."""
@@ -263,7 +273,8 @@ class _SharedStream:
         self._uncreated: deque[_Subscription] = deque()
         """Only the first has been requested, because a refusal doesn't name its watch."""
         self._ids = count(FIRST_CHOSEN_ID)
-        self._is_running = False
+        self._runner: object = None
+        """Identifies the stream's thread. Another one, whose start was interrupted, ends."""
         self._pause = PAUSE_SECONDS
         self._tick_at = self._used_at = 0.0
         self._trusts_progress: bool | None = None
@@ -275,11 +286,18 @@ class _SharedStream:
         with self._lock:
             if watch.is_ended:
                 return
-            if not self._is_running:
-                in_thread(self._run)
-                self._is_running = True
-            self._watches[watch] = None
-            self._enqueue(watch)
+            if self._runner is None:
+                runner = object()
+                in_thread(lambda: self._run(runner))
+                self._runner = runner
+            try:
+                if watch not in self._watches:
+                    self._watches[watch] = None
+                    self._enqueue(watch)
+            except BaseException:  # an unsent request would hold up all later ones
+                if self.stream:
+                    self.stream.close()
+                raise
 
     def remove(self, watch: _Subscription) -> None:
         with self._lock:
@@ -288,14 +306,28 @@ class _SharedStream:
             self._used_at = monotonic()
             self._changed.notify_all()
 
-    def note_read(self, watch: _Subscription, size_bytes: int) -> None:
+    def drop(self, watch: _Subscription, update: WatchUpdate) -> None:
+        size_bytes = update.size_bytes if isinstance(update, Events) else 0
         with self._lock:
-            watch.unread_bytes -= size_bytes
+            if watch.updates.items[0] is update:  # a newer state may have replaced it
+                watch.unread_bytes -= size_bytes
+                del watch.updates.items[0]  # not a call, after which a signal handler could run
+
+    def resume(self, watch: _Subscription) -> None:
+        """Continue to receive a watch's events if enough of them have been read."""
+        with self._lock:
             if watch.unread_bytes <= UNREAD_BYTES_MAX // 2:
                 self._changed.notify_all()
                 if watch.is_paused:
-                    watch.is_paused = False
                     self.add(watch)
+                    watch.is_paused = False
+
+    def stop_if_idle(self) -> bool:
+        """Let the stream and its thread end now and return True, unless there are watches."""
+        with self._lock:
+            if not self._watches and self.stream:
+                self.stream.close()
+            return not self._watches
 
     def _enqueue(self, watch: _Subscription) -> None:
         if self.stream:
@@ -333,7 +365,10 @@ class _SharedStream:
 
     # In the stream's thread
 
-    def _run(self) -> None:
+    def _run(self, runner: object) -> None:
+        with self._lock:
+            if self._runner is not runner:
+                return
         while True:
             failure: Exception | None = None
             try:
@@ -352,7 +387,7 @@ class _SharedStream:
                     self._changed.wait_for(self._is_unneeded, self._pause)
                     self._pause = min(self._pause * 2, PAUSE_SECONDS_MAX)
                 if not self._watches:
-                    self._is_running, self._pause = False, PAUSE_SECONDS
+                    self._runner, self._pause = None, PAUSE_SECONDS
                     return
 
     def _is_unneeded(self) -> bool:

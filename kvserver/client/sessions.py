@@ -171,7 +171,7 @@ class Session:
         if self._process != os.getpid() or sys.is_finalizing():
             return
         self.end()
-        if self._may_exist and not self._client.transport.is_closed:
+        if self._may_exist and not self.revoked.items and not self._client.transport.is_closed:
             self.released_at, self._failures = monotonic(), 0
             self._keeper.schedule(self, 0.0)
             await self.revoked.wait(self.released_at + seconds)
@@ -249,6 +249,13 @@ class Keeper:
             session.revoked.put(None)
         with self._changed:
             self._changed.notify_all()
+
+    def stop_if_idle(self) -> bool:
+        """Let the threads end now and return True, unless a lease is still renewed or revoked."""
+        with self._changed:
+            self._used_at = -math.inf
+            self._changed.notify_all()
+            return all(session.revoked.items for session in self._turns)
 
     def _staff(self) -> None:
         """Make sure that a thread waits for the next step."""

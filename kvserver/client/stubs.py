@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
@@ -70,6 +71,11 @@ class Stubs:
         """A stream with one request and one response is a plain call, which needs no thread."""
         self.keep_alive_at_proxy = _FirstResponse(self.lease.LeaseKeepAlive)
 
+    @property
+    def has_background_calls(self) -> bool:
+        """Whether a thread of gRPC still serves a stream or a future, even a cancelled one."""
+        return bool(getattr(getattr(self.channel, "_call_state", None), "managed_calls", 0))
+
     def _service(self, module: Any, name: str) -> Any:
         """Create a stub. The generated ones refuse to work with older releases of gRPC."""
         service = module.DESCRIPTOR.services_by_name[name]
@@ -128,11 +134,19 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
         return "the stream ended without an answer"
 
 
+@cache
+def _keep_grpc_initialized() -> Any:
+    """Open a channel that never connects or closes. After its last channel gRPC shuts down in the
+    background, and a fork during that time crashes or hangs older releases."""
+    return grpc.insecure_channel("127.0.0.1:1")
+
+
 def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
     if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
         from grpc.experimental.gevent import init_gevent
 
         init_gevent()  # without it, a call stops all greenlets
+    _keep_grpc_initialized()
     options = (
         *OPTIONS,
         ("grpc.max_receive_message_length", config.receive_bytes_max),

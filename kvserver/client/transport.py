@@ -38,6 +38,7 @@ from kvserver.client.hedged_read import HedgedRead, probe_succeeded
 from kvserver.client.stubs import MethodSelector, Stubs, grpc_loop
 from kvserver.client.tls import explained, may_be_tls
 from kvserver.client.waiting import (
+    THREAD_NAME,
     has_ended,
     in_thread,
     is_blocking,
@@ -63,6 +64,8 @@ WELL_SECONDS = 3.0
 """For how long after its last response a member gets writes without a probe."""
 CALL_SECONDS_MIN = 0.05
 CLOSE_SECONDS = 2.0
+FORK_SECONDS_MAX = 5.0
+"""How long a fork waits for threads that have no work left."""
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
 FAILED_ENDPOINT_SECONDS = 5.0
@@ -71,8 +74,8 @@ FAILED_PROBE_SECONDS = 1.0
 """The timeout for checking whether a recently failed endpoint is reachable again. It applies only
 if the client has other endpoints."""
 UNUSABLE_AFTER_FORK = (
-    "gRPC can hang or crash in a child process whose parent had watches, leases, locks or an "
-    "AsyncClient: close the client before the fork, or start the child with `spawn`"
+    "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, or "
+    "held a lease or lock: end them before the fork, or start the child with `spawn`"
 )
 
 
@@ -99,7 +102,8 @@ class Transport:
         self._shared = weakref.WeakValueDictionary[Callable[[Transport], Any], Any]()
 
     def shared(self, kind: Callable[[Transport], T]) -> T:
-        """Return this transport's only object of a kind, which exists while it is in use."""
+        """Return this transport's only object of a kind, which exists while it is in use. The kind
+        has a method `stop_if_idle`, which is called before a fork."""
         with self._lock:
             found: T = self._shared.get(kind) or self._shared.setdefault(kind, kind(self))
             return found
@@ -540,19 +544,36 @@ def _closed(endpoint: Endpoint, *, is_sent_write: bool = False) -> CallFailed:
 
 _transports = weakref.WeakSet[Transport]()
 _inherited: list[object] = []
-_is_unusable = False
+_is_unusable = _was_busy_at_fork = False
+
+
+def _before_fork() -> None:
+    """End the threads that only wait for more work, and record whether others remain. gRPC skips
+    its own preparation for a fork if another thread is in a call."""
+    global _was_busy_at_fork
+    _was_busy_at_fork = True
+    in_use = [transport for transport in _transports if not transport.is_closed]
+    stubs = [item for transport in in_use for item in transport._stubs.copy().items()]
+    shared = [part for transport in in_use for part in [*transport._shared.values()]]
+    if _is_unusable or any(loop for (_, loop), _ in stubs):
+        return
+    deadline = monotonic() + FORK_SECONDS_MAX
+    while all(part.stop_if_idle() for part in shared) and monotonic() < deadline:
+        has_threads = any(thread.name == THREAD_NAME for thread in threading.enumerate())
+        if not has_threads and not any(found.has_background_calls for _, found in stubs):
+            _was_busy_at_fork = False
+            return
+        run(sleep(0.005))
 
 
 def _after_fork() -> None:
     """Give a child process new connections. The parent's are kept, because closing them hangs."""
     global _is_unusable
+    _is_unusable = _was_busy_at_fork
     for transport in _transports:
-        # gRPC skips its own preparation for a fork if another thread is in a call.
-        has_threads = bool(transport._shared) or any(loop for _, loop in transport._stubs)
-        _is_unusable |= has_threads and not transport.is_closed
         _inherited.append((transport._stubs, [*transport._shared.values()]))
         transport._begin_in_process()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(before=_before_fork, after_in_child=_after_fork)

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -29,6 +29,8 @@ monotonic: Callable[[], float] = partial(SystemClock.monotonic)
 
 SECONDS_MAX = 1e8
 """The longest timeout, about three years. gRPC and `threading` overflow with much longer ones."""
+
+THREAD_NAME = "kvserver.client"
 
 is_blocking = ContextVar("is_blocking", default=False)
 """Whether the current coroutine was started by `run`."""
@@ -125,23 +127,22 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
         except Exception as error:
             future.set_exception(error)
 
-    threading.Thread(target=call, name="kvserver.client", daemon=True).start()
+    threading.Thread(target=call, name=THREAD_NAME, daemon=True).start()
     return future
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run one of the client's coroutines to its end in this thread."""
-    token = is_blocking.set(True)
+    context = copy_context()  # an interrupt could prevent resetting the caller's
+    context.run(is_blocking.set, True)
     try:
-        coroutine.send(None)
+        context.run(coroutine.send, None)
     except StopIteration as end:
         result: T = end.value
         return result
     except BaseException as error:
         _release_interrupted_conditions(error)
         raise
-    finally:
-        is_blocking.reset(token)
     raise AssertionError("a coroutine of the client waited for something other than an Inbox")
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections import deque
 from typing import Self
 
 from kvserver.client.errors import Compacted
@@ -29,11 +28,18 @@ def watch_request(
 
 
 class _Watch:
+    """An exception from a signal handler loses no event: each change of state is one assignment,
+    and a public method counts events as returned only in its last step."""
+
     def __init__(self, client: KeyCalls, request: rpc_pb2.WatchCreateRequest) -> None:
         self._client = client
         self._request = request
         self._updates: ResumableWatch | None = None
-        self._events: deque[Event] = deque()
+        self._events: list[Event] = []
+        self._returned = 0
+        """How many of `_events` were returned."""
+        self._applied: object = None
+        """The last update, which is received again if its removal was interrupted."""
         self._complete = request.start_revision - 1
         """The revision up to which all events are in `_events`, or were returned."""
         self._error: Exception | None = None
@@ -44,8 +50,8 @@ class _Watch:
         """The revision up to which all events have been returned. A new watch can continue at
         `revision + 1`. It also advances, within seconds, when only other keys change. Use it in
         the thread or task that reads the events."""
-        if self._events:
-            return min(self._complete, self._events[0].kv.mod_revision - 1)
+        if self._returned < len(self._events):
+            return min(self._complete, self._events[self._returned].kv.mod_revision - 1)
         revision = self._complete
         for update in (
             list(self._updates.updates.items) if self._updates and not self._error else ()
@@ -76,37 +82,55 @@ class _Watch:
                 self.close()
         return self._updates
 
-    async def _take(self, timeout_seconds: float | None, *, is_batch: bool) -> list[Event]:
-        deadline, events = deadline_in(timeout_seconds), self._events
-        while not (events and (not is_batch or events[0].kv.mod_revision <= self._complete)):
-            if self._is_closed or not await self._receive(deadline):
-                return []
-        if self._is_closed:
-            return []
-        taken = [events.popleft()]
-        while is_batch and events and events[0].kv.mod_revision == taken[0].kv.mod_revision:
-            taken.append(events.popleft())
-        return taken
+    async def _peek(
+        self, timeout_seconds: float | None, *, is_batch: bool
+    ) -> tuple[list[Event], int]:
+        """Return the next events, and the value of `_returned` after them."""
+        deadline = deadline_in(timeout_seconds)
+        while not self._is_closed:
+            events, first = self._events, self._returned
+            if first < len(events):
+                revision, end = events[first].kv.mod_revision, first + 1
+                if not is_batch or revision <= self._complete:
+                    while (
+                        is_batch and end < len(events) and events[end].kv.mod_revision == revision
+                    ):
+                        end += 1
+                    return events[first:end], end
+            if not await self._receive(deadline):
+                break
+        return [], self._returned
 
     async def _receive(self, deadline: float) -> bool:
         """Take one update. A watch that has failed raises its error again."""
         if self._error:
             raise self._error
         updates = await self._start()
-        try:
-            update = await updates.take(deadline)
-            if isinstance(update, Gap) and update.last > self._complete:
-                updates.close()
-                text = f"etcdserver: mvcc: {COMPACTED}"
-                raise Compacted(Code.OUT_OF_RANGE, text, str(updates.endpoint), was_sent=True)
-        except Exception as error:
-            self._error = error
-            raise
-        if isinstance(update, Events):
-            self._events.extend(e for e in update.events if e.kv.mod_revision > self._complete)
-        if update:
-            self._complete = max(self._complete, update.revision - 1)
-        return update is not None
+        update = await updates.peek(deadline)
+        if isinstance(update, Gap) and update.last > self._complete:
+            text = f"etcdserver: mvcc: {COMPACTED}"
+            update = Compacted(Code.OUT_OF_RANGE, text, str(updates.endpoint), was_sent=True)
+        if isinstance(update, Exception):
+            self._error = update
+            updates.close()
+            raise update
+        if update is None:
+            return False
+        if update is not self._applied:
+            events, complete = (
+                self._events[self._returned :],
+                max(self._complete, update.revision - 1),
+            )
+            if isinstance(update, Events):
+                events += [e for e in update.events if e.kv.mod_revision > self._complete]
+            self._events, self._returned, self._complete, self._applied = (
+                events,
+                0,
+                complete,
+                update,
+            )
+        updates.drop(update)
+        return True
 
 
 class Watch(_Watch):
@@ -115,16 +139,19 @@ class Watch(_Watch):
     Use it with `with` and `for`. It continues at any member after a failure, for as long as that
     takes. It raises `Compacted` if events were compacted before they were read, `Rewound` if the
     cluster has lost its history, and another `CallFailed` if it can't continue. The iteration ends
-    when the watch or its client is closed. One thread may read it."""
+    when the watch or its client is closed. One thread may read it. After an exception from a
+    signal handler, such as KeyboardInterrupt, the next call continues at the same event."""
 
     def get(self, timeout_seconds: float | None = None) -> Event | None:
         """Return the next event; None if there is none in time, or if the watch is closed."""
-        return next(iter(run(self._take(timeout_seconds, is_batch=False))), None)
+        events, self._returned = run(self._peek(timeout_seconds, is_batch=False))
+        return events[0] if events else None
 
     def get_batch(self, timeout_seconds: float | None = None) -> list[Event]:
         """Return all events of the next revision, such as those of one transaction. The list is
         empty if there are none in time, or if the watch is closed."""
-        return run(self._take(timeout_seconds, is_batch=True))
+        events, self._returned = run(self._peek(timeout_seconds, is_batch=True))
+        return events
 
     def __enter__(self) -> Self:
         run(self._start())
@@ -147,11 +174,13 @@ class AsyncWatch(_Watch):
 
     async def get(self, timeout_seconds: float | None = None) -> Event | None:
         """Return the next event; None if there is none in time, or if the watch is closed."""
-        return next(iter(await self._take(timeout_seconds, is_batch=False)), None)
+        events, self._returned = await self._peek(timeout_seconds, is_batch=False)
+        return events[0] if events else None
 
     async def get_batch(self, timeout_seconds: float | None = None) -> list[Event]:
         """Return all events of the next revision; see `Watch.get_batch`."""
-        return await self._take(timeout_seconds, is_batch=True)
+        events, self._returned = await self._peek(timeout_seconds, is_batch=True)
+        return events
 
     async def __aenter__(self) -> Self:
         await self._start()

@@ -395,13 +395,16 @@ def test_asyncio_client_works_on_successive_and_concurrent_loops(server, key: st
     asyncio.run(etcd.close())
 
 
-def test_child_process_connects_again_unless_its_parent_has_a_lock(server, key: str) -> None:
+def test_child_process_connects_again_unless_its_parent_holds_a_lock(server, key: str) -> None:
     program = f"""
 import os, kvserver.client
 etcd = kvserver.client.Client({server.client_url!r}, timeout_seconds=60)
-etcd.put({key!r}, "parent")
+kvserver.client.transport.FORK_SECONDS_MAX = 60
+with etcd.lock({key!r}, ttl_seconds=60) as released, etcd.watch({key!r}) as closed:
+    etcd.put({key!r}, "parent")
 if os.fork() == 0:
-    etcd.put({key!r}, "child")
+    with released:
+        etcd.put({key!r}, "child")
     os._exit(0)
 assert os.wait()[1] == 0 and etcd.get({key!r}).value == b"child"
 with etcd.lock({key!r}, ttl_seconds=60) as lock:
