@@ -125,7 +125,7 @@ class MemberServer:
                 self._layout.authors,
                 self._config.author_log_bytes,
                 self._config.author_log_retention,
-                self._clock.wall,
+                self._clock,
                 loop.call_later,
                 OPERATIONS,
             ),

@@ -39,9 +39,11 @@ class RevisionAtRequest(_message.Message):
     def __init__(self, time: _Optional[int] = ...) -> None: ...
 
 class RevisionAtResponse(_message.Message):
-    __slots__ = ("revision_min", "revision_max")
+    __slots__ = ("revision_min", "revision_max", "now")
     REVISION_MIN_FIELD_NUMBER: _ClassVar[int]
     REVISION_MAX_FIELD_NUMBER: _ClassVar[int]
+    NOW_FIELD_NUMBER: _ClassVar[int]
     revision_min: int
     revision_max: int
-    def __init__(self, revision_min: _Optional[int] = ..., revision_max: _Optional[int] = ...) -> None: ...
+    now: float
+    def __init__(self, revision_min: _Optional[int] = ..., revision_max: _Optional[int] = ..., now: _Optional[float] = ...) -> None: ...

@@ -4,13 +4,14 @@ client's address.
 The log is not replicated. For writes through other members, a member only knows the user, so `kvctl
 blame` queries all members.
 
-    <data-dir>/member/authors/<first revision>.log   16 bytes each: revision, seconds, author
-    <data-dir>/member/authors/<first revision>.json  the authors: address, user, request
+    member/authors/<first revision>_<origin>.log   16 bytes each: revision, seconds, author
+    member/authors/<first revision>_<origin>.json  the authors: address, user, request
 
-Within a file, revisions and times only grow, so lookups use binary search. A new file begins if the
-clock goes back, and when it has made up for that. The log is written once a second without a sync,
-so a crash loses the last second. A snapshot from the leader leaves a gap, too. The oldest file is
-deleted when the log is too large or too old.
+The origin is the wall time minus the monotonic time, in milliseconds. It is constant until the
+clock is stepped or the machine restarts or sleeps; a new file begins then. So within a file,
+revisions and times only grow, and lookups use binary search. The log is written once a second
+without a sync, so a crash loses the last second. A snapshot from the leader leaves a gap, too. The
+oldest file is deleted when the log is too large or too old.
 
 A record has the time at which this member applied the revision. That is the time of the write for
 the leader and for the member that the client wrote through. Others may be catching up, so their
@@ -22,11 +23,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+from kvserver.platform.clock import Clock, SystemClock
 from kvserver.platform.json_object import parse_texts
 
 ENTRY_BYTES: Final = 16
@@ -42,6 +45,9 @@ AUTHOR_MASK: Final = LATE - 1
 LATE_SKIPPED_MAX: Final = 1000
 """The maximum number of author records with an unreliable time (`LATE`) that a lookup by time
 skips."""
+STEP_MS_MIN: Final = 500
+"""The smallest change of the origin that counts as a step of the clock."""
+FILE_NAME: Final = re.compile(r"([0-9]{20})_(-?[0-9]+)\.log")
 
 
 class Author(NamedTuple):
@@ -53,15 +59,6 @@ class Author(NamedTuple):
     address: str
     user: str
     request: str
-
-
-class _FileBounds(NamedTuple):
-    """The Unix times of a file's first and last record, and its bounds for a revision."""
-
-    first: int
-    last: int
-    lowest: int
-    highest: int
 
 
 class KnownAuthor:
@@ -83,7 +80,7 @@ class AuthorLog:
         directory: str = "",
         bytes_max: int = 0,
         seconds_max: float = 0.0,
-        wall: Callable[[], float] | None = None,
+        clock: Clock | None = None,
         call_later: Callable[[float, Callable[[], None]], Any] | None = None,
         requests: Mapping[Any, str] | None = None,
     ) -> None:
@@ -93,7 +90,7 @@ class AuthorLog:
         self._directory = directory
         self._file_bytes_max = max(bytes_max // FILES, ENTRY_BYTES)
         self._seconds_max = seconds_max
-        self._wall = wall
+        self.clock: Clock = clock or SystemClock()
         self._call_later = call_later
         self._requests = requests or {}
         self._entries: list[int] = []
@@ -101,30 +98,33 @@ class AuthorLog:
         revision."""
         self._seconds = 0
         """The Unix time of the revisions in `_entries`."""
-        self._set_back_from = 0
-        """The Unix time from which the clock was set back, until it is reached again."""
+        self._batch_origin = 0
+        """The origin of the clock when the revisions in `_entries` were written."""
         self._batch = object()
         """A marker that each flush replaces, which invalidates every cached `KnownAuthor`."""
         self._known_without_peer: KnownAuthor | None = None
         self._numbers: dict[tuple[str, str, str], int] = {}
         self._next_number = 0
         self._new_authors: list[tuple[str, str, str]] = []
-        self._starts: list[int] = []
-        """The first revision of each log file, in ascending order."""
+        self._origins: dict[int, int] = {}
+        """The origin of each log file, by its first revision, in ascending order."""
         self._last = 0
         self._size = 0
         if self.is_enabled:
             self._open()
 
     def _path(self, start: int, ending: str) -> str:
-        return os.path.join(self._directory, f"{start:020}.{ending}")
+        return os.path.join(self._directory, f"{start:020}_{self._origins.get(start)}.{ending}")
+
+    def _origin(self) -> int:
+        return int((self.clock.wall() - self.clock.monotonic()) * 1000)
 
     def _open(self) -> None:
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
-        names = [name for name in os.listdir(self._directory) if name.endswith(".log")]
-        self._starts = sorted(int(name[:-4]) for name in names if name[:-4].isdecimal())
-        if self._starts:
-            entries = self._read(self._starts[-1])
+        names = [FILE_NAME.fullmatch(name) for name in sorted(os.listdir(self._directory))]
+        self._origins = {int(name[1]): int(name[2]) for name in names if name}
+        if self._origins:
+            entries = self._read(max(self._origins))
             self._last = entries[-2] if entries else 0
         # Start a new file with the next entry: the author numbers of the last file aren't loaded.
         self._size = self._file_bytes_max
@@ -154,12 +154,11 @@ class AuthorLog:
     def _begin_batch(self) -> None:
         """Flush the buffered records, and schedule the next flush for the end of this second."""
         self.flush()
-        assert self._wall is not None and self._call_later is not None
-        now = self._wall()
-        if now < self._seconds or now >= self._set_back_from > 0:
-            self._size = self._file_bytes_max
-            self._set_back_from = self._seconds if now < self._seconds else 0
-        self._seconds = int(now)
+        assert self._call_later is not None
+        now, origin = self.clock.wall(), self._origin()
+        if abs(origin - self._batch_origin) > STEP_MS_MIN:
+            self._batch_origin, self._seconds, self._size = origin, 0, self._file_bytes_max
+        self._seconds = max(self._seconds, int(now))
         self._call_later(self._seconds + 1 - now, self.flush)
 
     def _known(self, remote: Any, user: str, kind: int) -> KnownAuthor:
@@ -190,7 +189,7 @@ class AuthorLog:
             self._begin_file(entries)
         if len(self._numbers) >= CACHED_AUTHORS_MAX:
             self._numbers = {}
-        start = self._starts[-1]
+        start = max(self._origins)
         names = "".join(json.dumps(author) + "\n" for author in self._new_authors)
         self._new_authors = []
         try:
@@ -213,35 +212,37 @@ class AuthorLog:
         self._new_authors = [known[number] for number in used]
         self._numbers = {author: position for position, author in enumerate(self._new_authors)}
         self._next_number = len(used)
-        self._starts.append(entries[0])
+        self._origins[entries[0]] = self._batch_origin
         self._size = 0
-        while len(self._starts) > FILES or self._is_expired():
-            start = self._starts.pop(0)
+        while len(self._origins) > FILES or self._is_expired():
+            start = min(self._origins)
             for ending in ("log", "json"):
                 try:
                     os.unlink(self._path(start, ending))
                 except OSError:
                     continue
+            del self._origins[start]
 
     def _is_expired(self) -> bool:
         """Whether all records in the oldest log file are older than the retention time."""
-        if not self._seconds_max or len(self._starts) < 2 or self._wall is None:
+        if not self._seconds_max or len(self._origins) < 2:
             return False
         try:
-            written = os.path.getmtime(self._path(self._starts[0], "log"))
+            written = os.path.getmtime(self._path(min(self._origins), "log"))
         except OSError:
             return True
-        return written < self._wall() - self._seconds_max
+        return written < self.clock.wall() - self._seconds_max
 
     # Reading
 
     def find(self, revisions: Iterable[int]) -> list[Author]:
         """The recorded authors of these revisions, in order. Call `flush` first."""
         by_file: dict[int, list[int]] = {}
+        starts = sorted(self._origins)
         for revision in sorted(set(revisions)):
-            position = bisect_right(self._starts, revision) - 1
+            position = bisect_right(starts, revision) - 1
             if position >= 0:
-                by_file.setdefault(self._starts[position], []).append(revision)
+                by_file.setdefault(starts[position], []).append(revision)
         return [
             author for start, in_file in by_file.items() for author in self._find_in(start, in_file)
         ]
@@ -269,26 +270,22 @@ class AuthorLog:
         """Return lower and upper bounds for the store's revision at the end of the Unix second
         `seconds`. An unknown bound is 0. Call `flush` first.
 
-        If the clock was set back between two files, one of them has wrong times, so both are
-        left out."""
-        files: list[_FileBounds] = []
-        now = self._wall() if self._wall else 0.0
-        for start in list(self._starts):
+        Only files that were written with the clock's current setting are used: of two settings, at
+        least one is wrong."""
+        lowest, upper_bounds, origin = 0, [], self._origin()
+        for start, written_with in list(self._origins.items()):
+            if abs(written_with - origin) > STEP_MS_MIN:
+                continue
             entries = self._read(start)
             numbers = entries[1::2]
             position = bisect_left(numbers, (seconds + 1) << AUTHOR_BITS)
-            lowest, highest = entries[2 * (position - 1)] if position else 0, 0
+            if position:
+                lowest = max(lowest, entries[2 * (position - 1)])
             for later in range(position, min(len(numbers), position + LATE_SKIPPED_MAX)):
-                if not numbers[later] & LATE and seconds < numbers[later] >> AUTHOR_BITS <= now:
-                    highest = entries[2 * later] - 1
+                if not numbers[later] & LATE:
+                    upper_bounds.append(entries[2 * later] - 1)
                     break
-            if numbers:
-                first, last = numbers[0] >> AUTHOR_BITS, numbers[-1] >> AUTHOR_BITS
-                files.append(_FileBounds(first, last, lowest, highest))
-        steps = [n for n in range(1, len(files)) if files[n].first < files[n - 1].last - 1]
-        files = [file for n, file in enumerate(files) if n not in steps and n + 1 not in steps]
-        upper_bounds = [file.highest for file in files if file.highest]
-        return max([file.lowest for file in files], default=0), min(upper_bounds, default=0)
+        return lowest, min(upper_bounds, default=0)
 
     def _read(self, start: int) -> array[int]:
         entries = array("q")

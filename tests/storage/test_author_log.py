@@ -16,7 +16,15 @@ from kvserver.transport.remote import Remote
 class Time:
     def __init__(self) -> None:
         self.now = 1_000_000.0
+        self.booted = 0.0
+        self.error = 0.0
         self.due: list[Callable[[], None]] = []
+
+    def wall(self) -> float:
+        return self.now + self.error
+
+    def monotonic(self) -> float:
+        return self.now - self.booted
 
     def pass_(self, seconds: float) -> None:
         """Advance the time and run all pending timers."""
@@ -42,7 +50,7 @@ def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float 
         str(directory),
         size,
         seconds_max,
-        lambda: time.now,
+        time,
         lambda _, call: time.due.append(call),
         {1: "Put", 2: "Txn"},
     )
@@ -129,20 +137,40 @@ def test_lookup_by_time_returns_a_range_of_revisions_if_write_times_are_missing(
     assert log.find([21]) == [Author(21, 1_000_120, "", "ann", "Put")]
 
 
-@pytest.mark.parametrize("error_seconds", [-3600, -8, 8, 3600])
-def test_lookup_by_time_gives_no_wrong_revision_after_a_write_with_a_wrong_clock(
-    tmp_path: Path, time: Time, error_seconds: int
+@pytest.mark.parametrize("seed", range(40))
+def test_lookup_by_time_is_never_wrong_after_steps_of_the_clock_and_restarts(
+    tmp_path: Path, time: Time, seed: int
 ) -> None:
-    log, start = opened(tmp_path, time), int(time.now)
-    written = {2: 0, 3: 4, 4: 8, 5: 12, 6: 4000, 7: 4004}
-    for revision, seconds in written.items():
-        time.pass_(start + seconds + (error_seconds if revision == 3 else 0) - time.now)
+    rng, log = random.Random(seed), opened(tmp_path, time)
+    written = {1: 0.0}
+    for _ in range(30):
+        time.pass_(rng.choice([1, 3, 20, 4000]))
+        step = rng.choice(["write", "write", "set the clock", "restart", "reboot"])
+        if step == "write":
+            written[len(written) + 1] = time.now
+            log.record(len(written), peer(""), "", 1)
+        elif step == "set the clock":
+            time.error = rng.choice([0, 0, -3600, -8, 8, 3600])
+        else:
+            time.booted = time.now if step == "reboot" else time.booted
+            log = opened(tmp_path, time)
+    time.pass_(1)
+    time.error = 0
+    for seconds in [int(at) + offset for at in list(written.values())[1:] for offset in (-1, 0, 9)]:
+        lowest, highest = log.revision_at(seconds)
+        revision = max(revision for revision, at in written.items() if at <= seconds)
+        assert lowest <= revision <= (highest or len(written))
+
+
+def test_lookup_by_time_is_exact_before_and_after_a_period_with_a_wrong_clock(
+    tmp_path: Path, time: Time
+) -> None:
+    log = opened(tmp_path, time)
+    for revision, time.error in enumerate([0, 0, -3600, 0, 0], start=2):
         log.record(revision, peer(""), "", 1)
-    time.pass_(10)
-    for revision, seconds in written.items():
-        lowest, highest = log.revision_at(start + seconds + 1)
-        assert lowest <= revision <= (highest or 7)
-    assert log.revision_at(start + 4001) == (6, 6)
+        time.pass_(10)
+    found = [log.revision_at(1_000_005 + seconds) for seconds in (0, 10, 20, 30)]
+    assert found == [(2, 2), (3, 4), (3, 4), (5, 5)]
 
 
 def test_author_log_ignores_a_damaged_end_of_its_file(tmp_path: Path, time: Time) -> None:

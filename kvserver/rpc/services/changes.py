@@ -49,7 +49,10 @@ class ChangesService:
 
         def bounds() -> changes_pb2.RevisionAtResponse:
             lowest, highest = self._authors.revision_at(seconds)
-            return changes_pb2.RevisionAtResponse(revision_min=lowest, revision_max=highest)
+            now = self._authors.clock.wall()
+            return changes_pb2.RevisionAtResponse(
+                revision_min=lowest, revision_max=highest, now=now
+            )
 
         self._reply_later(call, bounds)
 

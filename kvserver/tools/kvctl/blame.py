@@ -6,6 +6,7 @@ so all members are queried.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 
@@ -83,24 +84,33 @@ def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit
 )
 @click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")
 def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
-    start = 1
+    bounds = [0, 0]
     if since:
-        # Changes that may be recent enough are shown: in a gap of the records, or by any clock.
         moment = past_time(since, datetime.now(UTC), is_since=True)
         lowest, highest = recorded_bounds(settings, moment)
-        start = min(lowest, highest or lowest) + 1
-    _show(settings, (prefix,), is_prefix=True, start=start, limit=limit)
+        bounds = sorted((lowest, highest or sys.maxsize))
+    # Changes that may be recent enough are shown: in a gap of the records, or by any clock.
+    shown = _show(settings, (prefix,), is_prefix=True, start=bounds[0] + 1, limit=limit)
+    if unsure := [revision for revision in shown if revision <= bounds[1]]:
+        print(
+            f"Warning: the changes up to revision {max(unsure)} may be older than --since; "
+            "the members have no reliable record of their times",
+            file=sys.stderr,
+        )
 
 
 def _show(
     settings: CtlSettings, arguments: tuple[str, ...], *, is_prefix: bool, start: int, limit: int
-) -> None:
+) -> list[int]:
+    """Print changes, the newest first, and return their revisions."""
     connection = Connection(settings)
     events, _ = read_changes(connection, arguments, is_prefix=is_prefix, start=start)
     events = events[::-1][: limit or None]
-    authors = authors_of(settings, (event.kv.mod_revision for event in events))
+    revisions = [event.kv.mod_revision for event in events]
+    authors = authors_of(settings, revisions)
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
     connection.output.show(_lines(data), data=data)
+    return revisions
 
 
 def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:

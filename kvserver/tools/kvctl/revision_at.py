@@ -73,10 +73,14 @@ def chosen_revision(settings: CtlSettings, at: str, revision: int, key: bytes) -
         return current
     lowest, highest = recorded_bounds(settings, moment)
     if not lowest:
-        raise CommandFailed(f"the records of the cluster don't go back to {shown}")
+        raise CommandFailed(
+            f"the records of the cluster don't go back to {shown}, or can't be trusted: a member's "
+            "clock must agree with this machine's, and its records begin anew when the clock is "
+            "set or its machine restarts. Choose a revision with `kvctl log`"
+        )
     if 0 < highest < lowest:
         raise CommandFailed(
-            f"the revision at {shown} is not known: the members' clocks disagree or were set back. "
+            f"the revision at {shown} is not known: the members' clocks disagree. "
             "Choose a revision with `kvctl log`"
         )
     highest = min(highest or current, current)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -117,7 +118,18 @@ def test_contradicting_clocks_fail_a_lookup_and_hide_no_change(
     bounds = revision, revision - 1
     monkeypatch.setattr("kvserver.tools.kvctl.revision_at.revision_bounds", lambda *_: bounds)
     assert "clocks disagree" in kvctl("get", "clocks/a", "--at=1 second ago").err
-    assert "clocks/a" in done("log", "--since=1s")
+    listed = kvctl("log", "--since=1s")
+    assert "clocks/a" in listed.out and f"up to revision {revision} may be older" in listed.err
+
+
+@pytest.mark.parametrize("seconds", [-3600, 3600])
+def test_member_whose_clock_differs_is_not_asked_for_a_time(
+    kvctl: Run, done: Done, monkeypatch: pytest.MonkeyPatch, seconds: int
+) -> None:
+    done("put", "clocks/b", "v")
+    clock = SimpleNamespace(time=lambda: time.time() + seconds)
+    monkeypatch.setattr("kvserver.admin.changes_service.time", clock)
+    assert "must agree" in kvctl("get", "clocks/b", "--at=1 second ago").err
 
 
 @pytest.mark.parametrize("command", ["get a", "diff a", "export a"])
