@@ -171,13 +171,14 @@ def _with_shape(profile: Profile, rng: random.Random) -> Profile:
         profile = replace(profile, size=size, goals=goals)
         settings = replace(settings, may_need_damaged=True)
     if settings.has_damage and rng.random() < (0.9 if profile.size == 1 else 0.5):
-        # A repair replays the whole log, in several writes. That is more than the quota holds.
+        # A repair replays the whole log, in several writes and faster than it compacts.
         settings = replace(
             settings,
             snapshot_entries=10_000,
             catch_up_entries=5000,
             raft_limits=RaftLimits(append_bytes_max=rng.choice((600, 1500))),
-            quota_bytes=rng.choice((0, 10_000, 16_000)),
+            compaction_batch=1,
+            quota_bytes=rng.choice((0, 10_000, 6_000)),
         )
         faults = tuple(fault for fault in faults if fault != DATABASE)
         profile = replace(profile, bump=None)
