@@ -114,6 +114,8 @@ class MemberLoop:
         self._unsynced_hard_state: HardState | None = None
         """A raft hard state that hasn't been written yet, because losing it in a crash is harmless.
         It is written to the WAL with the next entries."""
+        self._is_saving_commit = False
+        """Whether raft's work waits for the write that `Ready.saves_commit_first` asks for."""
         self._started_term = 0
         """The latest term in which this member, as the leader, has applied the term's first
         entry."""
@@ -221,16 +223,27 @@ class MemberLoop:
 
     def run_ready(self) -> None:
         """Process raft's pending Readys, then apply committed entries."""
-        while self.node.has_ready():
+        while self.node.has_ready() and not self._is_saving_commit:
             if failpoints.is_armed("raftBeforeSave") and self._ready_delay.holds_next_step():
                 return
             ready = self.node.ready()
             if ready.soft_state is not None:
                 self._note_leader(ready.soft_state.leader)
+            if ready.saves_commit_first:
+                self._is_saving_commit = True
+                self._storage.append(ready.hard_state, [], partial(self._commit_saved, ready))
+                break
             for step in self._plan(ready):
                 self._carry_out(step)
         if (self.apply_loop.queue or self.reads.rounds) and self._apply():
             self._applying.wake()
+
+    def _commit_saved(self, ready: Ready) -> None:
+        self._is_saving_commit = False
+        if not self.is_stopped:
+            for step in self._plan(ready):
+                self._carry_out(step)
+            self.wake()
 
     # -- raft's steps
 

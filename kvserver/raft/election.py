@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvserver.raft import replication
+from kvserver.raft import leader, replication
 from kvserver.raft.quorum import VoteResult
 from kvserver.raft.state import Raft
 from kvserver.raft.types import CAMPAIGN_TRANSFER, NO_ID, EntryType, Message, MessageType, Role
@@ -29,6 +29,9 @@ def _tick_leader(raft: Raft) -> None:
     if raft.heartbeat_elapsed >= raft.config.heartbeat_ticks:
         raft.heartbeat_elapsed = 0
         replication.broadcast_heartbeat(raft)
+        if replication.must_hand_over(raft):
+            (other,) = set(raft.configuration.voters) - {raft.id}
+            leader.start_transfer(raft, other)
 
 
 # -- campaigns

@@ -144,8 +144,12 @@ def handle_read_index(raft: Raft, message: Message) -> None:
 
 
 def _handle_transfer_leader(raft: Raft, message: Message, progress: Progress) -> None:
-    """Start transferring leadership to the member `message.from_` (thesis §3.10)."""
-    transferee = message.from_
+    start_transfer(raft, message.from_)
+
+
+def start_transfer(raft: Raft, transferee: int) -> None:
+    """Start transferring leadership to a member of the configuration (thesis §3.10)."""
+    progress = raft.tracker.progress[transferee]
     if progress.is_learner or transferee in (raft.id, raft.transferee):
         return
     raft.transferee = transferee

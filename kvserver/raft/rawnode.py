@@ -316,11 +316,15 @@ class RawNode:
         snapshot = log.take_snapshot() if log.pending_snapshot is not None else None
         must_sync = bool(entries) or snapshot is not None
         hard_state = soft_state = None
+        saves_commit_first = False
         now, before = HardState(raft.term, raft.vote, log.committed), self._hard_state
         if now != before:
             hard_state = self._hard_state = now
             invariants.check_hard_state(before, now)
             must_sync |= now.term != before.term or now.vote != before.vote
+            if raft.pending_conf_index > before.commit:
+                removed = replication.removed_of_two_voters(raft, before.commit, now.commit)
+                saves_commit_first = bool(removed)
         if raft.leader != self._soft_state.leader or raft.role is not self._soft_state.role:
             soft_state = self._soft_state = raft.soft_state
         if must_sync:
@@ -341,6 +345,7 @@ class RawNode:
             raft.messages_now,
             raft.messages_after_persist,
             log.last_pending_write,
+            saves_commit_first,
         )
         raft.read_states, raft.messages_now, raft.messages_after_persist = [], [], []
         return ready

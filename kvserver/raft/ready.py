@@ -39,3 +39,6 @@ class Ready(NamedTuple):
     of the `Ready` whose write they wait for."""
     after_persist: int
     """The number of the newest Ready that isn't on disk yet, possibly this one."""
+    saves_commit_first: bool = False
+    """Whether `hard_state` must be on disk before anything else of this and later Readys is done.
+    Its commit index makes this leader the only voter."""

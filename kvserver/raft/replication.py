@@ -6,10 +6,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import count, repeat
 
+from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.progress import Progress, ProgressState
 from kvserver.raft.quorum import VoteResult, joint_vote
 from kvserver.raft.state import Raft
-from kvserver.raft.types import Entry, EntryType, Message, MessageType, ReadState
+from kvserver.raft.types import (
+    NO_ID,
+    ConfChangeType,
+    Entry,
+    EntryType,
+    Message,
+    MessageType,
+    ReadState,
+)
 
 # -- the leader's own log
 
@@ -54,11 +63,32 @@ def maybe_commit(raft: Raft) -> bool:
     index = raft.tracker.committed_index()
     if index <= log.committed or log.term(index) != raft.term:
         return False
+    if raft.pending_conf_index > log.committed and must_hand_over(raft):
+        return False
     is_first_of_term = bool(raft.read_only.postponed)
     log.commit_to(index)
     if is_first_of_term:
         release_postponed_reads(raft)
     return True
+
+
+def removed_of_two_voters(raft: Raft, after: int, last: int) -> int:
+    """If there are two voters and a leader's entry in (`after`, `last`] removes one of them, return
+    its ID, otherwise `NO_ID`. The survivor of such a change must have the commit index on disk
+    before anyone learns of it: it could never get it from the removed member (spec/raft.md §10)."""
+    voters, last = raft.configuration.voters, min(last, raft.pending_conf_index)
+    if len(voters) == 2 and after < last:
+        for entry in raft.log.storage.slice(after + 1, last):
+            if entry.type is not EntryType.NORMAL:
+                for change in decode_conf_change(entry).as_v2().changes:
+                    if change.type is ConfChangeType.REMOVE_NODE and change.node_id in voters:
+                        return change.node_id
+    return NO_ID
+
+
+def must_hand_over(raft: Raft) -> bool:
+    """Whether this leader's own removal is next, and the only other voter has to commit it."""
+    return removed_of_two_voters(raft, raft.log.committed, raft.log.last_index) == raft.id
 
 
 def maybe_commit_and_broadcast(raft: Raft) -> None:

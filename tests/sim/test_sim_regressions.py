@@ -287,25 +287,27 @@ def test_removed_leader_does_not_retry_proposals_endlessly(
     assert 0 < propose.call_count <= 4
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
-def test_last_remaining_member_still_knows_after_a_crash_that_its_peer_was_removed(
-    make: Make, seed: int
+@pytest.mark.parametrize("removes_leader", [False, True])
+@pytest.mark.parametrize("steps", range(1, 13))
+def test_survivor_of_two_voters_goes_on_after_a_crash_at_any_step_of_the_removal(
+    make: Make, removes_leader: bool, steps: int
 ) -> None:
-    """The removed member never votes again, so the last member must not wait for it (found by seed
-    800357)."""
-    scripted = make(size=2, seed=seed, is_strict=False)
-    leader, left = scripted.leader, scripted.followers[0]
-    member_id = leader.core.member.member_id
-    scripted.begin(left.name, rpc.MemberRemoveRequest(ID=member_id))
-    scripted.until(lambda: left.core.state.membership.is_removed(member_id))
-    scripted.run(0.02)  # long enough for the log, but not for the database
-    left.machine.crash()
-    scripted.until(lambda: leader.machine.is_removed)
-    left.machine.start()
-    scripted.until(lambda: scripted.cluster.leader() is left.machine.process)
-    scripted.until(lambda: scripted.leader.is_serving)
-    answer = scripted.ask(left.name, rpc.PutRequest(key=b"k"))
-    assert isinstance(answer, rpc.PutResponse)
+    """The removed member never votes again, so the survivor must not wait for it (found by seeds
+    800357 and 2000311)."""
+    scripted = make(size=2, seed=steps, is_strict=False)
+    removed, survivor = scripted.followers[0], scripted.leader
+    if removes_leader:
+        removed, survivor = survivor, removed
+    scripted.run(1.0)
+    scripted.begin(removed.name, rpc.MemberRemoveRequest(ID=removed.core.member.member_id))
+    survivor.steps_left = steps
+    scripted.run(3.0)
+    if len(scripted.cluster.invariants.members) == 1:
+        removed.machine.crash()
+    survivor.machine.crash()
+    survivor.machine.start()
+    scripted.run(8.0)
+    assert isinstance(scripted.ask(survivor.name, put(b"v")), rpc.PutResponse)
 
 
 def test_flush_in_the_middle_of_an_apply_batch_keeps_data_and_applied_index_consistent(
