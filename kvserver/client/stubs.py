@@ -142,11 +142,11 @@ def _keep_grpc_initialized() -> Any:
 
 
 def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
+    _keep_grpc_initialized()  # first, or it would keep gRPC's greenlet running
     if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
         from grpc.experimental.gevent import init_gevent
 
         init_gevent()  # without it, a call stops all greenlets
-    _keep_grpc_initialized()
     options = (
         *OPTIONS,
         ("grpc.max_receive_message_length", config.receive_bytes_max),
