@@ -274,10 +274,11 @@ class Catalog:
 
     def _unusable_after(self, period: Period) -> list[str]:
         """Name a later recording whose snapshot or parent is missing."""
+        last = period.last_revision
         usable = {series.name for found in self.periods for series in found.series}
         return [
-            f"Later changes, up to revision {series.head.revision}, are stored without the "
-            "snapshot or the head that they need."
+            f"Later changes of keys or users, up to revision {max(series.head.revision, last)}, "
+            "are stored without the snapshot or the head that they need."
             for name, series in self.series.items()
             if name not in usable and name > period.series[-1].name
         ][-1:]
@@ -369,7 +370,10 @@ def read_catalog(target: Target) -> Catalog:
     recorded = format.list_recorded_series(target)
     origins = {origin.series: origin for origin in format.list_origins(target)}
     names = {*snapshots, *origins}
-    names |= {name for name in recorded - names if any(format.list_changes(target, name))}
+    for name in recorded - names:  # the first users are written before the head
+        has_changed_users = any(file.index for file in format.list_users(target, name))
+        if has_changed_users or any(format.list_changes(target, name)):
+            names.add(name)
 
     def read(name: str) -> Series:
         return _read_series(target, name, origins.get(name), snapshots.get(name, {}))
@@ -417,7 +421,7 @@ def _read_series(
     end = origin.parent_end if origin else format.BEGINNING
     for file in format.list_changes(target, name):
         end = Point(file.last, file.first_time_ms)
-    users_files = len(format.list_users(target, name)) if origin or end.revision else 0
-    problems += [lost] if origin or end.revision else []
+    users_files = max((file.index + 1 for file in format.list_users(target, name)), default=0)
+    problems += [lost] if origin or end.revision or users_files else []
     head = Head(end.revision, end.time, users_files=users_files)
     return Series(name, origin, head, whole, tuple(problems))

@@ -171,6 +171,8 @@ class Head:
     users_files: int = 0
     source: str = ""
     """A digest of the recording machine's name and of the endpoints."""
+    surplus_min: int = 2**63
+    """That of the sample at `time`."""
 
 
 def list_origins(target: Target) -> list[Origin]:

@@ -2,7 +2,8 @@
 
 A cluster ID is only a hash of URLs and a token, and a restored cluster repeats revisions. So a
 history continues only on proof: all keys are equal at its newest revision. In doubt a new one
-begins, and retention keeps the last state of the old one.
+begins, and retention keeps the last state of the old one. HashKV usually gives the proof; only if
+it doesn't is a snapshot downloaded and compared.
 
 Content can't tell a restored cluster from a copy that runs next to the original. Such a cluster is
 accepted only from the same *source*: the same machine, with the same endpoints.
@@ -14,21 +15,28 @@ import hashlib
 import socket
 import threading
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from typing import BinaryIO, NamedTuple
 
 from kvserver.backup import format, source
 from kvserver.backup.catalog import Catalog, Period, Series
 from kvserver.backup.errors import Damaged, ForeignBackup
+from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample
-from kvserver.backup.restore import read_records
-from kvserver.backup.users import Users, users_in
-from kvserver.client import Client
+from kvserver.backup.restore import hash_kv, read_records
+from kvserver.backup.users import Users, read_users, users_in
+from kvserver.client import CallFailed, Client
 from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
+
+HASH_SECONDS = 120.0
+NEW_CLUSTER_SURPLUS_MIN = 3
+"""A cluster that has started empty has at least this `Sample.surplus_max`; a restored one lacks the
+entries of its first revisions. The former may repeat the first writes of the original, so it counts
+as restored only if it has had the keys of a stored snapshot."""
 
 Summary = tuple[int, int, int]
 """The create revision, the mod revision and a hash of a record."""
@@ -70,32 +78,59 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
     last, revision = period.series[-1], period.last_revision
     is_same_source = last.head.source == source_of(client)
     is_readable = sample.compact_revision <= revision <= sample.revision
-    found = _compare(client, period, sample, is_readable=is_readable)
-    differs = found.differs or sample.revision < revision
 
     def new_history(reason: str) -> Place:
         return Place(catalog.next_number, reason=f"history {period.history} has ended: {reason}")
 
-    if is_readable and not differs and found.users:
+    def continued(users: Users) -> Place:
         if _is_clock_in_doubt(catalog, sample.answered):
             return new_history("the clock was set")
-        return Place(period.history, last if last.origin else None, users=found.users)
-    # Each revision takes a raft entry, unless a restore has bumped it.
-    if (
-        found.shares_past
-        and not differs
-        and sample.revision - revision <= client.status().raftIndex
-    ):
+        return Place(period.history, last if last.origin else None, users=users)
+
+    if is_readable and (users := _users_if_unchanged(client, period, sample)):
+        return continued(users)
+    with source.download(client, "", 0, sample.revision, threading.Event()) as (snapshot, file):
+        if is_readable and snapshot.compact_revision > revision:
+            raise BackupError("the cluster was compacted while it was compared with the backup")
+        users = users_in(SnapshotFile("", file.fileno()).image)
+        found = compare(snapshot, file, period, revision)
+        differs = found.differs
+        may_be_new = differs and sample.surplus_max >= NEW_CLUSTER_SURPLUS_MIN
+        firsts = [(one, one.snapshots[0].revision) for one in catalog.periods]
+        is_new = may_be_new and all(
+            first == 1 or compare(snapshot, file, one, first).differs for one, first in firsts
+        )
+    if is_readable and not (differs or found.is_damaged):
+        is_reported = sample.auth.revision >= 0
+        return continued(users if is_reported else replace(users, version=sample.auth))
+    # Each revision takes a Raft entry, unless a restore has bumped it.
+    if found.shares_past and not differs and sample.surplus_max + revision >= 0:
         return new_history(f"the changes after revision {revision} are compacted")
     if is_same_source and not differs:
         return new_history("the cluster can't be compared with it")
-    if is_same_source and (found.shares_past or _has_record(catalog, found.oldest)):
+    if is_same_source and not is_new and (found.shares_past or _has_record(catalog, found.oldest)):
         return new_history("the cluster was restored")
     raise ForeignBackup(
         f"{catalog.target.url} has backups of a cluster with the same ID but other data, up to "
         f"revision {revision} at {format.time_text(period.end)}. If this one has lost its data, "
         "restore it from there; otherwise use another URL"
     )
+
+
+def _users_if_unchanged(client: Client, period: Period, sample: Sample) -> Users | None:
+    """Return the backup's newest users if the cluster has them, has had the backup's newest keys,
+    and still has the same Raft log. Only the log is evidence for passwords: no API shows them."""
+    if sample.surplus_max < period.series[-1].head.surplus_min:
+        return None
+    with suppress(Damaged, CallFailed):
+        moment = period.at_revision(period.last_revision)
+        if file := moment.users_file():
+            users = format.read_users(period.target, file)
+            found = client.with_options(timeout_seconds=HASH_SECONDS).hash_kv(moment.revision)
+            is_same = read_users(client, sample.auth).looks_like(users)
+            if is_same and found.hash == hash_kv(moment, found.compact_revision):
+                return users
+    return None
 
 
 def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
@@ -118,44 +153,47 @@ def _has_record(catalog: Catalog, record: Summary | None) -> bool:
     return False
 
 
-class _Comparison(NamedTuple):
-    users: Users | None = None
-    """The cluster's; None if the backup is damaged, so that nothing was compared."""
+class Comparison(NamedTuple):
+    is_damaged: bool = False
+    """The backup is, so no keys were compared."""
     shares_past: bool = False
     """The cluster has a record that the backup has too, and no older one that it lacks."""
     differs: bool = False
-    """The cluster never had the backup's newest state."""
+    """The cluster never had the backup's state."""
     oldest: Summary | None = None
     """The cluster's oldest record."""
 
 
-def _compare(client: Client, period: Period, sample: Sample, *, is_readable: bool) -> _Comparison:
-    """Compare a period's newest state with the cluster's keys at that revision if it `is_readable`,
-    or else with those of the current keys that are old enough. A snapshot is the fastest way to
-    read them, and no compaction interrupts it."""
-    last, live, stored, shared = period.last_revision, {}, {}, set()
+def compare(
+    snapshot: StoredSnapshot, file: BinaryIO, period: Period, last: int, every: int = 1
+) -> Comparison:
+    """Compare a period's revision `last` with the keys in a cluster's snapshot at that revision,
+    or, if that isn't readable, with those of its current keys that are old enough. One key in
+    `every` is compared, and held in memory."""
+    is_readable = snapshot.compact_revision <= last <= snapshot.revision
+    live, stored, shared = {}, {}, set()
     first: Summary | None = None
-    with source.download(client, "", 0, sample.revision, threading.Event()) as (snapshot, file):
-        if is_readable and snapshot.compact_revision > last:
-            raise BackupError("the cluster was compacted while it was compared with the backup")
-        users = users_in(image := SnapshotFile("", file.fileno()).image)
-        for pairs in dict(image.tables())[KEY.encode()]:
-            for position, record in pairs:
-                if not is_readable or main_of(position) <= last:
-                    kv = kv_pb2.KeyValue.FromString(record)
-                    live[kv.key] = _summary(kv)
-                    first = first or (live[kv.key] if kv.mod_revision and kv.key else None)
-                    if is_tombstone(position) or not kv.key or kv.create_revision > last:
-                        del live[kv.key]
+    for pairs in dict(SnapshotFile("", file.fileno()).image.tables())[KEY.encode()]:
+        for position, record in pairs:
+            if not is_readable or main_of(position) <= last:
+                kv = kv_pb2.KeyValue.FromString(record)
+                if hash(kv.key) % every:
+                    continue
+                live[kv.key] = _summary(kv)
+                first = first or (live[kv.key] if kv.mod_revision and kv.key else None)
+                if is_tombstone(position) or not kv.key or kv.create_revision > last:
+                    del live[kv.key]
     try:
         for position, kv in read_records(period.at_revision(last)):
+            if hash(kv.key) % every:
+                continue
             stored[kv.key] = summary = _summary(kv)
             if live.get(kv.key) == summary:
                 shared.add(kv.key)
             if is_tombstone(position) or not kv.key:
                 del stored[kv.key]
     except Damaged:
-        return _Comparison()
+        return Comparison(is_damaged=True, differs=snapshot.revision < last)
 
     def contradicts(key: bytes) -> bool:
         ours, theirs = stored.get(key), live[key]
@@ -165,7 +203,9 @@ def _compare(client: Client, period: Period, sample: Sample, *, is_readable: boo
     compacted = period.snapshots[-1].compact_revision
     comparable = (key for key in live if key in shared or live[key][1] > compacted)
     oldest = min(comparable, key=lambda key: live[key][1], default=None)
-    return _Comparison(users, oldest in shared or last == 1, differs, first)
+    return Comparison(
+        False, oldest in shared or last == 1, differs or snapshot.revision < last, first
+    )
 
 
 def _summary(kv: kv_pb2.KeyValue) -> Summary:

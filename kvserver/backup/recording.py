@@ -51,6 +51,10 @@ class Sample:
     compact_revision: int = 0
     auth: AuthVersion = NO_USERS
     """It was read after `revision`."""
+    surplus_min: int = 0
+    surplus_max: int = 0
+    """The Raft index minus the revision is between these two. Each revision takes an entry, so the
+    surplus never falls, unless a restore begins a new log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +137,8 @@ class Recording:
             return "another cluster answers"
         if sample.revision < last.revision or sample.term < last.term:
             return "the cluster was restored from a backup"
+        if sample.surplus_max < last.surplus_min:
+            return "the cluster may have been restored from a backup"
         if max(-unobserved, abs(sample.clock_offset - last.clock_offset)) > CLOCK_STEP_SECONDS_MAX:
             return "the clock was set"
         if unobserved > self._unobserved_seconds_max:
@@ -209,7 +215,7 @@ class Recording:
         with self._changed:
             sample = self._samples[self._last_stored_sample()]
             known = (sample.asked, sample.revision, sample.compact_revision)
-            return Head(self._stored, *known, self._stored_digest)
+            return Head(self._stored, *known, self._stored_digest, surplus_min=sample.surplus_min)
 
     def compact_revision_at(self, revision: int) -> int:
         """Return the compact revision in the first sample that has `revision`, or in the last."""

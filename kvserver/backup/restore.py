@@ -20,6 +20,7 @@ from itertools import groupby
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
+from google_crc32c import extend as extend_crc
 
 from kvserver.backup import format
 from kvserver.backup.catalog import PARALLEL_READS, Moment
@@ -35,6 +36,7 @@ from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.bbolt.writer import ImageWriter
+from kvserver.storage.mvcc.hash_scan import SEED
 from kvserver.storage.mvcc.revision import (
     bound_after,
     is_tombstone,
@@ -112,6 +114,17 @@ def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
                 yield position, kv_pb2.KeyValue.FromString(record)
 
 
+def hash_kv(moment: Moment, compact_revision: int) -> int:
+    """Return the HashKV of a moment with keys, in a cluster that is compacted to a revision."""
+    value: int = SEED
+    with _open(moment) as state:
+        for pairs in state.compacted(compact_revision, moment.revision):
+            for position, record in pairs:
+                if main_of(position) > compact_revision or not is_tombstone(position):
+                    value = extend_crc(value, position + record)
+    return value
+
+
 @contextmanager
 def _open(moment: Moment) -> Iterator[_State]:
     snapshot = moment.snapshot
@@ -156,7 +169,7 @@ class _State:
         for name, slices in self._image.tables():
             table = name.decode(errors="replace")
             if table == tables.KEY:
-                yield name, map(self._note_keys, self._compacted(compacted))
+                yield name, map(self._note_keys, self.compacted(compacted, compacted))
                 continue
             rows = {key: value for pairs in slices for key, value in pairs}
             if table == tables.ALARM:
@@ -189,10 +202,11 @@ class _State:
             for first in range(0, len(files), PARALLEL_READS):
                 yield from pool.map(read, files[first : first + PARALLEL_READS])
 
-    def _compacted(self, revision: int) -> Iterator[list[Pair]]:
-        """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3)."""
+    def compacted(self, revision: int, seen: int) -> Iterator[list[Pair]]:
+        """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3), without those of
+        them that were replaced up to the revision `seen`."""
         files, newest = self._moment.changes, {}
-        for pairs in self.records([file for file in files if file.first <= revision], revision):
+        for pairs in self.records([file for file in files if file.first <= seen], seen):
             for position, record in pairs:
                 newest[key := kv_pb2.KeyValue.FromString(record).key] = position
                 if is_tombstone(position) and main_of(position) < revision:

@@ -16,6 +16,7 @@ from kvserver.backup.series_writer import (
     CHECK_SECONDS,
     FAILURES,
     RETRY_SECONDS,
+    STOP_SECONDS,
     Policy,
     Progress,
     SeriesWriter,
@@ -28,7 +29,7 @@ from kvserver.errors import BackupError
 
 LEASE_SECONDS = 0.05
 """The time between two looks for leases whose TTL must be read."""
-RETENTION_PAUSE_SECONDS_MAX = 86400.0
+LEAP_DOUBTED_SECONDS_MAX = 86400.0
 
 log = logging.getLogger(__name__)
 
@@ -45,15 +46,17 @@ class Runner:
         self.progress = Progress()
         self._leases = LeaseReader()
         self._writer: SeriesWriter | None = None
-        self._retention_paused_until = 0.0
+        self._clock_offset = clock.wall() - clock.monotonic()
+        self._leaps: list[tuple[float, float]] = []
         self._thread = threading.Thread(target=self._run_in_thread, name="backup", daemon=True)
 
     def run(self) -> None:
         """Run in this thread. Raises `BackupError` or `CallFailed` if it can't begin or can't store
         the last changes, and `ForeignBackup`. Other failures are retried."""
         ended = threading.Event()
-        for work in (self._read_leases, self._expire_regularly):
-            threading.Thread(target=work, args=[ended], name=work.__name__, daemon=True).start()
+        threading.Thread(target=self._read_leases, args=[ended], daemon=True).start()
+        retention = threading.Thread(target=self._expire_regularly, args=[ended], daemon=True)
+        retention.start()
         try:
             pauses = backoff(10 * RETRY_SECONDS)
             while not self.stopping.is_set():
@@ -65,6 +68,7 @@ class Runner:
                 self.stopping.wait(next(pauses))
         finally:
             ended.set()
+            retention.join(STOP_SECONDS)
 
     def start(self) -> None:
         """Run in a new thread, which retries after all failures and reports them in `progress`."""
@@ -99,17 +103,17 @@ class Runner:
             return
         if self._writer and isinstance(error, TargetError):  # it may be full
             with suppress(TargetError):
-                apply_retention(self.target, self.policy.retention, clock.wall())
+                self._expire()
         raise error
 
     def _record(self) -> None:
         client, catalog = self.client, read_catalog(self.target)
         if catalog.periods and not self.progress.restorable_until:
             self.progress.restorable_until = catalog.periods[-1].end
-            self._pause_retention(clock.wall() - catalog.periods[-1].end)
+            self._note_leap(clock.wall() - catalog.periods[-1].end)
             series = [one for one in catalog.series.values() if one.origin or one.snapshots]
             for before, after in pairwise(series):
-                self._pause_retention(after.start - before.end.time, clock.wall() - after.start)
+                self._note_leap(after.start - before.end.time, clock.wall() - after.start)
         sample = source.read_sample(client)
         source.check_watch(client)
         place = lineage.find_place(client, catalog, sample)
@@ -149,19 +153,21 @@ class Runner:
 
     def _expire_regularly(self, ended: threading.Event) -> None:
         """Apply the retention, also while nothing can be stored: the target may be full."""
-        offset = clock.wall() - clock.monotonic()
         while not ended.wait(min(self.policy.snapshot_seconds / 2, CHECK_SECONDS)):
-            before, offset = offset, clock.wall() - clock.monotonic()
-            self._pause_retention(offset - before)
-            is_due = clock.monotonic() >= self._retention_paused_until or self.progress.cannot_write
-            if self._writer and is_due:
+            if self._writer:
                 with self.progress.retried("retention"):
-                    apply_retention(self.target, self.policy.retention, clock.wall())
+                    self._expire()
 
-    def _pause_retention(self, leap_seconds: float, ago_seconds: float = 0.0) -> None:
+    def _expire(self) -> None:
+        """Apply the retention as if the recent leaps of the clock hadn't happened."""
+        now, monotonic = clock.wall(), clock.monotonic()
+        self._note_leap(now - monotonic - self._clock_offset)
+        self._clock_offset = now - monotonic
+        doubted = sum(seconds for seconds, until in self._leaps if monotonic < until)
+        apply_retention(self.target, self.policy.retention, now - doubted)
+
+    def _note_leap(self, seconds: float, ago_seconds: float = 0.0) -> None:
         """After the time has leapt ahead, wait whether the clock is corrected."""
-        if leap_seconds > 1:
-            pause = min(leap_seconds, RETENTION_PAUSE_SECONDS_MAX) - abs(ago_seconds)
-            self._retention_paused_until = max(
-                self._retention_paused_until, clock.monotonic() + pause
-            )
+        remaining = min(seconds, LEAP_DOUBTED_SECONDS_MAX) - abs(ago_seconds)
+        if remaining > 1:
+            self._leaps.append((seconds, clock.monotonic() + remaining))

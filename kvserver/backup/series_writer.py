@@ -75,10 +75,6 @@ class Progress:
         """Why the runner currently fails and retries; empty if all is well."""
         return "; ".join(dict.fromkeys(map(_text, self._errors.copy().values())))
 
-    @property
-    def cannot_write(self) -> bool:
-        return any(isinstance(error, TargetError) for error in self._errors.copy().values())
-
     def note_failure(self, activity: str, error: Exception) -> None:
         if activity not in self._errors:
             log.warning("%s; retrying", _text(error), exc_info=not isinstance(error, FAILURES))
@@ -167,8 +163,11 @@ class SeriesWriter:
 
     def _begin(self, name: str, place: lineage.Place, seen: Sample) -> None:
         parent = place.parent
+        # Before the first sample: reading many users takes longer than a series may be unobserved.
+        users = place.users if parent and place.users else read_users(self._client, seen.auth)
         first = source.read_sample(self._client, seen.compact_revision)
-        if first.cluster_id != seen.cluster_id or first.revision < seen.revision:
+        is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
+        if first.cluster_id != seen.cluster_id or is_behind:
             raise BackupError("the cluster was replaced while the backup began")
         self._origin, head = Origin(name, Point.at(first.revision, first.answered)), None
         if parent:
@@ -177,15 +176,15 @@ class SeriesWriter:
         limit = self._policy.unobserved_seconds_max
         self._recording = Recording(first, limit, self._lease_reader, head)
         self._users_file = UsersFile(name, -1, BEGINNING, BEGINNING)
-        if parent and (users := place.users):
-            users = replace(users, version=seen.auth) if seen.auth.revision < 0 else users
+        if parent:
             since = Point.at(parent.head.sampled_revision, parent.head.time)
             self._add_users(self._users_of(parent) or users)
             if users != self._users:  # a restored cluster repeats versions
                 self._change_users(users, since, self._origin.start)
             self._follow_users(first, since)
         else:
-            self._add_users(read_users(self._client, first.auth))
+            self._add_users(users)
+            self._follow_users(first, self._origin.start)
 
     def _announce(self) -> None:
         name = self._origin.series

@@ -9,10 +9,13 @@ from typing import BinaryIO
 from kvserver.backup import format, source
 from kvserver.backup.catalog import read_catalog
 from kvserver.backup.format import StoredSnapshot
-from kvserver.backup.lineage import check_cluster_id
+from kvserver.backup.lineage import check_cluster_id, compare
 from kvserver.backup.target import Target
 from kvserver.client import Client
 from kvserver.client.key_ranges import FROM_NUL
+
+COMPARED_BYTES_MAX = 16 * 1024 * 1024
+"""Of a larger snapshot, only a share of the keys is compared, which limits the memory."""
 
 
 def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
@@ -30,12 +33,15 @@ def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float)
 def _store(
     target: Target, snapshot: StoredSnapshot, file: BinaryIO, cluster_id: int
 ) -> StoredSnapshot:
-    """A lower revision than the newest begins a history, so retention keeps the state before it."""
+    """A snapshot that contradicts the newest begins a history, so retention keeps that one."""
     catalog = read_catalog(target)
     check_cluster_id(catalog, cluster_id)
     number = history = catalog.next_number
-    if catalog.periods and snapshot.revision >= catalog.periods[-1].last_revision:
-        history = catalog.periods[-1].history
+    every = snapshot.size_bytes // COMPARED_BYTES_MAX + 1
+    for period in catalog.periods[-1:]:
+        if not compare(snapshot, file, period, period.last_revision, every).differs:
+            history = period.history
+    file.seek(0)
     snapshot = replace(snapshot, series=format.new_series(number, history, cluster_id))
     target.write(snapshot.name, file)
     return snapshot

@@ -55,9 +55,11 @@ def read_sample(client: Client, compacted: int = 0) -> Sample:
             range(revision), True, min(max(compacted, 1), revision), key=is_readable
         )
     auth = users.read_version(client)
-    return Sample(
-        header.cluster_id, header.raft_term, revision, asked, answered, offset, compacted, auth
-    )
+    status = client.status()  # behind a load balancer, it may be that of a member that is behind
+    index = status.raftIndex
+    surplus = index - client.revision(), index - min(revision, status.header.revision)
+    times = asked, answered, offset
+    return Sample(header.cluster_id, header.raft_term, revision, *times, compacted, auth, *surplus)
 
 
 def check_watch(client: Client) -> None:

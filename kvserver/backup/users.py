@@ -53,6 +53,15 @@ class Users:
         auth = {**other.tables[AUTH], **self.tables[AUTH]}
         return Users(self.version, {**self.tables, AUTH: auth, AUTH_USERS: rows}, False)
 
+    def looks_like(self, other: Users) -> bool:
+        """Whether all that the API shows is equal. It invents the permissions of the role root."""
+        ours, theirs = self.with_passwords_of(other).tables, other.tables
+        return (
+            self.version == other.version
+            and ours[AUTH_USERS] == theirs[AUTH_USERS]
+            and {**ours[AUTH_ROLES], ROOT: b""} == {**theirs[AUTH_ROLES], ROOT: b""}
+        )
+
     def enabled(self) -> Users:
         """Return these users after an unknown change that has left authentication on."""
         auth = {**self.tables[AUTH], ENABLED: b"\1"}

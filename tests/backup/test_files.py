@@ -164,6 +164,18 @@ def test_missing_head_of_a_continued_series_is_a_problem(target, tmp_path, numbe
     assert "up to revision 28" in catalog.find().notes[-1]
 
 
+@pytest.mark.parametrize("continues", [True, False])
+def test_missing_head_after_a_change_of_users_is_a_problem(target, tmp_path, continues: bool):
+    snapshots = [] if continues else [24]
+    series = write_series(target, T + 250, range(24, 25), snapshots, continues=continues)
+    for index in range(2):
+        target.write(format.UsersFile(series, index, *[format.BEGINNING] * 2).name, io.BytesIO())
+    max(tmp_path.glob("heads/*")).unlink()
+    catalog = read_catalog(target)
+    assert any(f"heads/{series} is missing" in problem for problem in find_problems(catalog))
+    assert "head" in catalog.find().notes[-1]
+
+
 def test_retention_takes_no_time_for_earlier_than_those_before_it(target: Target) -> None:
     write_series(target, T - 10**7, range(24, 27), snapshots=[24, 25, 26], continues=True)
     write_series(target, T + 300, range(26, 27), snapshots=[26], continues=True)

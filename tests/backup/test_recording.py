@@ -94,6 +94,7 @@ def test_reused_lease_gets_the_longer_ttl() -> None:
         (sample(5, 110), "wasn't observed for 10 s"),
         (sample(4, 101), "restored from a backup"),
         (replace(sample(5, 101), term=2), "restored from a backup"),
+        (replace(sample(9, 101), surplus_max=-1), "restored from a backup"),
         (replace(sample(5, 101), cluster_id=2), "another cluster"),
         (sample(5, 90), "clock was set"),
         (replace(sample(5, 3700), clock_offset=3600), "clock was set"),

@@ -54,7 +54,6 @@ from tests.backup.helpers import (
     files_in,
     run_briefly,
     wait_restorable,
-    write_series,
 )
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.etcd_binaries import etcd_release
@@ -161,7 +160,7 @@ def test_idle_cluster_stays_restorable_without_new_objects(client: Client, targe
     assert_equal(client, read_catalog(target).find(time=later))
 
 
-def test_restarted_runner_continues_without_a_snapshot(client, target) -> None:
+def test_restarted_runner_continues_without_a_gap(client, target) -> None:
     with backing_up(client, target):
         pass
     lease = client.grant_lease(3000).ID
@@ -180,12 +179,54 @@ def test_restarted_runner_continues_without_a_snapshot(client, target) -> None:
     assert list(find_problems(catalog)) == []
 
 
+@pytest.mark.parametrize("kind", kinds("3.4"))
+def test_restarted_runner_downloads_no_snapshot(kind: str, target, tmp_path, monkeypatch) -> None:
+    downloads, download = [], source.download
+    monkeypatch.setattr(source, "download", lambda *a: downloads.append(a) or download(*a))
+    with (
+        running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member, user="root", password="secret") as client,
+    ):
+        for name in ("root", "reader"):
+            client.add_user(name, "secret")
+            client.add_role(name)
+            client.grant_role(name, name)
+        client.grant_permission("reader", "read", "k")
+        client.enable_auth()
+        client.put("first", "1")
+        for number in range(3):
+            with backing_up(client, target):
+                client.txn(then=[Put(key, str(number)) for key in ("k", "old", "deleted")])
+                compacted = client.delete("deleted").header.revision
+                client.put("k", "stored")
+            client.compact(compacted, physical=True)
+            client.put("k", "unseen")
+    assert (len(downloads), len(read_catalog(target).periods)) == (1, 1)
+    assert "in full" not in restored_users(read_catalog(target).find())[2]
+
+
+def test_series_outlasts_a_slow_first_read_of_the_users(client, target, monkeypatch) -> None:
+    delays, read_users = [], series_writer.read_users
+    for name, now in ("wall", time.time), ("monotonic", time.monotonic):
+        monkeypatch.setattr(type(source.clock), name, lambda _, now=now: now() + sum(delays))
+    monkeypatch.setattr(
+        series_writer, "read_users", lambda *a: delays.append(2 * SECONDS_MAX) or read_users(*a)
+    )
+    runner = Runner(client, target, QUICK)
+    runner.start()
+    wait_until(lambda: runner.progress.has_begun or delays[1:], SECONDS_MAX, "a snapshot")
+    runner.stop()
+    assert len(delays) == 1
+
+
 def test_runner_on_another_machine_continues_only_after_the_first_has_stopped(
     client: Client, server: ServerProcess, target
 ) -> None:
     with client_of(server, server) as other:
-        with backing_up(client, target), pytest.raises(BackupError, match="is writing to"):
-            run_briefly(Runner(other, target, replace(QUICK, upload_seconds=1)))
+        with backing_up(client, target) as first, pytest.raises(BackupError, match="is writing to"):
+            second = Runner(other, target, QUICK)
+            second.stopping.wait = lambda _: wait_restorable(first)
+            run_briefly(second)
         client.put("k", "v")
         with backing_up(other, target):
             pass
@@ -253,8 +294,10 @@ def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypa
         target.is_down = True
         revision = [client.put("k", str(number)).header.revision for number in range(5)][-1]
         wait_until(lambda: runner.progress.error == "the target is down", SECONDS_MAX, "the error")
+        recorded = runner._writer._recording
+        wait_until(lambda: recorded.last_sample.revision == revision, SECONDS_MAX, "a sample")
         lag = runner.progress.lag_seconds
-        wait_until(lambda: runner.progress.lag_seconds > lag + 2, SECONDS_MAX, "the lag grows")
+        wait_until(lambda: runner.progress.lag_seconds > lag + 1, SECONDS_MAX, "the lag grows")
         target.is_down, target.loses_answers = False, True
         during = time.time()
         client.put("k", "later")
@@ -281,6 +324,7 @@ def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target, mo
     with backing_up(client, target) as runner:
         target.is_down = True
         first = client.put("k", "stored later").header.revision
+        wait_until(lambda: runner._writer._recording.received == first, SECONDS_MAX, "the watch")
         for _ in range(40):  # more than the buffers of the member and of gRPC take
             client.put("k", b"x" * 1_000_000)
         lost = client.put("k", "lost").header.revision
@@ -324,13 +368,13 @@ def test_full_target_is_freed_by_retention(client: Client, target: Unreliable) -
 
 def test_retention_runs_while_an_ended_series_waits_for_a_full_target(client, target, monkeypatch):
     monkeypatch.setattr(runner_module, "CHECK_SECONDS", 0.1)
-    monkeypatch.setattr(recording, "SAMPLES_MAX", 2)
     for _ in range(2):
         client.compact(client.put("k", "v").header.revision)
         save_snapshot(client, target)
     with backing_up(client, target) as runner:
         target.is_full = True
         wait_until(lambda: client.put("k", "v") and runner.progress.error, SECONDS_MAX, "an error")
+        runner._writer._recording.end("the test says so")
         runner.policy = replace(runner.policy, retention=Retention(snapshots=1))
         wait_until(lambda: len(read_catalog(target).snapshots) == 1, SECONDS_MAX, "the deletion")
         target.is_full = False
@@ -367,27 +411,30 @@ def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_pat
     assert files_in(tmp_path) == before
 
 
-@pytest.mark.parametrize("writes", [0, 2, 5])
-def test_other_cluster_with_the_same_id_and_address_is_refused(target, tmp_path, writes: int):
-    """Its last revision may even be equal. Without writes, it is a member without its data."""
+@pytest.mark.parametrize(
+    ("who", "writes"), [("", 0), ("staging", 2), ("staging", 5), ("prod", 1), ("prod", 5)]
+)
+def test_other_cluster_with_the_same_id_and_address_is_refused(target, tmp_path, who, writes):
+    """Its last revision, or its first key, may even be equal."""
     with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
         client.put("who", "prod")
-        client.put("last", "1")
+        client.put("last", "0" if who == "prod" else "1")
         with backing_up(client, target):
             pass
         before = files_in(Path(target.url))
         member.kill()
         shutil.rmtree(member.data_dir)
         member.start()
+        client.grant_lease(3000)  # the member's own first entries may not all be there yet
         for number in range(writes):
-            client.put(*(("last", "1") if number else ("who", "staging")))
+            client.put(*(("last", "1") if number else ("who", who)))
         with pytest.raises(ForeignBackup, match="the same ID but other data, up to revision 3"):
             run_briefly(Runner(client, target, replace(QUICK, retention=Retention(seconds=0.001))))
         assert files_in(Path(target.url)) == before
         for _ in range(2):
             save_snapshot(client, target)
     apply_retention(target, Retention(snapshots=1), time.time())
-    assert writes or read_catalog(target).snapshots[0].revision == 3
+    assert [period.history for period in read_catalog(target).periods] == [1, 2]
 
 
 def test_failover_leaves_no_gap(target, tmp_path: Path) -> None:
@@ -415,6 +462,8 @@ def test_cluster_restored_under_the_runner_begins_a_new_history(target, tmp_path
         backing_up(client, target) as runner,
     ):
         client.put("unchanged", "1")
+        for _ in range(20):  # the restored cluster has fewer Raft entries than revisions
+            client.put("k", "old")
         kept = client.put("k", "kept").header.revision
         client.put("k", "undone")
         before = wait_restorable(runner)
@@ -475,6 +524,27 @@ def test_restored_cluster_is_told_apart_although_its_counters_are_equal(target, 
         assert_equal(client, read_catalog(target).find())
 
 
+def test_restored_cluster_with_equal_keys_gets_its_own_passwords(target, tmp_path) -> None:
+    with (
+        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member) as client,
+    ):
+        client.put("k", "v")
+        client.add_user("alice", "first")
+        save_snapshot(client, early := open_target(str(tmp_path / "early")))
+        client.change_password("alice", "undone")
+        with backing_up(client, target):
+            pass
+        member.kill()
+        restore_over(member, read_catalog(early).find())
+        member.start()
+        wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
+        client.change_password("alice", "new")
+        with backing_up(client, target):
+            pass
+    assert password_matches("new", restored_users(read_catalog(target).find())[1]["alice"].password)
+
+
 def test_times_of_a_clock_that_is_behind_get_their_own_history(client, target, monkeypatch) -> None:
     for error in (0, -30 * 86400, 0):
         monkeypatch.setattr(type(source.clock), "wall", lambda _, error=error: time.time() + error)
@@ -487,12 +557,18 @@ def test_times_of_a_clock_that_is_behind_get_their_own_history(client, target, m
         read_catalog(target).find(time=time.time() - 86400)
 
 
-def test_restarted_runner_remembers_that_the_clock_has_jumped(client: Client, target) -> None:
-    write_series(target, int(time.time()) - 30 * 86400, range(2, 3), snapshots=[2])
-    write_series(target, int(time.time()) - 10, range(2, 3), snapshots=[2], continues=True)
-    with pytest.raises(ForeignBackup):
-        (runner := Runner(client, target)).run()
-    assert runner._retention_paused_until > source.clock.monotonic() + 80_000
+def test_restarted_runner_doubts_a_jump_of_the_clock_also_if_the_target_is_full(
+    client: Client, target, monkeypatch
+) -> None:
+    for error in (-30 * 86400, 0):
+        monkeypatch.setattr(type(source.clock), "wall", lambda _, error=error: time.time() + error)
+        for _ in range(2):
+            client.put("k", "v")
+            save_snapshot(client, target)
+    target.is_full = True
+    with pytest.raises(TargetError, match="full"):
+        run_briefly(Runner(client, target, replace(QUICK, retention=Retention(seconds=86400))))
+    assert len(read_catalog(target).snapshots) == 4
 
 
 def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path) -> None:
