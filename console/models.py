@@ -461,6 +461,13 @@ class AlertQuerySet(models.QuerySet["Alert"]):
     def firing(self) -> AlertQuerySet:
         return self.filter(fired_at__isnull=False, resolved_at=None)
 
+    def visible_to(self, account: Account) -> AlertQuerySet:
+        """The alerts of the account's clusters, and those about the console."""
+        if account.is_admin:
+            return self
+        clusters = Cluster.objects.filter(grants__account=account)
+        return self.filter(models.Q(cluster__in=clusters) | models.Q(scope=""))
+
 
 class Alert(models.Model):
     """One occurrence of a problem: pending, then firing, then resolved (monitoring/alerts.py)."""

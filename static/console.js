@@ -325,9 +325,5 @@
     }),
   );
 
-  // On a phone the navigation is a row that scrolls.
-  document
-    .querySelector(".sidebar [aria-current]")
-    ?.scrollIntoView({ block: "nearest", inline: "center" });
   reveal(document);
 })();

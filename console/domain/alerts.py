@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from console.domain.cluster.verdict import LINKS
+from console.domain.cluster.verdict import LINKS, MEMBERS
 from kvserver.admin.diagnosis import Health, Severity
 
 CHECKS_MIN = 3
@@ -45,6 +45,13 @@ NOT_MONITORED = Problem(
     "overview",
     checks_min=12,
 )
+STORED_USER_REJECTED = Problem(
+    "credentials-rejected",
+    Severity.WARN,
+    "Not monitored",
+    "The cluster rejects the etcd user that is saved in this connection, so charts, alerts and "
+    "backups don't work. Edit the connection.",
+)
 
 
 def cluster_problems(health: Health) -> list[Problem]:
@@ -57,7 +64,7 @@ def cluster_problems(health: Health) -> list[Problem]:
         findings = [finding for finding in health.problems if finding.id == kind]
         worst = findings[0]
         text = " ".join([*(finding.summary for finding in findings), worst.advice]).strip()
-        _, page = LINKS.get(kind, ("", "members"))
+        _, page = LINKS.get(kind, MEMBERS)
         problems.append(Problem(kind, worst.severity, worst.title, text, page))
     return problems
 

@@ -15,6 +15,7 @@ from console.domain.alerts import (
     BACKUP_KINDS,
     CHECKS_MIN,
     NOT_MONITORED,
+    STORED_USER_REJECTED,
     Problem,
     backup_problems,
     cluster_problems,
@@ -70,10 +71,15 @@ def check_console() -> None:
 
 
 def console_verdict(cluster: Cluster) -> Verdict | None:
-    """Return the most serious problem with a cluster's backups or with the console itself."""
+    """Return the most serious problem with a cluster's backups, its monitoring or the console."""
     backups = Alert.objects.firing().filter(cluster=cluster, kind__in=BACKUP_KINDS)
     # Stalls are read from the heartbeats, because the task that stores alerts may have stalled too.
     problems: list[Problem | Alert] = [*stall_problems(stalled_tasks()), *backups]
+    if cluster.asks_sign_in and cluster.is_monitored:
+        # A page's own poll doesn't show this, because it uses the person's etcd user.
+        poll = sampler.latest(with_stored_user(cluster))
+        if poll and poll.health.has_finding("credentials-rejected"):
+            problems.append(STORED_USER_REJECTED)
     worst = max(problems, key=lambda problem: problem.severity, default=None)
     if worst is None:
         return None

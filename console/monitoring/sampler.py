@@ -6,12 +6,12 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from console.cluster_api import NoLeader, Reader
 from console.models import Cluster
-from kvserver.admin.diagnosis import Health
+from kvserver.admin.diagnosis import Health, Severity, State
 from kvserver.admin.observation import Member
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
@@ -35,6 +35,8 @@ class Poll:
     seen_seconds: dict[int, float | None]
     last_status: dict[int, Member]
     taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
+    is_tunnel: bool = False
+    """Whether the connection leads to only some of the running members, and always has."""
 
 
 @dataclass(slots=True)
@@ -134,7 +136,26 @@ class Sampler:
             member.id: now - slot.seen_at[member.id] if member.id in slot.seen_at else None
             for member in members
         }
-        return Poll(health, seen, dict(slot.last))
+        unreachable = [row.member for row in health.rows if row.state is State.UNREACHABLE]
+        is_tunnel = bool(unreachable) and not any(
+            member.id in slot.seen_at or set(member.endpoints) & set(cluster.endpoint_list)
+            for member in unreachable
+        )
+        health = _through_tunnel(health) if is_tunnel else health
+        return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel)
+
+
+def _through_tunnel(health: Health) -> Health:
+    """Remove the findings that only say how little a tunnel shows."""
+    quorum = health.quorum_finding
+    if quorum.severity is Severity.OK:
+        quorum = replace(quorum, summary="The cluster has a quorum.")
+    findings = tuple(
+        quorum if finding is health.quorum_finding else finding
+        for finding in health.findings
+        if finding.id != "member-unreachable"
+    )
+    return replace(health, findings=findings, quorum_finding=quorum)
 
 
 sampler = Sampler()

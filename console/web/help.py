@@ -204,10 +204,6 @@ PAGES: dict[str, tuple[str, ...]] = {
         "Checks whether a request would be allowed. The result names the permission that allows "
         "each part of the range, or the part that no permission covers.",
     ),
-    "permissions_txn": (
-        "A transaction is allowed if the user may read all compared keys and run every operation "
-        "of both branches.",
-    ),
     "permissions_who": (
         "All users who may read or write a range or a part of it, with the role that allows it.",
     ),

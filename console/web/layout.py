@@ -10,7 +10,7 @@ from django.http import HttpRequest
 from django.urls import reverse
 
 from console.domain.roles import Role
-from console.models import Account, Cluster
+from console.models import Account, Alert, Cluster
 from console.web.help import guide_of, help_of
 from console.web.key_urls import query_url
 
@@ -20,6 +20,15 @@ THEME_COOKIE = "keydeck_theme"
 
 CLUSTER_PAGES = (
     (
+        "Cluster",
+        (
+            ("overview", "Overview", "o"),
+            ("access", "Access", "s"),
+            ("snapshots", "Backups", "b"),
+            ("maintenance", "Maintenance", "m"),
+        ),
+    ),
+    (
         "Data",
         (
             ("keys", "Keys", "k"),
@@ -28,48 +37,23 @@ CLUSTER_PAGES = (
             ("leases", "Leases", "l"),
         ),
     ),
-    (
-        "Access",
-        (
-            ("users", "Users", "s"),
-            ("roles", "Roles", "r"),
-            ("permissions", "Permissions", "p"),
-            ("own_access", "My access", "y"),
-        ),
-    ),
-    (
-        "Cluster",
-        (
-            ("overview", "Overview", "o"),
-            ("members", "Members", "e"),
-            ("snapshots", "Backups", "b"),
-            ("maintenance", "Maintenance", "m"),
-        ),
-    ),
 )
 """The sidebar's groups of pages. Each page is (URL name, label, keyboard shortcut after `g`)."""
 CONSOLE_PAGES = (
     ("clusters", "Clusters", "c"),
     ("alerts", "Alerts", "n"),
     ("audit", "Audit log", "a"),
-    ("accounts", "Accounts", "u"),
 )
 SECTIONS = {
     route: (group, label)
     for group, entries in (*CLUSTER_PAGES, ("Console", CONSOLE_PAGES))
     for route, label, _ in entries
-}
+} | {"accounts": ("Console", "Accounts")}  # in the account menu
 
 ABOUT_ALL_CLUSTERS = {"clusters", "new_cluster"}
 """The pages that don't belong to one particular cluster."""
 
-NEEDS = {
-    "snapshots": Role.OPERATOR,
-    "maintenance": Role.OPERATOR,
-    "users": Role.OPERATOR,
-    "roles": Role.OPERATOR,
-    "permissions": Role.OPERATOR,
-}
+NEEDS = {"snapshots": Role.OPERATOR, "maintenance": Role.OPERATOR}
 """The minimum role for sidebar entries that viewers don't see."""
 
 
@@ -112,6 +96,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
         **editing(cluster, role),
         "is_admin": account.is_admin,
         "sidebar": sidebar(account, cluster, role),
+        "firing_count": Alert.objects.visible_to(account).firing().count,
         "cluster_crumbs": [name for _, pages in CLUSTER_PAGES for name, _, _ in pages],
     }
 
@@ -119,9 +104,8 @@ def context(request: HttpRequest) -> dict[str, Any]:
 def page_context(section: str, title: str = "", *crumbs: str) -> dict[str, Any]:
     """Return the template context with a page's title, breadcrumbs and active sidebar entry
     (`section`). Without a `title`, the page is the section's main page."""
-    group, label = SECTIONS[section]
-    trail: list[tuple[str, str | None]] = [(group, None)] if group in {"Cluster", "Console"} else []
-    trail.append((label, section if title else None))
+    _, label = SECTIONS[section]
+    trail: list[tuple[str, str | None]] = [(label, section if title else None)]
     trail += [(crumb, None) for crumb in crumbs or [title] if crumb]
     return {"title": title or label, "section": section, "crumbs": trail}
 

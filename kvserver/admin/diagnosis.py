@@ -174,6 +174,10 @@ class Health:
         return sum(row.state is State.HEALTHY for row in self.rows)
 
     @property
+    def running_count(self) -> int:
+        return sum(row.is_running for row in self.rows)
+
+    @property
     def is_quorum_lost(self) -> bool:
         return self.has_finding("quorum-lost")
 

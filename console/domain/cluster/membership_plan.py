@@ -35,17 +35,6 @@ class Quorum:
         """Return how many more voters can fail without losing the quorum; -1 if it is lost."""
         return max(0, self.up - self.unsure - self.needed) if self.up >= self.needed else -1
 
-    @property
-    def next_failure(self) -> str:
-        """Describe in words what happens to the cluster if one more voter fails."""
-        if self.survives < 0:
-            return "too few voters are known to be running"
-        if self.voters == 1:
-            return "the next failure stops the cluster"
-        if self.survives == 0:
-            return f"the next failure {'stops' if self.up == self.needed else 'may stop'} writes"
-        return f"tolerates {self.survives} failure{'s' * (self.survives > 1)}"
-
 
 @dataclass(frozen=True, slots=True)
 class Check:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from kvserver.admin.diagnosis import Health, Severity
 
 FREE_SPACE = ("Free up space…", "free_space")
-MEMBERS = ("View members", "members")
+MEMBERS = ("View members", "overview")
 LINKS = {
     "quorum": ("", ""),
     "quorum-lost": ("View recovery steps", "recovery"),
@@ -27,14 +27,13 @@ class Verdict:
     """A summary of a cluster's health: its most serious problem, if it has any.
 
     `title` is a short form for menus. `page` is the URL name of the page for fixing the problem,
-    and `repair` is the link text. `member` is the affected member's hexadecimal ID."""
+    and `repair` is the link text."""
 
     severity: Severity
     title: str
     text: str
     repair: str = ""
     page: str = ""
-    member: str = ""
     is_known: bool = True
     """False until the members have been polled once."""
     finding_id: str = ""
@@ -58,9 +57,5 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
         age = f"{minutes} min" if minutes < 120 else f"{minutes // 60} h"
         texts.insert(1, f"The last response was {age} ago.")
     text = " ".join(filter(None, texts))
-    if finding.id == "member-down" and health.has_quorum:
-        member = next(row.member for row in health.rows if row.member.id == finding.member_id)
-        link = (f"Replace {member.label}…", "replace_member", member.hex_id)
-        return Verdict(finding.severity, finding.title, text, *link, finding_id=finding.id)
     repair, page = LINKS.get(finding.id, MEMBERS)
     return Verdict(finding.severity, finding.title, text, repair, page, finding_id=finding.id)

@@ -1,7 +1,6 @@
 """The permissions that a request requires.
 
-A request is allowed if all required permissions are granted (spec/auth.md §3). A transaction
-requires those of both branches, whichever runs, and read access for every compare.
+A request is allowed if all required permissions are granted (spec/auth.md §3).
 """
 
 from __future__ import annotations
@@ -9,11 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from console.domain.byte_text import parse
 from console.domain.users.directory import READ, WRITE, Decision, EtcdRole, decide
 from console.domain.users.spans import Span, span_of
-
-LINES_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,53 +75,6 @@ def requirements_of(
     if verb == "attach":
         why = "a key already attached to the lease"
         found += [Requirement(WRITE, span_of(key, b""), why) for key in lease_keys]
-    return found
-
-
-class NotATransaction(ValueError):
-    """A transaction entered as text has an invalid line. The message says which line and why."""
-
-
-TXN_VERBS = {
-    "compare": (READ, "a compare"),
-    "get": (READ, "a read"),
-    "put": (WRITE, "a put"),
-    "del": (WRITE, "a delete"),
-}
-
-
-def requirements_of_txn(text: str) -> list[Requirement]:
-    """Return the permissions that a transaction requires. `text` has one compare or operation per
-    line: `VERB [--prev-kv] KEY [RANGE_END]`, with keys as byte text."""
-    lines = [(number, line.split()) for number, line in enumerate(text.splitlines(), 1)]
-    lines = [(number, words) for number, words in lines if words]
-    if not lines:
-        raise NotATransaction("any user can run an empty transaction")
-    if len(lines) > LINES_MAX:
-        raise NotATransaction(f"at most {LINES_MAX} operations")
-    return [requirement for number, words in lines for requirement in _line(number, words)]
-
-
-def _line(number: int, words: list[str]) -> list[Requirement]:
-    verb, *operands = words
-    sees_previous = "--prev-kv" in operands
-    operands = [word for word in operands if word != "--prev-kv"]
-    if verb not in TXN_VERBS:
-        raise NotATransaction(f"line {number}: {verb[:20]} is not one of {', '.join(TXN_VERBS)}")
-    if not 1 <= len(operands) <= (1 if verb == "put" else 2):
-        more = "a key" if verb == "put" else "a key, or a key and a range_end"
-        raise NotATransaction(f"line {number}: {verb} takes {more}")
-    try:
-        key, end = parse(operands[0]), parse(operands[1]) if len(operands) == 2 else b""
-    except ValueError as error:
-        raise NotATransaction(f"line {number}: {error}") from None
-    span = span_of(key, end)
-    if span.is_empty:
-        raise NotATransaction(f"line {number}: range_end must come after the key")
-    right, why = TXN_VERBS[verb]
-    found = [Requirement(right, span, f"line {number}, {why}")]
-    if sees_previous and right == WRITE:
-        found.append(Requirement(READ, span, f"line {number}, the previous value (--prev-kv)"))
     return found
 
 

@@ -6,7 +6,6 @@ from datetime import timedelta
 
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
-from django.db.models import Q
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 from django.utils.timezone import now
@@ -16,7 +15,6 @@ from console.domain.roles import Role
 from console.models import (
     Account,
     Alert,
-    AlertQuerySet,
     Cluster,
     Delivery,
     NotificationTarget,
@@ -36,7 +34,7 @@ def alerts(request: ConsoleRequest) -> HttpResponse:
 
 def _list(request: ConsoleRequest) -> HttpResponse:
     account = request.user
-    visible, targets = _alerts_of(account), _targets(account)
+    visible, targets = Alert.objects.visible_to(account), _targets(account)
     silences = [s for s in Silence.active() if _has_role(account, s.cluster, Role.VIEWER)]
     firing = visible.firing().order_by("-severity", "-pk")
     failing = Delivery.objects.filter(state=Delivery.State.PENDING).exclude(error="")
@@ -92,12 +90,6 @@ def end_silence(request: ConsoleRequest) -> HttpResponse:
     return redirect("alerts")
 
 
-def _alerts_of(account: Account) -> AlertQuerySet:
-    if account.is_admin:
-        return Alert.objects.all()
-    return Alert.objects.filter(Q(cluster__in=visible_clusters(account)) | Q(scope=""))
-
-
 def _has_role(account: Account, cluster: Cluster | None, needed: Role) -> bool:
     """Check a role. Everyone may view the console's own alerts; only admins may silence them."""
     if cluster is None:
@@ -110,7 +102,7 @@ def _targets(account: Account) -> dict[str, Silence]:
     """The silences that an account may create, by their value in the form."""
     targets = {
         f"alert-{alert.pk}": Silence(cluster=alert.cluster, kind=alert.kind, title=alert.title)
-        for alert in _alerts_of(account).firing()
+        for alert in Alert.objects.visible_to(account).firing()
     }
     targets |= {f"cluster-{c.slug}": Silence(cluster=c) for c in visible_clusters(account)}
     return {v: s for v, s in targets.items() if _has_role(account, s.cluster, Role.OPERATOR)}

@@ -69,4 +69,4 @@ def next_in(request: ConsoleRequest) -> str:
 
 
 def back(request: ConsoleRequest) -> str:
-    return next_in(request) or reverse("members", args=[request.cluster.slug])
+    return next_in(request) or reverse("overview", args=[request.cluster.slug])

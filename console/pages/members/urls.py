@@ -5,8 +5,6 @@ from django.urls import path
 from console.pages.members import views, views_change, views_clients, views_recovery
 
 pages = [
-    path("/members", views.members, name="members"),
-    path("/members/live", views.members_live, name="members_live"),
     path("/members/recovery", views_recovery.recovery, name="recovery"),
     path("/members/clients", views_clients.clients, name="clients"),
     path("/members/clients/keys", views_clients.busiest_keys, name="busiest_keys"),

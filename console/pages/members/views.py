@@ -1,4 +1,4 @@
-"""The member list, the start command for a new member, and the replacement assistant."""
+"""The start command for a new member, and the replacement assistant."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import render
 
-from console.audit_log import etcdctl_for
-from console.domain.cluster.membership_plan import quorum_of, start_flags
+from console.domain.cluster.membership_plan import start_flags
 from console.domain.cluster.replacement import follow
 from console.domain.roles import Role
 from console.pages.members import forms
-from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
@@ -23,39 +21,11 @@ PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
 
 
 @allow(Role.VIEWER)
-def members(request: ConsoleRequest) -> HttpResponse:
-    context = page_context("members") | live_context(request)
-    context["command"] = etcdctl_for(request.cluster).line("member list", w="table")
-    context["may_list_clients"] = request.role >= Role.OPERATOR
-    return render(request, "members/page.html", context)
-
-
-@allow(Role.VIEWER)
-def members_live(request: ConsoleRequest) -> HttpResponse:
-    """Render the part of the members page that the browser refreshes by polling."""
-    return render(request, "members/_live.html", live_context(request))
-
-
-def live_context(request: ConsoleRequest) -> dict[str, Any]:
-    health, rows = health_now(request.cluster)
-    may_act = request.role >= Role.OPERATOR and not request.cluster.is_read_only
-    return {
-        "health": health,
-        "rows": rows,
-        "quorum": quorum_of(health.rows),
-        "may_act": may_act,
-        "why_not": "The connection is read-only"
-        if request.cluster.is_read_only
-        else "Requires the operator role",
-    }
-
-
-@allow(Role.VIEWER)
 @forms.with_member
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
     """Show the command line that starts a newly added member."""
     name = forms.value(request, "name") or row.member.name
-    context = page_context("members", f"Start {name or row.member.hex_id}") | {
+    context = page_context("overview", f"Start {name or row.member.hex_id}") | {
         "row": row,
         "member": row.member,
         "name": name,
@@ -106,7 +76,7 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
     cluster = request.cluster
     params = {"member": old, "label": label, "name": name, "peer_urls": "\n".join(urls)}
     return_url = page_url(cluster, "replace_member", **params)
-    return page_context("members", "Replace a member") | {
+    return page_context("overview", "Replace a member") | {
         "health": health,
         "rows": health.rows,
         "old": old,

@@ -223,7 +223,7 @@ class ChangePage:
         self._command = command
         self._wants_reason = wants_reason
         self._reason = forms.value(request, "reason", forms.REASON_CHARACTERS_MAX)
-        self._context = page_context("members", title) | {
+        self._context = page_context("overview", title) | {
             "change": change,
             "health": health,
             "row": row,

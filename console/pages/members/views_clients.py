@@ -32,7 +32,7 @@ COUNT_SECONDS = 3
 
 def _page_context(title: str, command: str) -> dict[str, Any]:
     return {
-        **page_context("members", title),
+        **page_context("overview", title),
         "command": command,
     }
 

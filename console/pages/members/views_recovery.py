@@ -34,7 +34,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     is_newer = bool(periods) and (backup is None or spans[0].end >= backup.taken_at)
     continuous = periods[0] if is_newer else None
     revision = continuous.last_revision if continuous else backup and backup.revision
-    context = page_context("members", "Recovery") | {
+    context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
         "silent": down_voters,

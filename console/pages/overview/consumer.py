@@ -6,9 +6,10 @@ import asyncio
 
 from channels.db import database_sync_to_async
 
+from console.models import Account
 from console.monitoring.sampler import sampler
 from console.pages.overview.context import fragments, live_context, table
-from console.web.live import LiveConsumer
+from console.web.live import LiveConsumer, account_of
 
 TICK_SECONDS = 2.0
 
@@ -16,14 +17,14 @@ TICK_SECONDS = 2.0
 class OverviewConsumer(LiveConsumer):
     async def run(self) -> None:
         previous: dict[str, str] = {}
-        while True:
-            current, whole_table = await database_sync_to_async(self._render)()
+        while account := await database_sync_to_async(account_of)(self.session_key):
+            current, whole_table = await database_sync_to_async(self._render)(account)
             await self._send_changes(previous, current, whole_table)
             previous = current
             await asyncio.sleep(TICK_SECONDS)
 
-    def _render(self) -> tuple[dict[str, str], str]:
-        context = live_context(self.cluster, sampler.poll(self.cluster))
+    def _render(self, account: Account) -> tuple[dict[str, str], str]:
+        context = live_context(self.cluster, account, sampler.poll(self.cluster))
         return fragments(context), table(context)
 
     async def _send_changes(

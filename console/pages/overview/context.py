@@ -8,10 +8,14 @@ from zlib import crc32
 
 from django.template.loader import render_to_string
 
-from console.models import Cluster
+from console.domain.roles import Role
+from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.summary import verdict_of
-from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.diagnosis import Health, MemberHealth, State
+
+INCIDENTS_SHOWN = 5
+PARTS = ("verdict", "sentence", "figures", "incidents", "updated_at")
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +25,12 @@ class MemberRow:
     row: MemberHealth
     shown: Any
     seen_seconds: float | None
+    is_behind_tunnel: bool
+
+    @property
+    def level(self) -> str:
+        """The CSS class of the member's state."""
+        return "muted" if self.is_behind_tunnel else self.row.severity.label
 
     @property
     def is_stale(self) -> bool:
@@ -50,17 +60,37 @@ def _percent(part: int, total: int) -> float:
     return round(min(100.0, 100 * part / total), 1) if total > 0 else 0
 
 
-def live_context(cluster: Cluster, poll: Poll) -> dict[str, Any]:
+def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, Any]:
     health = poll.health
     rows = [member_row(row, poll) for row in health.rows]
     known = [row.shown for row in rows if row.shown and not row.is_stale]
     return {
-        "cluster": cluster,
+        **account_context(cluster, account),
         "health": health,
         "verdict": verdict_of(cluster, poll),
         "rows": rows,
         "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": poll.taken_at,
+        "is_tunnel": poll.is_tunnel,
+    }
+
+
+def account_context(cluster: Cluster, account: Account) -> dict[str, Any]:
+    """Return the part of the overview's context that needs no response from the members."""
+    role, fired = (
+        account.role_on(cluster),
+        Alert.objects.filter(cluster=cluster).exclude(fired_at=None),
+    )
+    is_operator = role is not None and role >= Role.OPERATOR
+    return {
+        "cluster": cluster,
+        "is_operator": is_operator,
+        "may_act": is_operator and not cluster.is_read_only,
+        "incidents": [
+            *fired.filter(resolved_at=None).order_by("-severity", "-pk"),
+            *fired.exclude(resolved_at=None).order_by("-resolved_at")[:INCIDENTS_SHOWN],
+        ],
+        "firing_count": Alert.objects.visible_to(account).firing().count(),
     }
 
 
@@ -75,21 +105,22 @@ def health_now(cluster: Cluster) -> tuple[Health, list[MemberRow]]:
 def member_row(row: MemberHealth, poll: Poll) -> MemberRow:
     last = poll.last_status.get(row.member.id)
     shown = row.member.status or (last.status if last else None)
-    return MemberRow(row, shown, poll.seen_seconds.get(row.member.id))
+    is_behind_tunnel = poll.is_tunnel and row.state is State.UNREACHABLE
+    return MemberRow(row, shown, poll.seen_seconds.get(row.member.id), is_behind_tunnel)
 
 
 def fragments(context: dict[str, Any]) -> dict[str, str]:
-    """Render the overview's changing parts as htmx out-of-band fragments, by element ID."""
+    """Render the overview's changing parts as htmx out-of-band fragments, by a unique name."""
+    context = context | {"oob": True}
     html_by_id: dict[str, str] = {
-        "verdict": render_to_string("overview/_verdict.html", context | {"oob": True}),
-        "health-sentence": render_to_string("overview/_sentence.html", context | {"oob": True}),
-        "figures": render_to_string("overview/_figures.html", context | {"oob": True}),
-        "updated-at": render_to_string("overview/_updated_at.html", context | {"oob": True}),
+        name: render_to_string(f"overview/_{name}.html", context) for name in PARTS
     }
+    html_by_id["firing-count"] = render_to_string("_firing_count.html", context)
     for row in context["rows"]:
-        html_by_id[row.element_id] = render_to_string(
-            "overview/_member.html", {"row": row, "oob": True}
-        )
+        # The links are a separate fragment, so that changing figures don't replace them.
+        for name in ("member", "member_links"):
+            html = render_to_string(f"overview/_{name}.html", context | {"row": row})
+            html_by_id[f"{row.element_id} {name}"] = html
     return html_by_id
 
 

@@ -1,4 +1,4 @@
-"""The overview page: a health summary, key figures and the member table."""
+"""The overview page: a health summary, key figures, the members and the alerts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from console.domain import sample_data
 from console.domain.roles import Role
 from console.models import GettingStarted
 from console.monitoring.sampler import sampler
-from console.pages.overview.context import live_context
+from console.pages.overview.context import account_context, live_context
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import list_url
 from console.web.layout import page_context
@@ -24,9 +24,13 @@ WAIT_SECONDS = 0.8
 def overview(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
     poll = sampler.within(cluster, WAIT_SECONDS)
-    context = {"is_pending": True, "skeleton_cards": CARDS}
-    if poll:
-        context = live_context(cluster, poll)
+    context = (
+        live_context(cluster, request.user, poll)
+        if poll
+        else (
+            account_context(cluster, request.user) | {"is_pending": True, "skeleton_cards": CARDS}
+        )
+    )
     command = etcdctl_for(cluster).line("endpoint status", cluster=True, w="table")
     started = GettingStarted.of(cluster)
     may_set_up = request.role >= Role.ADMIN and not cluster.is_read_only
@@ -46,5 +50,5 @@ def overview(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.VIEWER)
 def live(request: ConsoleRequest) -> HttpResponse:
     """Render the overview's changing parts, for browsers that poll instead of using a WebSocket."""
-    context = live_context(request.cluster, sampler.poll(request.cluster))
+    context = live_context(request.cluster, request.user, sampler.poll(request.cluster))
     return render(request, "overview/_live.html", context)

@@ -83,9 +83,10 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
     }
     targets = list(entries.values())
     for page in PAGES:
-        if page.section not in entries:
+        group, note = SECTIONS[page.section]
+        is_about_cluster = group != "Console"
+        if is_about_cluster and page.section not in entries:
             continue
-        is_about_cluster = SECTIONS[page.section][0] != "Console"
         url = reverse(page.route, args=[cluster.slug] if cluster and is_about_cluster else [])
         rule = resolve(url).func.access_rule  # type: ignore[attr-defined]
         needed = rule.who if isinstance(rule.who, Role) else page.role
@@ -95,7 +96,6 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
             continue
         if (rule.writes or page.leads_to_write) and cluster and cluster.is_read_only:
             continue
-        note = entries[page.section].label
         targets.append(
             Target(page.label, url + page.suffix, page.section, note, keywords=page.keywords)
         )

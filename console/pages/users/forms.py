@@ -27,15 +27,29 @@ from console.web.layout import page_context
 
 NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
+TABS = {
+    "users": "Users",
+    "roles": "Roles",
+    "permissions": "Test permissions",
+    "permissions_who": "Who has access",
+    "findings": "Issues",
+    "own_access": "My access",
+}
+"""The tabs of the Access page, by URL name."""
 
 
-def users_context(request: ConsoleRequest, section: str, *titles: str) -> dict[str, Any]:
-    """Return `page_context` plus the account's rights to list and change users and roles."""
+def users_context(
+    request: ConsoleRequest, tab: str, title: str = "", *crumbs: str
+) -> dict[str, Any]:
+    """Return `page_context` for one of `TABS`, or with a `title` for a page below it, plus the
+    account's rights to list and change users and roles."""
     cluster = request.cluster
     is_admin = request.role >= Role.ADMIN
     reason = "The connection is read-only" if cluster.is_read_only else "Requires the admin role"
     return {
-        **page_context(section, *titles),
+        **page_context("access", title or TABS[tab], *crumbs),
+        "tab": tab,
+        "tabs": TABS,
         "may_change": is_admin and not cluster.is_read_only,
         "may_list_users": request.role >= Role.OPERATOR,
         "why_not": reason,

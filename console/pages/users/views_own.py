@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from django.http import HttpResponse
-from django.shortcuts import render
+from django.shortcuts import redirect, render
 
 from console.cluster_api import Denied
 from console.cluster_api.own_access import own_access as access_of
+from console.cluster_api.own_access import recent_access
 from console.domain.roles import Role
 from console.domain.users.directory import range_access, reach, readable
 from console.domain.users.spans import span_of
@@ -14,6 +15,14 @@ from console.pages.keys.context import key_tab_context
 from console.pages.users.forms import ctl, touching, users_context, with_error_pages
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import key_of
+
+
+@allow(Role.VIEWER)
+@with_error_pages
+def access(request: ConsoleRequest) -> HttpResponse:
+    """Open the first tab of the Access page that the account and its etcd user may see."""
+    may_list = request.role >= Role.OPERATOR and recent_access(request.reader).has_full_access
+    return redirect("users" if may_list else "own_access", request.cluster.slug)
 
 
 @allow(Role.VIEWER)

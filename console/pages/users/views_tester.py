@@ -19,12 +19,10 @@ from console.domain.users.lint import LEVELS, lint
 from console.domain.users.required_permissions import (
     VERBS,
     Answer,
-    NotATransaction,
     Requirement,
     checks_whole_watch,
     evaluate,
     requirements_of,
-    requirements_of_txn,
     sufficient_roles,
 )
 from console.domain.users.spans import SHAPES, Span, span_of
@@ -66,7 +64,7 @@ def tester(request: ConsoleRequest) -> HttpResponse:
         request.GET.get("lease", "").strip(),
     )
     errors: dict[str, str] = {}
-    context = _page_context(request, "range", form.user_name, errors) | {
+    context = _page_context(request, form.user_name, errors) | {
         "verbs": VERBS,
         "form": form,
         "shapes": SHAPES,
@@ -113,33 +111,14 @@ def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> 
     return sorted(version for version in versions if not checks_whole_watch(version))
 
 
-@allow(Role.OPERATOR)
-@with_error_pages
-def txn_tester(request: ConsoleRequest) -> HttpResponse:
-    errors: dict[str, str] = {}
-    user_name, text = text_of(request.GET.get("user", "")), request.GET.get("txn", "")
-    context = _page_context(request, "txn", user_name, errors) | {"txn_text": text}
-    if "txn" in request.GET:
-        if not user_name:
-            errors["user"] = "Choose a user."
-        try:
-            requirements = requirements_of_txn(text)
-        except NotATransaction as error:
-            errors["txn"] = sentence(error)
-        if not errors:
-            context |= _answer(request, user_name, requirements)
-    return render(request, "users/txn_tester.html", context)
-
-
 def _page_context(
-    request: ConsoleRequest, tab: str, user_name: str, errors: dict[str, str]
+    request: ConsoleRequest, user_name: str, errors: dict[str, str]
 ) -> dict[str, Any]:
     try:
         names = auth.user_names(request.reader)
     except Denied:
         names = [name for name in [connection_user(request.cluster)] if name]
     return users_context(request, "permissions") | {
-        "tab": tab,
         "names": names,
         "who": user_name,
         "errors": errors,
@@ -188,8 +167,7 @@ def _roles_that_would_allow(
 def who_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
     params = request.GET
-    context = users_context(request, "permissions") | {
-        "tab": "who",
+    context = users_context(request, "permissions_who") | {
         "errors": errors,
         "shapes": SHAPES,
         "shape": params.get("shape", "key"),
@@ -213,8 +191,7 @@ def _findings(request: ConsoleRequest) -> dict[str, Any]:
     directory = directory_of(request)
     is_enabled = auth.is_enabled(request.reader)
     found = lint(directory, is_enabled=is_enabled)
-    return users_context(request, "permissions") | {
-        "tab": "findings",
+    return users_context(request, "findings") | {
         "findings": found,
         "counts": [(level, sum(finding.level == level for finding in found)) for level in LEVELS],
         "directory": directory,

@@ -133,11 +133,8 @@ def page(keys: MainContentKeyboard) -> Page:
 
 PAGE_SHORTCUTS = {
     "o": "Overview",
-    "e": "Members",
     "m": "Maintenance",
-    "s": "Users",
-    "r": "Roles",
-    "p": "Permissions",
+    "s": "Access",
 }
 STOPS_MAX = 150
 REFUSALS_MAX = 60
@@ -157,7 +154,7 @@ def test_focused_elements_are_visible_on_every_page(
 ) -> None:
     """From the top of each page to its end, every focused element has a visible focus ring."""
     page.emulate_media(color_scheme=scheme)
-    keys.open("/c/local/access")
+    keys.open("/c/local/keys")
     for letter, title in PAGE_SHORTCUTS.items():
         keys.go(letter, title)
         keys.at.settle()
@@ -169,17 +166,14 @@ def test_focused_elements_are_visible_on_every_page(
             stops += 1
             assert stops < STOPS_MAX, title
             page.keyboard.press("Tab")
-        assert stops > 20 or letter == "p", title
+        assert stops > 20, title
 
 
 def test_live_updates_keep_the_focus_and_expanded_sections(
     keys: MainContentKeyboard, page: Page
 ) -> None:
     page.clock.install()
-    for path, name in (
-        ("/members", "Change the addresses of m1"),
-        ("/maintenance", "Defragment m1"),
-    ):
+    for path, name in (("/maintenance", "Defragment m1"),):
         keys.open(f"/c/local{path}")
         keys.to("link", name)
         wait_for_refresh(page, 6_000)
@@ -207,7 +201,6 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
 ) -> None:
     peer = f"http://127.0.0.1:{free_port()}"
     keys.open("/c/local")
-    keys.go("e", "Members")
     keys.link("Add a member")
     keys.field("Name", "m4")
     keys.field("Peer addresses", peer)
@@ -218,7 +211,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
     assert flag
     fourth = join(KEYDECK, base / "m4", peer, flag[1])
     try:
-        keys.link("Members")
+        keys.link("Overview")
         expect(page.get_by_role("link", name="Promote m4")).to_be_visible()
         keys.link("Promote m4")
         wait_until_enabled(page, "Promote m4")  # it has caught up
@@ -237,7 +230,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
         keys.link("Remove m4")
         keys.confirm_until_accepted("Remove m4", reason="only an exercise")
         expect_success(page, "m4")
-        expect(page.locator("#membership")).not_to_contain_text("m4")
+        expect(page.locator(".membership")).not_to_contain_text("m4")
     finally:
         fourth.terminate()
 
@@ -256,7 +249,7 @@ def wait_until_enabled(page: Page, verb: str) -> None:
 def test_member_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
     keys: MainContentKeyboard, page: Page
 ) -> None:
-    keys.open("/c/local/members")
+    keys.open("/c/local")
     keys.link("Replace a member")
     keys.choose("Member to replace", "m2")
     keys.field("Name of the new member", "m5")
@@ -403,13 +396,13 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     keys.open("/c/local")
     for user in ("root", "amy"):
         create_user(keys, user)
-    keys.go("s", "Users")
+    keys.go("s", "Access")
     keys.link("root", exact=True, within=page.locator(".matrix tbody"))
     keys.choose("Grant role", "root")
     keys.button("Grant role…")
     keys.button("Grant role")
     expect(page.locator(".toasts")).to_contain_text("Granted role root")
-    keys.go("r", "Roles")
+    access_tab(keys, "Roles")
     keys.press("n")
     expect(page.get_by_label("Name", exact=True)).to_be_focused()
     keys.type("app")
@@ -420,7 +413,7 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     keys.submit()
     keys.button("Grant permission")
     expect(page.locator("table.log")).to_contain_text("Read and write")
-    keys.go("s", "Users")
+    keys.go("s", "Access")
     keys.link("Grant app to amy", stays=True)
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
@@ -430,15 +423,15 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
     keys.press("Escape")
     expect(dialog).to_be_hidden()
-    keys.go("p", "Permissions")
+    access_tab(keys, "Test permissions")
     keys.type("amy")
     keys.choose("May", "put", exact=True)
     keys.field("Key", "/app/x", exact=True)
     keys.submit()
     expect_state(page, "allowed")
-    keys.link("Permission issues")
+    keys.link("Issues")
     expect_state(page, "auth-off")
-    keys.go("s", "Users")
+    keys.go("s", "Access")
     keys.link("amy", exact=True, within=page.locator(".matrix tbody"))
     keys.link("Set password")
     keys.labelled("Password", PASSWORD + "!", exact=True)
@@ -451,16 +444,21 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
         keys.link(f"{verb} authentication")
         keys.confirm(f"{verb} authentication", reason="by keyboard")
         expect(page).to_have_url(re.compile("/users(#main)?$"))
-    for letter, name, noun in (("s", "amy", "user"), ("r", "app", "role")):
-        keys.go(letter, f"{noun.capitalize()}s")
+    for name, noun in (("amy", "user"), ("app", "role")):
+        access_tab(keys, f"{noun.capitalize()}s")
         keys.link(name, exact=True, within=page.locator("tbody th"))
         keys.link(f"Delete {noun}")
         keys.confirm(f"Delete {noun}")
         expect(page.locator(".toasts")).to_contain_text(f"Deleted {noun} {name}")
 
 
+def access_tab(keys: MainContentKeyboard, name: str) -> None:
+    keys.open("/c/local/users")
+    keys.link(name, exact=True, within=keys.page.locator("nav.tabs"))
+
+
 def create_user(keys: MainContentKeyboard, name: str) -> None:
-    keys.go("s", "Users")
+    keys.go("s", "Access")
     keys.press("n")
     expect(keys.page.get_by_label("Name", exact=True)).to_be_focused()
     keys.type(name)

@@ -75,8 +75,8 @@ def test_stopped_member_is_shown_on_every_page(tab: Visit, three) -> None:
     try:
         tab.open("/c/local")
         assert_down(page, "m1")
-        for path in ("members", "maintenance"):
-            tab.open(f"/c/local/{path}")
+        for path in ("", "/maintenance"):
+            tab.open(f"/c/local{path}")
             stopped_row = page.locator("table.members tr", has_text="m1").first
             expect(stopped_row).to_contain_text("Down")
             expect(stopped_row).to_contain_text(re.compile(r"\d+\s.* ago"))
@@ -94,7 +94,7 @@ def test_replacement_assistant_replaces_a_failed_member(tab: Visit, three, base:
     assert_down(page, "m2")
     # It may have been the leader: requests are lost until the others have elected another one.
     expect(page.locator("#health-sentence")).to_contain_text(re.compile(r"Leader m[01]\b"))
-    tab.open("/c/local/members")
+    tab.open("/c/local")
     page.get_by_role("link", name="Replace a member").click()
     page.get_by_label("Member to replace").select_option(label="m2 · down")
     page.get_by_label("Name of the new member").fill("m3")
@@ -116,9 +116,9 @@ def test_replacement_assistant_replaces_a_failed_member(tab: Visit, three, base:
     until_enabled(page, "Promote m3")
     confirm_until_accepted(page, "Promote m3")
     expect_state(page, "replaced")
-    page.get_by_role("main").get_by_role("link", name="Members").first.click()
-    expect_facts(page, **{"voters": 3, "voters-up": 3})
-    expect(page.locator("#membership")).not_to_contain_text("m2")
+    page.get_by_role("main").get_by_role("link", name="Overview").first.click()
+    expect_facts(page, voters=3, survives=1)
+    expect(page.locator(".membership")).not_to_contain_text("m2")
     tab.open("/audit")
     expect(page.locator("main")).to_contain_text("its disk is gone")
     tab.errors = [text for text in tab.errors if "422" not in text]
@@ -150,7 +150,7 @@ def test_plan_for_adding_a_member_is_shown_without_scripts(
     chromium: Browser, served: ServeProcess, signed_in
 ) -> None:
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
-        tab.open("/c/local/members")
+        tab.open("/c/local")
         tab.page.get_by_role("link", name="Add a member").click()
         tab.page.get_by_label(re.compile(r"^\s*Peer addresses")).fill("http://127.0.0.1:1")
         tab.page.get_by_role("button", name="Preview").click()

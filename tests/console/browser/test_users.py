@@ -80,8 +80,13 @@ def sidebar(page: Page, label: str) -> None:
     page.locator("nav.sidebar").get_by_role("link", name=label, exact=True).click()
 
 
+def access_tab(page: Page, label: str) -> None:
+    sidebar(page, "Access")
+    page.locator("nav.tabs").get_by_role("link", name=label, exact=True).click()
+
+
 def create_user(page: Page, name: str) -> None:
-    sidebar(page, "Users")
+    sidebar(page, "Access")
     page.get_by_role("link", name="Create user").click()
     page.get_by_label("Name", exact=True).fill(name)
     page.get_by_label("Password", exact=True).fill(PASSWORD)
@@ -105,7 +110,7 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     page.get_by_role("button", name="Grant role").click()
     expect(page.locator(".toasts")).to_contain_text("Granted role root")
 
-    sidebar(page, "Roles")
+    access_tab(page, "Roles")
     page.get_by_role("link", name="Create role").click()
     page.get_by_label("Name", exact=True).fill("app")
     page.get_by_role("button", name="Create role").click()
@@ -120,7 +125,7 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     expect(page.locator("table.log")).to_contain_text("under /app/")
 
     create_user(page, "amy")
-    sidebar(page, "Users")
+    sidebar(page, "Access")
     page.get_by_role("link", name="Grant app to amy").click()
     dialog = page.get_by_role("dialog")
     expect(dialog.locator(".points code")).to_contain_text("/app/")
@@ -129,7 +134,7 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     dialog.get_by_role("button", name="Grant role").click()
     expect(page.locator("a.held[href*='user=amy&role=app']")).to_be_visible()
 
-    sidebar(page, "Permissions")
+    access_tab(page, "Test permissions")
     for key, verdict in (("/app/x", "allowed"), ("/apple", "denied")):
         page.get_by_label("User").fill("amy")
         page.get_by_label("May", exact=True).select_option("put")
@@ -143,7 +148,7 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     assert (can_put(three, "amy", b"/app/x"), can_put(three, "amy", b"/apple")) == (True, False)
     sidebar(page, "Keys")  # the connection signs in with its own user
     expect(page.locator("main")).to_contain_text("keys")
-    sidebar(page, "Users")
+    sidebar(page, "Access")
     page.get_by_role("link", name="Disable authentication…").click()
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.get_by_label("Reason").fill("the exercise is over")
@@ -153,7 +158,7 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
 
 def enable_by_mouse(tab: Visit) -> None:
     page = tab.page
-    sidebar(page, "Users")
+    sidebar(page, "Access")
     page.get_by_role("link", name="Enable authentication…").click()
     page.get_by_label("Reason").fill("only who is known")
     page.get_by_role("button", name="Enable authentication").click()
@@ -205,7 +210,7 @@ def as_rita(tab: Visit, three: list[ServerProcess]) -> None:
     sidebar(page, "Keys")
     page.get_by_role("link", name="/pub/", exact=True).click()
     expect(page.locator("main")).to_contain_text("/pub/")
-    sidebar(page, "Users")
+    sidebar(page, "Access")
     expect(page.get_by_role("alert")).to_contain_text("uses rita")
     page.get_by_role("link", name="See what rita may do").click()
     expect(page.locator(".reach")).to_contain_text("under /pub/")
@@ -227,7 +232,6 @@ PAGES = [
     "/auth/enable",
     "/role/delete?name=app",
     "/permissions?user=amy&verb=put&shape=prefix&key=/app/&prev=on",
-    "/permissions/txn?user=amy&txn=compare+/app/x%0Adel+/zzz",
     "/permissions/who?shape=prefix&key=/app/",
     "/permissions/findings",
 ]

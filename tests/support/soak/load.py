@@ -24,7 +24,7 @@ BURST = 10
 LEASE_SECONDS = 20
 PODS, EVENTS = "/registry/pods/", b"/registry/events/"
 PAGES = (
-    *("", "/overview/over-time", "/members", "/members/clients", "/leases", "/maintenance"),
+    *("", "/overview/over-time", "/members/clients", "/leases", "/maintenance"),
     *(f"/keys?prefix={PODS}", f"/keys?prefix={PODS}&show=list", "/history", "/alerts"),
 )
 _all_keys = partial(WatchCreateRequest, key=b"\0", range_end=b"\0")

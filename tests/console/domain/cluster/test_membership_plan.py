@@ -30,20 +30,18 @@ def unmet(plan) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("quorum", "needed", "survives", "text"),
+    ("quorum", "needed", "survives"),
     [
-        (Quorum(1, 1), 1, 0, "the next failure stops the cluster"),
-        (Quorum(2, 2), 2, 0, "the next failure stops writes"),
-        (Quorum(3, 3), 2, 1, "tolerates 1 failure"),
-        (Quorum(3, 2), 2, 0, "the next failure stops writes"),
-        (Quorum(3, 1), 2, -1, "too few voters are known to be running"),
-        (Quorum(5, 5), 3, 2, "tolerates 2 failures"),
+        (Quorum(1, 1), 1, 0),
+        (Quorum(2, 2), 2, 0),
+        (Quorum(3, 3), 2, 1),
+        (Quorum(3, 2), 2, 0),
+        (Quorum(3, 1), 2, -1),
+        (Quorum(5, 5), 3, 2),
     ],
 )
-def test_quorum_depends_on_the_number_of_voters(
-    quorum: Quorum, needed: int, survives: int, text: str
-) -> None:
-    assert (quorum.needed, quorum.survives, quorum.next_failure) == (needed, survives, text)
+def test_quorum_depends_on_the_number_of_voters(quorum: Quorum, needed: int, survives: int) -> None:
+    assert (quorum.needed, quorum.survives) == (needed, survives)
 
 
 def test_learner_does_not_change_the_quorum() -> None:

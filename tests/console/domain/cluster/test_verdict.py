@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from console.domain.cluster.verdict import verdict_for
-from kvserver.admin.diagnosis import Severity, diagnose
-from kvserver.admin.observation import Member, Observation
+from kvserver.admin.diagnosis import Severity
+from kvserver.admin.observation import Member
 from tests.support.observations import health_of, responding, silent
 
 FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))
@@ -16,11 +16,11 @@ FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))
     ("members", "severity", "page"),
     [
         ([responding(1)], Severity.OK, ""),
-        ([responding(1), responding(2), silent(3)], Severity.WARN, "replace_member"),
+        ([responding(1), responding(2), silent(3)], Severity.WARN, "overview"),
         ([responding(1, leader_id=0), silent(2), silent(3)], Severity.DANGER, "recovery"),
-        ([silent(1), silent(2), silent(3)], Severity.DANGER, "members"),
+        ([silent(1), silent(2), silent(3)], Severity.DANGER, "overview"),
         ([FULL, responding(2), silent(3)], Severity.DANGER, "free_space"),
-        ([responding(n, leader_id=0) for n in (1, 2, 3)], Severity.DANGER, "members"),
+        ([responding(n, leader_id=0) for n in (1, 2, 3)], Severity.DANGER, "overview"),
         ([responding(1, db_quota_bytes=1100)], Severity.WARN, "free_space"),
     ],
 )
@@ -29,11 +29,6 @@ def test_health_summary_links_to_the_page_for_fixing_the_most_serious_problem(
 ) -> None:
     verdict = verdict_for(health_of(members), {})
     assert (verdict.severity, verdict.page, bool(verdict.repair)) == (severity, page, bool(page))
-
-
-def test_member_that_only_the_console_cannot_reach_is_not_offered_for_replacement() -> None:
-    health = diagnose(Observation((responding(1), responding(2), silent(3)), has_quorum=True))
-    assert verdict_for(health, {}).page == "members"
 
 
 def test_health_summary_says_how_long_ago_a_down_member_last_responded() -> None:

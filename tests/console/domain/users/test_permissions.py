@@ -24,11 +24,9 @@ from console.domain.users.directory import (
     readable,
 )
 from console.domain.users.required_permissions import (
-    NotATransaction,
     checks_whole_watch,
     evaluate,
     requirements_of,
-    requirements_of_txn,
     sufficient_roles,
 )
 from console.domain.users.spans import (
@@ -249,27 +247,6 @@ def test_attaching_a_lease_requires_write_permission_on_its_keys() -> None:
     answer = evaluate(held, requirements_of("attach", span, lease_keys=[b"mine", b"theirs"]))
     refused = [requirement for requirement, decision in answer.parts if not decision.is_allowed]
     assert [requirement.span for requirement in refused] == [span_of(b"theirs", b"")]
-
-
-def test_txn_requires_permissions_for_its_compares_and_both_branches() -> None:
-    held = [role("r", ("readwrite", b"a", b"b"))]
-    assert evaluate(
-        held, requirements_of_txn("compare a1\nput a2\n\ndel --prev-kv a3 a4")
-    ).is_allowed
-    for foreign in ("compare z", "get z", "put z", "del z"):
-        answer = evaluate(held, requirements_of_txn(f"put a1\n{foreign}"))
-        assert [decision.is_allowed for _, decision in answer.parts] == [True, False]
-    wide = evaluate(held, requirements_of_txn(r"get a \x00"))
-    assert wide.parts[0][0].span == Span(b"a", None)
-
-
-@pytest.mark.parametrize(
-    "text",
-    ["", "  \n", "frob a", "put", "put a b", "get a b c", "get b a", "get \\", "get a\n" * 65],
-)
-def test_permission_tester_says_why_a_transaction_text_is_invalid(text: str) -> None:
-    with pytest.raises(NotATransaction, match=r"."):
-        requirements_of_txn(text)
 
 
 def test_roles_that_would_allow_a_denied_request_are_suggested() -> None:

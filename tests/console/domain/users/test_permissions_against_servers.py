@@ -18,7 +18,6 @@ from console.domain.users.required_permissions import (
     checks_whole_watch,
     evaluate,
     requirements_of,
-    requirements_of_txn,
 )
 from console.domain.users.spans import Span, span_of
 from console.models import Cluster
@@ -34,7 +33,7 @@ pytestmark = pytest.mark.integration
 CHECKS = 3000
 USERS, ROLES, LEASES = 10, 12, 6
 BYTES = [b"a", b"b", b"/", b"\x00", b"\xff"]
-VERBS = ("read", "put", "delete", "watch", "attach", "txn")
+VERBS = ("read", "put", "delete", "watch", "attach")
 
 
 @pytest.fixture(scope="module", params=kinds("3.4"))
@@ -218,32 +217,6 @@ class RandomRequest:
         return requirements_of("watch", span, watches_whole=checks_range), watch(
             self.client, key, end
         )
-
-    def txn(self) -> tuple[list[Requirement], bool]:
-        """Send a transaction with reads in both branches. Its compare fails, so the write in the
-        success branch is checked but never executed."""
-        never = b"a\x00never"
-        request = rpc_pb2.TxnRequest()
-        request.compare.add(key=never, target="VERSION", result="GREATER", version=10**9)
-        lines = [f"compare {typed(never)}"]
-        for verb in self.rng.sample(["compare", "get", "get", self.rng.choice(["put", "del"])], 2):
-            key, end = self.test_data.wire() if verb != "put" else (self.test_data.key(), b"")
-            lines.append(" ".join([verb, *(typed(part) for part in (key, end) if part)]))
-            if verb == "compare":
-                request.compare.add(key=key, range_end=end, target="VERSION", version=99)
-            elif verb == "put":
-                request.success.add(request_put={"key": key})
-            elif verb == "del":
-                request.success.add(request_delete_range={"key": key, "range_end": end})
-            else:
-                branch = self.rng.choice([request.success, request.failure])
-                branch.add(request_range={"key": key, "range_end": end, "limit": 1})
-        allowed = is_allowed(lambda: self.client.write(lambda s: s.kv.Txn, request, 10))
-        return requirements_of_txn("\n".join(lines)), allowed
-
-
-def typed(data: bytes) -> str:
-    return "".join(f"\\x{byte:02x}" for byte in data)
 
 
 def test_permission_tester_agrees_with_the_server(guarded: ServerProcess, reader: Reader) -> None:

@@ -12,7 +12,6 @@ from django.urls import reverse
 
 from console.cluster_api import OutcomeUnknown
 from console.cluster_api.client_pool import clients
-from console.domain.cluster.membership_plan import Quorum
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
@@ -21,7 +20,7 @@ from kvserver.testing.ports import free_port, free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import wait_until_in_sync
-from tests.console.support.pages import Page, counts, errors, fact, plain, select, states, text_of
+from tests.console.support.pages import Page, errors, fact, plain, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import join, running_cluster
 from tests.support.servers import ServerProcess, kinds, wait_until
@@ -136,16 +135,15 @@ def unmet(page: Page) -> list[str]:
 
 
 def test_member_list_shows_roles(as_operator, three) -> None:
-    text = as_operator.get(page("members")).text
-    assert counts(text) == {"voters": 3, "voters-up": 3}
-    assert fact(text, "next-failure") == Quorum(3, 3).next_failure.capitalize()
+    text = as_operator.get(page("overview")).text
+    assert (fact(text, "voters"), fact(text, "survives")) == ("3", "1")
     for server in three:
         assert server.peer_url in text and server.client_url in text
 
 
 def test_viewer_can_see_members_but_not_change_them(cluster, three) -> None:
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
-    text = viewer.get(page("members")).text
+    text = viewer.get(page("overview")).text
     assert page("remove_member") not in text and select(text, "button[disabled][title*=operator]")
     assert viewer.get(page("add_member")).status_code == 403
 
@@ -158,7 +156,7 @@ def test_leadership_is_transferred_and_a_repeated_transfer_is_rejected(as_operat
     assert target in text_of(shown, "h1") and not unmet(shown)
     assert f"move-leader {ids(three)[target]}" in shown.text
     response = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
-    assert response.headers["Location"] == page("members")
+    assert response.headers["Location"] == page("overview")
     wait_until(lambda: leader_name(three) == target, SECONDS_MAX, "the new leader")
     assert audit() == [("move leader", "done")]
     clear_sampler_cache()
@@ -196,7 +194,7 @@ def test_member_is_added_started_promoted_and_removed(
         wait_until(may_be_promoted, SECONDS_MAX, "the learner has caught up")
         assert as_operator.post(page("promote_member"), {"member": member_id}).status_code == 302
         clear_sampler_cache()
-        assert counts(as_operator.get(page("members"))) == {"voters": 4, "voters-up": 4}
+        assert "4 of 4 healthy" in as_operator.get(page("overview")).text
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
         changed = as_operator.post(
             page("update_member"), {"member": member_id, "peer_urls": f"{peer}\n{moved}"}
@@ -296,7 +294,7 @@ def test_read_only_connection_cannot_change_members(as_operator, cluster, three)
     member_id = next(iter(ids(three).values()))
     response = as_operator.post(page("remove_member"), {"member": member_id, "reason": "x"})
     assert response.status_code == 403
-    assert "Remove…" not in as_operator.get(page("members")).text
+    assert "Remove…" not in as_operator.get(page("overview")).text
 
 
 def test_member_pages_ignore_an_external_next_url(as_operator, three) -> None:
@@ -304,7 +302,7 @@ def test_member_pages_ignore_an_external_next_url(as_operator, three) -> None:
         page("add_member", next="https://evil.example/", peer_urls="http://h:1")
     )
     assert 'name="next" value="https://evil' not in shown.text
-    assert f'href="{page("members")}" autofocus>Cancel' in shown.text
+    assert f'href="{page("overview")}" autofocus>Cancel' in shown.text
 
 
 @pytest.mark.usefixtures("settled")

@@ -36,7 +36,7 @@ from kvserver.tools.operator.members import Members, diagnose_pods
 from kvserver.tools.operator.status import known_members
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
-from tests.console.support.pages import select, states
+from tests.console.support.pages import fact, select, states
 from tests.support.certificates import Authority
 from tests.support.clusters import CALM, cluster_of, running_cluster
 from tests.support.clusters import Cluster as Servers
@@ -47,6 +47,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.parametrize("kind", kinds())]
 SECONDS_MAX = 120.0
 TIMEOUT_SECONDS = 2.0
 NO_LIST = {"quorum-lost", "credentials-rejected"}
+TUNNEL = {"member-unreachable"}
 TLS_FLAGS = {"ca.crt": "--cacert", "tls.crt": "--cert", "tls.key": "--key"}
 
 
@@ -146,11 +147,15 @@ class Tools:
         is_lost = "quorum-lost" in expected
         for tool in (self.console, self.chart_alerts, self.operator, self.doctor):
             seen: list[set[str]] = []
+            # For the console, a tunnel is no problem.
+            wanted = set(expected) - (
+                TUNNEL if tool in (self.console, self.chart_alerts) else set()
+            )
 
-            def agrees(tool: Callable[[], set[str]] = tool, seen: list[set[str]] = seen) -> bool:
+            def agrees(tool: Any = tool, seen: Any = seen, wanted: Any = wanted) -> bool:
                 # Without a member list, only some tools know that there are further members.
                 seen.append(tool() - ({"member-unknown"} if NO_LIST & set(expected) else set()))
-                return seen[-1] == set(expected)
+                return seen[-1] == wanted
 
             try:
                 wait_until(agrees, SECONDS_MAX, f"{tool.__name__} finds {expected}")
@@ -223,7 +228,7 @@ def test_repair_is_reported_while_it_waits_while_it_runs_and_afterwards(
         tools.expect("quorum-lost", "member-damaged")
         servers[2].start()
         tools.expect("member-repairing")
-        assert "the next failure stops writes" in tools.page("members").text.lower()
+        assert fact(tools.page("overview_live"), "survives") == "0"
         assert "MB received" in tools.page("overview_live").text
         servers[0].kill()
         servers[0].environment = {}
@@ -243,7 +248,8 @@ def test_cluster_with_authentication_is_diagnosed_through_a_tunnel_to_one_member
         through_tunnel = partial(connect, servers, [first])
         tools = through_tunnel(password="old")
         tools.expect("member-unreachable")
-        for page in ("keys", "history", "watch", "leases", "locks", "members", "compact"):
+        assert "tunnel" in states(tools.page("overview_live"))
+        for page in ("keys", "history", "watch", "leases", "locks", "compact"):
             assert tools.page(page).status_code == 200, page
         assert tools.put_key().status_code == 200
 
@@ -258,7 +264,7 @@ def test_cluster_with_authentication_is_diagnosed_through_a_tunnel_to_one_member
         for password in ("old", ""):
             rejected = through_tunnel(password=password)
             rejected.expect("credentials-rejected")
-            assert not select(rejected.page("members"), "[data-fact=voters]")
+            assert not select(rejected.page("overview_live"), "[data-fact=voters]")
         wait_until(lambda: "credentials-rejected" in tools.console(), SECONDS_MAX, "the old token")
 
         tools = through_tunnel(password="new")
@@ -278,7 +284,7 @@ def test_running_members_without_a_usable_client_url_count_for_the_quorum(
     with running_cluster(kind, tmp_path, 3, flags) as servers:
         tools = connect(servers, servers[:1])
         tools.expect("member-unreachable")
-        assert "no usable client URL" in tools.page("members").text
+        assert "no usable client URL" in tools.page("overview_live").text
 
 
 def test_rejected_certificates_are_diagnosed(

@@ -30,7 +30,7 @@ from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
-from tests.console.support.pages import cell, plain
+from tests.console.support.pages import cell, fact, plain
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import ClusterMember, running_cluster
 from tests.support.observations import health_of, responding
@@ -60,7 +60,7 @@ def test_overview_shows_the_full_member_id_in_hexadecimal(as_viewer, store) -> N
         lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
     )
     text = as_viewer.get(reverse("overview", args=["one"])).text
-    assert cell(text, "ID") == [f"{response.members[0].ID:x}"]
+    assert fact(text, "id") == f"{response.members[0].ID:x}"
 
 
 def test_overview_poll_returns_only_the_updating_part_of_the_page(as_viewer) -> None:
@@ -227,8 +227,6 @@ OPERATIONS_PAGES = (
     "overview",
     "overview_live",
     "over_time",
-    "members",
-    "members_live",
     "add_member",
     "replace_member",
     "maintenance",
@@ -254,7 +252,7 @@ QUERY_BY_PAGE |= {
     "key_access": "?key=/app/a",
     "permissions_who": "?shape=all",
 }
-WITH_ROWS = {"members", "members_live", "maintenance", "maintenance_live", "overview_live"}
+WITH_ROWS = {"maintenance", "maintenance_live", "overview_live"}
 
 
 def operations_page(browser: Browser, name: str, slug: str):
@@ -284,7 +282,7 @@ def test_only_the_first_page_load_waits_for_a_stopped_member_to_time_out(
     make_leader(three, three[0])  # the stopped member must not be the leader
     three_browser(three)
     browser = browser_of(make_account("root"))
-    assert "3 of 3 healthy" in operations_page(browser, "members", "three").text
+    assert "3 of 3 healthy" in operations_page(browser, "overview", "three").text
     process = three[2].process
     assert process
     os.kill(process.pid, signal.SIGSTOP)

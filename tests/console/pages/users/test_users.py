@@ -398,19 +398,6 @@ def test_permission_tester_includes_the_keys_of_a_lease(admin, auth_admin) -> No
     assert errors(bad) == {"lease"}
 
 
-def test_transaction_needs_the_permissions_of_both_branches(admin, auth_admin) -> None:
-    auth_admin.role("app", (2, b"a", b"b"))
-    auth_admin.user("amy", "app")
-    query = {"user": "amy", "txn": "compare a1\nput a2\ndel z"}
-    result = admin.get(url("permissions_txn", **query))
-    assert not is_allowed(result)
-    assert numbers(text_of(result, "[data-state=missing] [data-fact=operation]")) == [3]
-    result = admin.get(url("permissions_txn", **{**query, "txn": "put a1"}))
-    assert is_allowed(result)
-    result = admin.get(url("permissions_txn", **{**query, "txn": "frob a1"}))
-    assert "frob" in text_of(result, "#txn-error")
-
-
 def test_permission_tester_rejects_a_missing_or_unknown_user(admin, auth_admin) -> None:
     result = admin.get(url("permissions", shape="key", key="a", verb="read"))
     assert errors(result) == {"user"}
