@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvserver.app.repair import REPAIRS_MAX
@@ -68,7 +69,8 @@ class Damage:
         if path is not None:
             damage(machine, path, kind, rng)
             seconds = rng.choice((0.0, 0.0, 0.05, 1.0, 3.0))
-            self._world.call_later(seconds, self._cluster.fabric, self._notice, machine, path)
+            notice = partial(self._notice, machine, path, machine.repairs)
+            self._world.call_later(seconds, self._cluster.fabric, notice)
 
     def _fit_machines(self) -> list[Machine]:
         """Return the machines without which a majority stays intact. A member that is still
@@ -132,10 +134,10 @@ class Damage:
         )
         return None if not machine.is_up and path in segments[-1:] else path
 
-    def _notice(self, machine: Machine, path: str) -> None:
+    def _notice(self, machine: Machine, path: str, repairs: int) -> None:
         """Let the member find a damaged database while it runs, or else at its next start."""
-        process = machine.process
-        if process is not None and machine.has_damaged_file and path.endswith("/db"):
+        process, is_unrepaired = machine.process, machine.repairs == repairs
+        if process and is_unrepaired and machine.has_damaged_file and path.endswith("/db"):
             process.on_failure(DamagedDatabase(f"{path} is damaged"))
         self._restart(machine)
 
