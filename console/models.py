@@ -143,6 +143,8 @@ class ClusterGrant(models.Model):
     account = models.ForeignKey(Account, on_delete=models.CASCADE, related_name="grants")
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="grants")
     role = models.PositiveSmallIntegerField(choices=[(int(role), role.label) for role in Role])
+    sign_in_encrypted = models.TextField(blank=True, default="")
+    """The etcd credentials that were generated with the account (`personal_credentials.attach`)."""
 
     class Meta:
         constraints: ClassVar = [

@@ -1,6 +1,7 @@
 """Stores the etcd user and password that a person enters to sign in to a cluster.
 
-They are kept encrypted in the person's web session and are deleted with that session."""
+They are kept encrypted in the person's web session and are deleted with that session. Credentials
+that the console generated for a new account are also kept with that account."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ from copy import copy
 from typing import Any
 
 from console.encryption import SecretLost, decrypt, encrypt
-from console.models import Cluster, PersonalCredentials
+from console.models import Account, Cluster, ClusterGrant, PersonalCredentials
 
 PREFIX = "etcd:"
 
@@ -40,6 +41,23 @@ def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
 
 def forget(session: Any, cluster: Cluster) -> None:
     session.pop(f"{PREFIX}{cluster.pk}", None)
+
+
+def attach(grant: ClusterGrant, credentials: PersonalCredentials) -> None:
+    """Set the credentials with which every session of the grant's account begins. The caller saves
+    the grant."""
+    stored = [credentials.user, credentials.password, grant.cluster.endpoints]
+    grant.sign_in_encrypted = encrypt(json.dumps(stored))
+
+
+def remember_attached(session: Any, account: Account) -> None:
+    """Sign a new session in with the account's attached credentials. Endpoints that have changed
+    since then don't get them."""
+    for grant in account.grants.exclude(sign_in_encrypted="").select_related("cluster"):
+        with suppress(SecretLost):
+            user, password, endpoints = json.loads(decrypt(grant.sign_in_encrypted))
+            if endpoints == grant.cluster.endpoints:
+                remember(session, grant.cluster, PersonalCredentials(user, password))
 
 
 def with_stored_user(cluster: Cluster) -> Cluster:

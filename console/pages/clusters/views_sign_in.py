@@ -49,6 +49,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         return _form(request, name, next_url, text, 401)
     attempt.succeeded()
     remember(request.session, cluster, credentials)
+    request.user.grants.filter(cluster=cluster).update(sign_in_encrypted="")  # they are replaced
     note(request, "sign in to etcd", name, cluster=cluster)
     return redirect(next_url) if next_url else redirect("keys", cluster.slug)
 

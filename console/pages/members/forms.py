@@ -1,23 +1,76 @@
-"""Request parsing and helpers that the member pages share."""
+"""Forms and helpers that the member pages share."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
 
+from django import forms
 from django.http import HttpResponse
 from django.urls import reverse
 
+from console.domain.cluster.membership_plan import bad_peer_urls
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import plain
+from console.web.forms import CodeInput, Form
 from console.web.redirects import next_path
 from kvserver.admin.diagnosis import Health, MemberHealth
 from kvserver.admin.observation import Member
 
-NAME_CHARACTERS_MAX = 200
-URLS_CHARACTERS_MAX = 4000
-REASON_CHARACTERS_MAX = 500
+
+class PeerUrlsField(forms.CharField):
+    """Peer URLs, separated by white space or commas, as a list without duplicates."""
+
+    widget = forms.Textarea(
+        {"class": "mono", "rows": 2, "spellcheck": "false", "placeholder": "http://10.0.0.4:2380"}
+    )
+
+    def __init__(self) -> None:
+        text = "One per line, where the other members reach it."
+        super().__init__(label="Peer addresses", max_length=4000, help_text=text)
+
+    def clean(self, value: str) -> list[str]:
+        urls = list(dict.fromkeys(super().clean(value).replace(",", " ").split()))
+        if problem := bad_peer_urls(urls):
+            raise forms.ValidationError(problem)
+        return urls
+
+
+class MemberForm(Form):
+    """Names the member that a change applies to, by its hexadecimal ID."""
+
+    member = forms.CharField(widget=forms.HiddenInput)
+
+
+class UpdateForm(MemberForm):
+    peer_urls = PeerUrlsField()
+
+
+class RemoveForm(MemberForm):
+    reason = forms.CharField(max_length=500, help_text="For the audit log.")
+
+
+class AddForm(Form):
+    name = forms.CharField(
+        required=False,
+        max_length=200,
+        widget=CodeInput,
+        help_text="For the command that starts it.",
+    )
+    peer_urls = PeerUrlsField()
+    kind = forms.ChoiceField(
+        label="Join as",
+        required=False,
+        choices={"learner": "Learner: catches up before it votes", "voter": "Voter: votes at once"},
+    )
+
+
+class ReplaceForm(UpdateForm):
+    """`label` is the name of the old member, for use after its removal."""
+
+    name = forms.CharField(label="Name of the new member", max_length=200, widget=CodeInput)
+    label = forms.CharField(required=False, max_length=200)
 
 
 def health_of(request: ConsoleRequest) -> Health:
@@ -30,7 +83,7 @@ def members_of(health: Health) -> list[Member]:
 
 def row_of(request: ConsoleRequest, health: Health) -> MemberHealth | None:
     """The member that the request names by its hexadecimal id."""
-    member_id = value(request, "member")
+    member_id = MemberForm.previewed(request)["member"].value()
     return next((row for row in health.rows if member_id and row.member.hex_id == member_id), None)
 
 
@@ -50,16 +103,6 @@ def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse
 def no_such_member(request: ConsoleRequest) -> HttpResponse:
     text = "This member was not found in the cluster. It may have been removed."
     return plain(request, "Member not available", text, 404)
-
-
-def value(request: ConsoleRequest, name: str, characters_max: int = NAME_CHARACTERS_MAX) -> str:
-    return (request.POST.get(name) or request.GET.get(name, "")).strip()[:characters_max]
-
-
-def urls_in(request: ConsoleRequest) -> list[str]:
-    """Parse `peer_urls`, which are separated by white space or commas. Duplicates are dropped."""
-    text = value(request, "peer_urls", URLS_CHARACTERS_MAX)
-    return list(dict.fromkeys(text.replace(",", " ").split()))
 
 
 def next_in(request: ConsoleRequest) -> str:

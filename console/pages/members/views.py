@@ -24,7 +24,7 @@ PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
 @forms.with_member
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
     """Show the command line that starts a newly added member."""
-    name = forms.value(request, "name") or row.member.name
+    name = request.GET.get("name") or row.member.name
     context = page_context("overview", f"Start {name or row.member.hex_id}") | {
         "row": row,
         "member": row.member,
@@ -60,12 +60,9 @@ def replace_live(request: ConsoleRequest) -> HttpResponse:
 
 def _replacement(request: ConsoleRequest) -> dict[str, Any]:
     health = forms.health_of(request)
-    old, name, urls = (
-        forms.value(request, "member"),
-        forms.value(request, "name"),
-        forms.urls_in(request),
-    )
-    label = forms.value(request, "label")
+    form = forms.ReplaceForm.previewed(request)
+    old, name, label = (form[field].value() or "" for field in ("member", "name", "label"))
+    urls = form.cleaned_data["peer_urls"] if form.is_valid() else []
     try:
         old_id = int(old, 16)
     except ValueError:
@@ -82,7 +79,7 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
         "old": old,
         "label": label,
         "name": name,
-        "peer_urls": "\n".join(urls),
+        "form": form,
         "is_named": bool(old_id and name and urls),
         "found": progress,
         "live_url": page_url(cluster, "replace_live", **params),

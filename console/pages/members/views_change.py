@@ -17,7 +17,6 @@ from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError, OutcomeUnknown, membership
 from console.domain.cluster.membership_plan import (
     Plan,
-    bad_peer_urls,
     plan_add,
     plan_move,
     plan_promote,
@@ -29,6 +28,7 @@ from console.monitoring.sampler import sampler
 from console.pages.members import forms
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.forms import Form
 from console.web.key_urls import query_url
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import Health, MemberHealth
@@ -38,20 +38,17 @@ OUTCOME_UNKNOWN = (
     "The outcome is unknown: the request was sent, but there was no response ({}). "
     "Check the members before you try again."
 )
-NO_REASON = "Enter a reason for the audit log."
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def add_member(request: WriteRequest) -> HttpResponse:
     health = forms.health_of(request)
-    urls, name = forms.urls_in(request), forms.value(request, "name")
-    as_voter = forms.value(request, "as") == "voter"
-    has_input = bool(urls) or request.method == "POST"
-    errors = {}
-    if has_input and (problem := bad_peer_urls(urls)):
-        errors["peer_urls"] = problem
+    form = forms.AddForm.previewed(request)
+    values = form.cleaned_data if form.is_valid() else {}
+    urls, name = values.get("peer_urls", []), values.get("name", "")
+    kind = values.get("kind") or "learner"
+    as_voter = kind == "voter"
     plan = plan_add(health, forms.members_of(health), urls, as_voter=as_voter)
-    kind = "voter" if as_voter else "learner"
     page = ChangePage(
         request,
         health,
@@ -66,13 +63,7 @@ def add_member(request: WriteRequest) -> HttpResponse:
             peer_urls=list(urls) or ["http://HOST:2380"],
             learner=not as_voter,
         ),
-        fields={
-            "name": name,
-            "peer_urls": "\n".join(urls),
-            "as_voter": as_voter,
-            "has_input": has_input and not errors,
-        },
-        errors=errors,
+        form=form,
     )
 
     def apply() -> HttpResponse:
@@ -113,20 +104,19 @@ def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> 
 @forms.with_member
 def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
-    urls = forms.urls_in(request) or list(member.peer_urls)
-    errors = {"peer_urls": problem} if (problem := bad_peer_urls(urls)) else {}
+    form = forms.UpdateForm.previewed(request, initial={"peer_urls": "\n".join(member.peer_urls)})
+    urls = form.cleaned_data["peer_urls"] if form.is_valid() else []
     page = ChangePage(
         request,
         health,
         "update",
         plan_update(health, row, forms.members_of(health), urls),
         row=row,
-        title=f"Change {member.label}",
+        title=f"Change the addresses of {member.label}",
         heading=f"Change the peer addresses of {member.label}?",
         verb=f"Change {member.label}",
         command=etcdctl_for(request.cluster).line("member update", member.id, peer_urls=list(urls)),
-        fields={"peer_urls": "\n".join(urls)},
-        errors=errors,
+        form=form,
     )
 
     def apply() -> HttpResponse:
@@ -151,7 +141,7 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         heading=f"Remove {member.label} from {request.cluster.name}?",
         verb=f"Remove {member.label}",
         command=etcdctl_for(request.cluster).line("member remove", member.id),
-        wants_reason=True,
+        form=forms.RemoveForm.posted(request),
     )
 
     def apply() -> HttpResponse:
@@ -213,16 +203,13 @@ class ChangePage:
         verb: str,
         command: Any,
         row: MemberHealth | None = None,
-        fields: dict[str, Any] | None = None,
-        errors: dict[str, str] | None = None,
-        wants_reason: bool = False,
+        form: Form | None = None,
     ) -> None:
         self._request = request
         self._plan = plan
-        self._errors = errors or {}
+        self._errors: dict[str, str] = {}
         self._command = command
-        self._wants_reason = wants_reason
-        self._reason = forms.value(request, "reason", forms.REASON_CHARACTERS_MAX)
+        self._form = form or forms.MemberForm.previewed(request)
         self._context = page_context("overview", title) | {
             "change": change,
             "health": health,
@@ -231,12 +218,10 @@ class ChangePage:
             "plan": plan,
             "heading": heading,
             "verb": verb,
-            "wants_reason": wants_reason,
-            "reason": self._reason,
+            "form": self._form,
             "back": forms.back(request),
             "next": forms.next_in(request),
             "command": command,
-            **(fields or {}),
         }
 
     def respond(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:
@@ -244,11 +229,9 @@ class ChangePage:
             return self._show()
         if not self._plan.is_ready:
             self._errors["checks"] = NOT_MET
-        if self._wants_reason and not self._reason:
-            self._errors["reason"] = NO_REASON
         if not is_confirmed(self._request):
             self._errors["confirm"] = WRONG_NAME
-        if self._errors:
+        if self._errors or not self._form.is_valid():
             return self._show()
         return self._apply(action, target, apply)
 
@@ -256,10 +239,9 @@ class ChangePage:
         request = self._request
         try:
             with recorded(request, action, target, command=str(self._command)) as audit:
-                if self._reason:
-                    audit.detail = f"reason: {self._reason}"
-                response = apply()
-                return response
+                if reason := self._form.cleaned_data.get("reason"):
+                    audit.detail = f"reason: {reason}"
+                return apply()
         except OutcomeUnknown as error:
             self._errors["checks"] = OUTCOME_UNKNOWN.format(error.code)
             return self._show(status=504)
@@ -279,7 +261,7 @@ class ChangePage:
             "errors": self._errors,
             "confirm_error": self._errors.get("confirm", ""),
         }
-        is_refused = bool(self._errors) and self._request.method == "POST"
+        is_refused = self._request.method == "POST"
         return render(
             self._request, "members/change.html", context, status=status if is_refused else 200
         )

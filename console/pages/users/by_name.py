@@ -14,10 +14,12 @@ from console.audit_log import recorded
 from console.cluster_api import ClusterError
 from console.commands.users import PASSWORD
 from console.domain.byte_text import show
-from console.pages.users.forms import access_url, ctl, new_name, refusal, users_context
-from console.web.access import ConsoleRequest
+from console.pages.users.forms import access_url, ctl, refusal, users_context
+from console.pages.users.steps import AuthStep
+from console.web.access import ConsoleRequest, WriteRequest
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again
+from console.web.forms import Form
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,42 +40,30 @@ class Kind:
 USER = Kind("user", "It has no role yet.")
 ROLE = Kind("role", "It has no permissions yet.")
 
-Plan = Callable[[str, dict[str, str]], tuple[str, Callable[[], None]]]
-"""The type of a callback that prepares the creation of a user or role. It adds any validation
-errors to the form, and returns the equivalent etcdctl command and a function that does it."""
-
 
 def create(
-    request: ConsoleRequest, kind: Kind, plan: Plan, more: dict[str, Any] | None = None
+    request: WriteRequest, kind: Kind, form: Form, plan: Callable[[], AuthStep]
 ) -> HttpResponse:
-    """Show the form for a new user or role, or create it on POST."""
-    title, template = f"Create {kind.noun}", f"users/new_{kind.noun}.html"
-    context = users_context(request, kind.section, title) | {
-        "errors": {},
-        "name_text": request.POST.get("name", request.GET.get("name", "")),
-        "command": ctl(request).line(
-            f"{kind.noun} add", "NAME", body=PASSWORD if kind is USER else None
-        ),
-        **(more or {}),
+    """Show the form for a new user or role. If it is valid, apply the step that `plan` returns."""
+    template = f"users/new_{kind.noun}.html"
+    body = PASSWORD if kind is USER else None
+    context = users_context(request, kind.section, f"Create {kind.noun}") | {
+        "form": form,
+        "command": ctl(request).line(f"{kind.noun} add", "NAME", body=body),
     }
-    if request.method != "POST":
-        return render(request, template, context)
-    errors: dict[str, str] = {}
-    name = new_name(context["name_text"], errors)
-    command, add = plan(name, errors)
-    if not errors:
+    if form.is_valid():
+        step = plan()
         try:
-            with recorded(request, f"create etcd {kind.noun}", name, command=command):
-                add()
+            step.apply(request)
         except ClusterError as error:
             if not error.message.endswith("already exists"):
                 return form_again(request, template, error, context)
-            errors["name"] = refusal(error)
+            form.add_error("name", refusal(error))
         else:
-            message = f"Created {kind.noun} {show(name.encode())}. {kind.empty}"
+            message = f"Created {kind.noun} {show(step.target.encode())}. {kind.empty}"
             messages.success(request, message)
-            return redirect(kind.page(request, name))
-    return render(request, template, context | {"errors": errors}, status=422)
+            return redirect(kind.page(request, step.target))
+    return render(request, template, context, status=form.status)
 
 
 def delete(

@@ -1,4 +1,4 @@
-"""Request parsing, template context and error pages that the user and role pages share."""
+"""Forms, template context and error pages that the user and role pages share."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from django import forms
 from django.http import HttpResponse
 from django.shortcuts import render
 
@@ -16,17 +17,19 @@ from console.cluster_api.identity import connection_user
 from console.commands.etcdctl import Etcdctl
 from console.domain.byte_text import range_words, show
 from console.domain.roles import Role
-from console.domain.users.directory import KINDS, Directory, Permission, principals_with_access
-from console.domain.users.spans import Span, bounds
+from console.domain.users.directory import Directory, Permission, principals_with_access
+from console.domain.users.spans import SHAPES, Span, bounds, span_of
 from console.models import Cluster
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import cluster_error, plain, sentence
+from console.web.forms import Form, KeyField, ParsedField
 from console.web.key_urls import BadAddress, bytes_of, page_url
 from console.web.layout import page_context
 
 NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
+NEW_PASSWORD = forms.PasswordInput({"autocomplete": "new-password"})
 TABS = {
     "users": "Users",
     "roles": "Roles",
@@ -101,48 +104,67 @@ def text_of(field: str) -> str:
         raise BadAddress("the name is not valid UTF-8") from None
 
 
-def new_name(field: str, errors: dict[str, str]) -> str:
-    name = ""
-    try:
-        name = text_of(field)
-    except BadAddress as error:
-        errors["name"] = sentence(error)
+class NameField(ParsedField):
+    """The name of a new user or role."""
+
+    empty = ""
+
+    def parse(self, text: str) -> str:
+        name = text_of(text)
+        if len(name.encode()) > NAME_BYTES_MAX:
+            raise BadAddress(f"a name has at most {NAME_BYTES_MAX} bytes")
         return name
-    if not name:
-        errors["name"] = "Enter a name."
-    elif len(name.encode()) > NAME_BYTES_MAX:
-        errors["name"] = f"At most {NAME_BYTES_MAX} bytes."
-    return name
 
 
-def new_password(request: ConsoleRequest, errors: dict[str, str]) -> str:
-    password = request.POST.get("password", "")
-    if not password:
-        errors["password"] = "Enter a password."
-    elif len(password.encode()) > PASSWORD_BYTES_MAX:
-        errors["password"] = f"At most {PASSWORD_BYTES_MAX} bytes are allowed."
-    elif password != request.POST.get("again", ""):
-        errors["again"] = "The passwords don't match."
-    return password
+class PasswordForm(Form):
+    """A new password, typed twice. It is "" unless `needs_password`."""
+
+    password = forms.CharField(
+        required=False,
+        strip=False,
+        widget=NEW_PASSWORD,
+        help_text="At most 72 bytes. etcd doesn't check its strength.",
+    )
+    again = forms.CharField(
+        label="Confirm password", required=False, strip=False, widget=NEW_PASSWORD
+    )
+
+    def needs_password(self) -> bool:
+        return True
+
+    def clean(self) -> None:
+        password = self.cleaned_data.get("password", "")
+        if not self.needs_password():
+            self.cleaned_data["password"] = ""
+        elif not password:
+            self.add_error("password", "Enter a password.")
+        elif len(password.encode()) > PASSWORD_BYTES_MAX:
+            self.add_error("password", f"At most {PASSWORD_BYTES_MAX} bytes are allowed.")
+        elif password != self.cleaned_data.get("again"):
+            self.add_error("again", "The passwords don't match.")
 
 
-def permission_of(fields: Any, errors: dict[str, str]) -> Permission | None:
-    """Parse a permission from form fields. If they are invalid, add to `errors` and return None."""
-    kind = fields.get("kind", "")
-    if kind not in KINDS:
-        errors["kind"] = "Choose an access level."
-    key_and_end = range_of(fields, errors)
-    return Permission(kind, *key_and_end) if key_and_end and not errors else None
+class RangeForm(Form):
+    """A range of keys. Once it is valid, `bounds` is its `key` and `range_end`."""
 
+    shape = forms.ChoiceField(label="Range", choices=SHAPES)
+    key = KeyField(required=False)
+    end = KeyField(label="Up to, not included", required=False)
+    bounds = (b"", b"")
 
-def range_of(fields: Any, errors: dict[str, str]) -> tuple[bytes, bytes] | None:
-    shape = fields.get("shape", "")
-    try:
-        end = bytes_of(fields.get("end", "")) if shape == "range" else b""
-        return bounds(shape, bytes_of(fields.get("key", "")), end)
-    except ValueError as error:
-        errors["key"] = sentence(error)
-        return None
+    @property
+    def span(self) -> Span:
+        return span_of(*self.bounds)
+
+    def clean(self) -> None:
+        values = self.cleaned_data
+        if values.get("shape") != "range":  # the field is hidden
+            self.errors.pop("end", None)
+        if not self.errors.keys() & {"shape", "key", "end"}:
+            try:
+                self.bounds = bounds(values["shape"], values["key"], values.get("end", b""))
+            except ValueError as error:
+                self.add_error("key", sentence(error))
 
 
 def refusal(error: ClusterError) -> str:

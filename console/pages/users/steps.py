@@ -31,13 +31,25 @@ class AuthStep:
             self.call(request.writer)
 
 
-def create_user(request: ConsoleRequest, name: str, password: str, note: str) -> AuthStep:
+def create_user(
+    request: ConsoleRequest, name: str, password: str | None, note: str = ""
+) -> AuthStep:
     return AuthStep(
         f"Create user {show(name.encode())} {note}",
         "create etcd user",
         name,
-        commands.add_user(ctl(request), name, has_password=True),
+        commands.add_user(ctl(request), name, has_password=password is not None),
         lambda writer: auth.add_user(writer, name, password),
+    )
+
+
+def create_role(request: ConsoleRequest, name: str) -> AuthStep:
+    return AuthStep(
+        f"Create role {show(name.encode())}",
+        "create etcd role",
+        name,
+        ctl(request).line("role add", name),
+        lambda writer: auth.add_role(writer, name),
     )
 
 

@@ -24,7 +24,6 @@ pages = [
     path("/role", views_roles.role, name="etcd_role"),
     path("/role/delete", views_roles.delete_role, name="delete_role"),
     path("/role/grant", views_roles.grant_permission, name="grant_permission"),
-    path("/role/grant/range", views_roles.permission_range, name="permission_range"),
     path("/role/revoke", views_roles.revoke_permission, name="revoke_permission"),
     path("/permissions", views_tester.tester, name="permissions"),
     path("/permissions/who", views_tester.who_tester, name="permissions_who"),

@@ -9,6 +9,7 @@ from __future__ import annotations
 from itertools import count
 from typing import Any
 
+from django import forms
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
@@ -24,9 +25,9 @@ from console.encryption import encrypt
 from console.models import Cluster
 from console.pages.users import steps
 from console.pages.users.forms import (
+    PasswordForm,
     ctl,
     directory_of,
-    new_password,
     users_context,
     with_error_pages,
 )
@@ -37,30 +38,37 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 CONSOLE_USER = "keydeck-console"
 
 
+class SwitchForm(PasswordForm):
+    reason = forms.CharField(max_length=500, help_text="For the audit log.")
+    creates_root = False
+
+    def needs_password(self) -> bool:
+        return self.creates_root
+
+
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def enable_auth(request: WriteRequest) -> HttpResponse:
     if auth.is_enabled(request.reader):
         return _redirect_unchanged(request, "on")
-    errors = _errors(request)
     names = auth.user_names(request.reader)
-    is_posted = request.method == "POST"
-    root_password = new_password(request, errors) if is_posted and ROOT not in names else ""
+    form = SwitchForm.posted(request)
+    form.creates_root = ROOT not in names
+    root_password = form.cleaned_data["password"] if form.is_valid() else ""
     name, password = _console_user(request.cluster, names), steps.generate_password()
     plan = [
         *_root_steps(request, names, root_password),
         *_console_steps(request, names, name, password),
     ]
-    if is_posted and not errors:
+    if form.is_valid() and is_confirmed(request):
         for step in plan:
             step.apply(request)
         _store_credentials(request, name, password)
-        return _enable(request)
+        return _enable(request, form)
     directory = directory_of(request)
     remaining = losses(directory)
     context = {
         "steps": plan,
-        "needs_password": ROOT not in names,
         "console_user": name,
         "directory": directory,
         "admins": dict.fromkeys([ROOT, name, *remaining.admins]),
@@ -70,7 +78,7 @@ def enable_auth(request: WriteRequest) -> HttpResponse:
             [*(step.command for step in plan), ctl(request).line("auth enable")]
         ),
     }
-    return _form(request, "enable", errors, context)
+    return _form(request, "enable", form, context)
 
 
 def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> list[AuthStep]:
@@ -112,10 +120,10 @@ def _store_credentials(request: ConsoleRequest, name: str, password: str) -> Non
     note(request, "change connection", cluster.name, detail=f"etcd user {name}", cluster=cluster)
 
 
-def _enable(request: WriteRequest) -> HttpResponse:
+def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
     """Enable authentication, and verify that the console still has access."""
     cluster = request.cluster
-    _switch(request, "enable")
+    _switch(request, "enable", form)
     try:
         auth.user_names(Reader(with_stored_user(cluster)))
     except Denied as error:  # another client has changed the console's user in the meantime
@@ -140,15 +148,13 @@ def disable_auth(request: WriteRequest) -> HttpResponse:
     access = own_access(request.reader)
     if not access.is_enabled:
         return _redirect_unchanged(request, "off")
-    errors = _errors(request)
-    if request.method == "POST" and not access.has_full_access:
-        errors["checks"] = "Only an etcd user with the root role can disable authentication."
-    if request.method == "POST" and not errors:
-        _switch(request, "disable")
+    form = SwitchForm.posted(request)
+    if form.is_valid() and is_confirmed(request) and access.has_full_access:
+        _switch(request, "disable", form)
         messages.success(request, "Authentication is off.")
         return redirect("users", request.cluster.slug)
     context = {"access": access, "command": ctl(request).line("auth disable")}
-    return _form(request, "disable", errors, context)
+    return _form(request, "disable", form, context)
 
 
 def _redirect_unchanged(request: ConsoleRequest, state: str) -> HttpResponse:
@@ -156,35 +162,20 @@ def _redirect_unchanged(request: ConsoleRequest, state: str) -> HttpResponse:
     return redirect("users", request.cluster.slug)
 
 
-def _reason(request: ConsoleRequest) -> str:
-    return request.POST.get("reason", "").strip()[:500]
-
-
-def _errors(request: ConsoleRequest) -> dict[str, str]:
-    errors = {}
-    if request.method == "POST":
-        if not _reason(request):
-            errors["reason"] = "Enter a reason for the audit log."
-        if not is_confirmed(request):
-            errors["confirm"] = WRONG_NAME
-    return errors
-
-
 def _form(
-    request: ConsoleRequest, verb: str, errors: dict[str, str], extra: dict[str, Any]
+    request: ConsoleRequest, verb: str, form: SwitchForm, extra: dict[str, Any]
 ) -> HttpResponse:
     context = users_context(request, "users", f"{verb.capitalize()} authentication") | {
         "verb": verb,
-        "reason": _reason(request),
-        "errors": errors,
-        "confirm_error": errors.get("confirm", ""),
+        "form": form,
+        "confirm_error": WRONG_NAME if form.is_bound and not is_confirmed(request) else "",
         **extra,
     }
-    return render(request, "users/auth.html", context, status=422 if errors else 200)
+    return render(request, "users/auth.html", context, status=422 if form.is_bound else 200)
 
 
-def _switch(request: WriteRequest, verb: str) -> None:
+def _switch(request: WriteRequest, verb: str, form: SwitchForm) -> None:
     command = ctl(request).line(f"auth {verb}")
     with recorded(request, f"{verb} authentication", request.cluster.name, command=command) as row:
-        row.detail = f"reason: {_reason(request)}"
+        row.detail = f"reason: {form.cleaned_data['reason']}"
         (auth.enable if verb == "enable" else auth.disable)(request.writer)

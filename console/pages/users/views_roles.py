@@ -5,8 +5,7 @@ Before a permission is granted, it is shown as `[key, range_end)` with the numbe
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
+from django import forms
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
@@ -19,24 +18,34 @@ from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, Directory, EtcdRole, Permission
 from console.domain.users.lint import unusual_range
-from console.domain.users.spans import SHAPES, span_of
-from console.pages.users import by_name
+from console.domain.users.spans import SHAPES
+from console.pages.users import by_name, steps
 from console.pages.users.by_name import ROLE
 from console.pages.users.forms import (
+    NameField,
+    RangeForm,
     bounds_text,
     ctl,
     directory_of,
     name_of,
-    permission_of,
-    range_of,
     users_context,
     with_error_pages,
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
+from console.web.forms import Form
 from console.web.key_urls import BadAddress, bytes_of, number_of
 from console.web.layout import is_dialog, pager
 
 PAGE_ROLES = 100
+
+
+class NewRoleForm(Form):
+    name = NameField()
+
+
+class PermissionForm(RangeForm):
+    kind = forms.ChoiceField(label="Allows", choices=KINDS)
+    shape = forms.ChoiceField(label="Range", choices=SHAPES, initial="prefix")
 
 
 @allow(Role.OPERATOR)
@@ -93,10 +102,7 @@ def role(request: ConsoleRequest) -> HttpResponse:
     context = users_context(request, "roles", shown) | {
         "etcd_role": etcd_role,
         **_holders(request, name),
-        "shapes": SHAPES,
-        "kinds": KINDS,
-        "shape": "prefix",
-        "kind": "read",
+        "form": PermissionForm(request),
         "command": ctl(request).line("role get", name),
     }
     return render(request, "users/role.html", context)
@@ -105,11 +111,10 @@ def role(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def new_role(request: WriteRequest) -> HttpResponse:
-    def plan(name: str, errors: dict[str, str]) -> tuple[str, Callable[[], None]]:
-        command = ctl(request).line("role add", name)
-        return command, lambda: auth.add_role(request.writer, name)
-
-    return by_name.create(request, ROLE, plan)
+    form = NewRoleForm.posted(request)
+    return by_name.create(
+        request, ROLE, form, lambda: steps.create_role(request, form.cleaned_data["name"])
+    )
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
@@ -134,35 +139,21 @@ def delete_role(request: WriteRequest) -> HttpResponse:
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def grant_permission(request: WriteRequest) -> HttpResponse:
-    """Preview a permission on GET, and grant it on POST.
-
-    The POST carries the exact bounds that the preview showed.
-    """
+    """Preview a permission on GET, and grant it on POST."""
     name = name_of(request)
     etcd_role = auth.role(request.reader, name)
-    if request.method == "POST":
-        return _grant(request, name, _posted_permission(request))
-    errors: dict[str, str] = {}
-    params = request.GET
-    permission = permission_of(params, errors) if "shape" in params else None
-    line = commands.grant_permission(ctl(request), "ROLE", Permission("KIND", b"KEY", b""))
+    form = PermissionForm.previewed(request)
     context = users_context(request, "roles", "Grant permission", show(name.encode()), "Grant") | {
         "etcd_role": etcd_role,
-        "shapes": SHAPES,
-        "kinds": KINDS,
-        "shape": params.get("shape", "prefix"),
-        "kind": params.get("kind", "read"),
-        "key_text": params.get("key", ""),
-        "end_text": params.get("end", ""),
-        "errors": errors,
-        "permission": permission,
-        "command": commands.grant_permission(ctl(request), name, permission)
-        if permission
-        else line,
+        "form": form,
+        "command": commands.grant_permission(ctl(request), name, Permission("KIND", b"KEY", b"")),
     }
-    if permission:
+    if form.is_valid():
+        permission = Permission(form.cleaned_data["kind"], *form.bounds)
+        if request.method == "POST":
+            return _grant(request, name, permission)
         context |= _effect(request, etcd_role, permission)
-    return render(request, "users/grant.html", context)
+    return render(request, "users/grant.html", context, status=form.status)
 
 
 def _grant(request: WriteRequest, name: str, permission: Permission) -> HttpResponse:
@@ -180,24 +171,14 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
         granted for granted in role.permissions if (granted.key, granted.range_end) == key_and_end
     ]
     return {
+        "permission": permission,
+        "command": commands.grant_permission(ctl(request), role.name, permission),
         "count": count_keys(request.reader, permission.span),
         "odd": unusual_range(permission),
         "replaced": next(iter(same), None),
         "is_same": permission in role.permissions,
         **_all_holders(request, role.name),
     }
-
-
-def _posted_permission(request: ConsoleRequest) -> Permission:
-    kind = request.POST.get("kind", "")
-    if kind not in KINDS:
-        raise BadAddress("the kind of permission is missing")
-    key, end = bytes_of(request.POST.get("key", "")), bytes_of(request.POST.get("range_end", ""))
-    permission = Permission(kind, key, end)
-    if not key or permission.span.is_empty:
-        # Older servers accept such bounds and newer ones reject them (spec/auth.md §4).
-        raise BadAddress("the range is not valid")
-    return permission
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
@@ -235,17 +216,3 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
     }
     template = "users/_revoke.html" if is_dialog(request) else "users/revoke.html"
     return render(request, template, context)
-
-
-@allow(Role.OPERATOR)
-@with_error_pages
-def permission_range(request: ConsoleRequest) -> HttpResponse:
-    """Render the exact key range of the permission that the user is typing, as a live preview."""
-    errors: dict[str, str] = {}
-    key_and_end = range_of(request.GET, errors)
-    context = {
-        "key_and_end": key_and_end,
-        "span": span_of(*key_and_end) if key_and_end else None,
-        "errors": errors,
-    }
-    return render(request, "users/_bounds.html", context)

@@ -6,32 +6,38 @@ continues after a failure.
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import urlencode
 
-from django.http import HttpResponse, QueryDict
+from django import forms
+from django.core.exceptions import PermissionDenied
+from django.http import HttpResponse
 from django.shortcuts import render
 
+from console.audit_log import note
 from console.cluster_api import ClusterError, auth
 from console.cluster_api.own_access import count_keys
+from console.cluster_api.personal_credentials import attach
 from console.commands import users as commands
-from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, ROOT, EtcdRole, Permission
+from console.domain.users.spans import bounds
+from console.models import Account, ClusterGrant, PersonalCredentials
 from console.pages.users import steps
 from console.pages.users.forms import (
+    NameField,
     bounds_text,
     ctl,
     directory_of,
-    new_name,
-    range_of,
     users_context,
     with_error_pages,
 )
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import form_again
+from console.web.forms import Form, KeyField
+from console.web.key_urls import BadAddress
 
 ACCESS = {"readwrite": "Read and write", "read": "Read only"}
 USERS_MAX = 50
@@ -39,51 +45,83 @@ USERS_MAX = 50
 
 @dataclass(frozen=True, slots=True)
 class Team:
+    """`people` are those of the `users` who also get a console account."""
+
     role: str
     permission: Permission
     users: tuple[str, ...]
+    people: tuple[str, ...]
+
+
+class NamesField(NameField):
+    """Up to `USERS_MAX` names, separated by commas or spaces."""
+
+    empty: Any = ()
+
+    def parse(self, text: str) -> Any:
+        words = text.replace(",", " ").split()
+        if len(words) > USERS_MAX:
+            raise BadAddress(f"enter at most {USERS_MAX} names")
+        return tuple(dict.fromkeys(map(NameField().parse, words)))
+
+
+class TeamForm(Form):
+    name = NameField(label="Team", help_text="The name of the team's role.")
+    kind = forms.ChoiceField(label="Access", choices=ACCESS)
+    key = KeyField(label="Prefix")
+    users = NamesField(required=False)
+    people = NamesField(
+        required=False,
+        help_text="Each also gets a console account, and signs in only once.",
+    )
+
+    @property
+    def offers_accounts(self) -> bool:
+        """Without personal etcd users, an account would get all the connection's access."""
+        return bool(self.request.cluster.asks_sign_in and self.request.user.is_admin)
+
+    def clean_name(self) -> str:
+        name: str = self.cleaned_data["name"].strip()
+        if name in (ROOT, ""):
+            raise forms.ValidationError("Choose another name. The role root has full access.")
+        return name
+
+    def clean_people(self) -> tuple[str, ...]:
+        people: tuple[str, ...] = self.cleaned_data["people"]
+        if people and not self.offers_accounts:
+            raise PermissionDenied("Accounts require a console admin and personal etcd users.")
+        for name in people:
+            Account._meta.get_field("username").clean(name, None)
+        return people
+
+    def team(self) -> Team:
+        values = self.cleaned_data
+        permission = Permission(values["kind"], *bounds("prefix", values["key"]))
+        users = tuple(dict.fromkeys(values["users"] + values["people"]))
+        return Team(values["name"], permission, users, values["people"])
+
+
+class DigestForm(Form):
+    digest = forms.CharField()
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def team_access(request: WriteRequest) -> HttpResponse:
     """Show the form and, once it is filled in, the preview. POST applies the previewed steps."""
-    fields = request.POST if request.method == "POST" else request.GET
-    errors: dict[str, str] = {}
-    team = _team_of(fields, errors) if "name" in fields else None
+    form, shown = TeamForm.previewed(request), DigestForm.posted(request)
     context = users_context(request, "roles", "Give a team access") | {
-        "fields": fields,
-        "kinds": ACCESS,
-        "errors": errors,
+        "form": form,
         "is_enabled": auth.is_enabled(request.reader),
         "user_names": auth.user_names(request.reader)[:USERS_MAX],
     }
-    if team is None:
-        return render(request, "users/team.html", context, status=422 if errors else 200)
-    context |= _preview(request, team)
-    if request.method != "POST":
-        return render(request, "users/team.html", context)
-    if fields.get("digest") != context["digest"]:
-        return render(request, "users/team.html", context | {"is_stale": True}, status=409)
-    return _apply(request, context)
-
-
-def _team_of(fields: QueryDict, errors: dict[str, str]) -> Team | None:
-    role = new_name(fields.get("name", "").strip(), errors)
-    if role == ROOT:
-        errors["name"] = "The root role has access to all keys. Choose another name."
-    prefix, kind = fields.get("key", ""), fields.get("kind", "")
-    bounds = range_of({"shape": "prefix", "key": prefix}, errors)
-    if not prefix:
-        errors["key"] = "Enter a prefix, such as /teams/payments/."
-    if kind not in ACCESS:
-        errors["kind"] = "Choose an access level."
-    problems: dict[str, str] = {}
-    words = filter(None, re.split(r"[\s,]+", fields.get("users", "")))
-    users = tuple(dict.fromkeys(new_name(word, problems) for word in words))
-    if problems or len(users) > USERS_MAX:
-        errors["users"] = problems.get("name", f"Enter at most {USERS_MAX} users.")
-    return Team(role, Permission(kind, *bounds), users) if bounds and not errors else None
+    if form.is_valid():
+        context |= _preview(request, form.team())
+        if shown.is_valid() and shown.cleaned_data["digest"] == context["digest"]:
+            return _apply(request, context | {"query": urlencode(form.confirmed_values())})
+        if shown.is_bound:
+            return render(request, "users/team.html", context | {"is_stale": True}, status=409)
+    return render(request, "users/team.html", context, status=form.status)
 
 
 def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
@@ -91,19 +129,25 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     held = role.permissions if role else ()
     existing = {user.name: user for user in auth.users(request.reader, list(team.users))}
     passwords = {name: steps.generate_password() for name in team.users if name not in existing}
-    plan = [] if role else [_create_role(request, team.role)]
+    plan = [] if role else [steps.create_role(request, team.role)]
     if team.permission not in held:
         plan.append(_grant_permission(request, team))
     for name in team.users:
         if name in passwords:
-            note = "with a generated password"
-            plan.append(steps.create_user(request, name, passwords[name], note))
+            how = "with a generated password"
+            plan.append(steps.create_user(request, name, passwords[name], how))
         if name in passwords or team.role not in existing[name].roles:
             plan.append(steps.grant_role(request, name, team.role))
     holders = directory_of(request).holders_of(team.role) if role else ()
     others = [permission for permission in held if permission != team.permission]
+    accounts = {each.username: each for each in Account.objects.filter(username__in=team.people)}
+    new_accounts = [name for name in team.people if name not in accounts]
+    granted = [each for each in accounts.values() if each.role_on(request.cluster) is None]
     return {
         "team": team,
+        "new_accounts": new_accounts,
+        "granted_accounts": granted,
+        "console_role": Role.VIEWER if team.permission.kind == "read" else Role.EDITOR,
         "steps": plan,
         "passwords": passwords,
         "count": count_keys(request.reader, team.permission.span),
@@ -111,19 +155,9 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
         "replaced": [other for other in others if other.span == team.permission.span],
         "other_permissions": [other for other in others if other.span != team.permission.span],
         "other_holders": [name for name in holders if name not in team.users],
-        "digest": steps.digest(plan, held),
+        "digest": steps.digest(plan, held, new_accounts, granted),
         "command": steps.script([step.command for step in plan]) if plan else None,
     }
-
-
-def _create_role(request: ConsoleRequest, name: str) -> AuthStep:
-    return AuthStep(
-        f"Create role {show(name.encode())}",
-        "create etcd role",
-        name,
-        ctl(request).line("role add", name),
-        lambda writer: auth.add_role(writer, name),
-    )
 
 
 def _grant_permission(request: ConsoleRequest, team: Team) -> AuthStep:
@@ -149,15 +183,26 @@ def _apply(request: WriteRequest, context: dict[str, Any]) -> HttpResponse:
         try:
             step.apply(request)
         except ClusterError as error:
-            context |= {"failed": step, "query": _query(request)}
+            context |= {"failed": step}
             return form_again(request, "users/team_done.html", error, context)
         done.append(step)
+    context["account_passwords"] = list(_give_accounts(request, context).items())
     return render(request, "users/team_done.html", context)
 
 
-def _query(request: ConsoleRequest) -> str:
-    """The submitted fields as a query string, which opens the preview of the remaining steps."""
-    fields = request.POST.copy()
-    for name in ("csrfmiddlewaretoken", "digest"):
-        fields.pop(name, None)
-    return fields.urlencode()
+def _give_accounts(request: ConsoleRequest, context: dict[str, Any]) -> dict[str, str]:
+    """Give each person an account with a role on the cluster. Returns the passwords of the new
+    accounts. Only those get a saved etcd sign-in: an older account may be of another person."""
+    cluster, role, passwords = request.cluster, context["console_role"], {}
+    for name in context["new_accounts"]:
+        account = Account(username=name)
+        passwords[name] = account.reset_password()
+        grant = ClusterGrant(account=account, cluster=cluster, role=role)
+        if name in context["passwords"]:
+            attach(grant, PersonalCredentials(name, context["passwords"][name]))
+        grant.save()
+        note(request, "create account", name, detail=f"{role.label} on {cluster}")
+    for account in context["granted_accounts"]:
+        ClusterGrant.objects.create(account=account, cluster=cluster, role=role)
+        note(request, "change account", account.username, detail=f"{role.label} on {cluster}")
+    return passwords

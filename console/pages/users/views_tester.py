@@ -3,9 +3,9 @@ likely mistakes in users and roles."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
+from django import forms
 from django.http import HttpResponse
 from django.shortcuts import render
 
@@ -25,80 +25,59 @@ from console.domain.users.required_permissions import (
     requirements_of,
     sufficient_roles,
 )
-from console.domain.users.spans import SHAPES, Span, span_of
+from console.domain.users.spans import Span
 from console.monitoring.sampler import sampler
 from console.pages.users.forms import (
+    NameField,
+    RangeForm,
     ctl,
     directory_of,
-    range_of,
-    text_of,
     touching,
     users_context,
     with_error_pages,
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import sentence
-from console.web.key_urls import BadAddress, lease_id
+from console.web.forms import CodeInput, LeaseField
 
 PIECES_SHOWN = 50
 PASSWORDS_TRIED_MAX = 50
 
 
-@dataclass(frozen=True, slots=True)
-class TesterForm:
-    """The fields of the tester's form, as entered."""
-
-    user_name: str
-    verb: str
-    sees_previous: bool
-    lease: str
+class TesterForm(RangeForm):
+    user = NameField(widget=CodeInput({"list": "users"}))
+    verb = forms.ChoiceField(label="May", choices={name: verb.text for name, verb in VERBS.items()})
+    prev = forms.BooleanField(label="and get the previous value (prev_kv)", required=False)
+    lease = LeaseField(
+        required=False, help_text="In hexadecimal. Its attached keys are also checked."
+    )
 
 
 @allow(Role.OPERATOR)
 @with_error_pages
 def tester(request: ConsoleRequest) -> HttpResponse:
-    form = TesterForm(
-        text_of(request.GET.get("user", "")),
-        request.GET.get("verb", "read"),
-        "prev" in request.GET,
-        request.GET.get("lease", "").strip(),
-    )
-    errors: dict[str, str] = {}
-    context = _page_context(request, form.user_name, errors) | {
-        "verbs": VERBS,
+    form = TesterForm.previewed(request)
+    try:
+        names = auth.user_names(request.reader)
+    except Denied:
+        names = [name for name in [connection_user(request.cluster)] if name]
+    who = form.cleaned_data["user"] if form.is_valid() else ""
+    context = users_context(request, "permissions") | {
         "form": form,
-        "shapes": SHAPES,
-        "shape": request.GET.get("shape", "key"),
-        "key_text": request.GET.get("key", ""),
-        "end_text": request.GET.get("end", ""),
+        "names": names,
+        "who": who,
+        "command": ctl(request).line("user get", who or "USER", detail=True),
     }
-    if "shape" not in request.GET:
-        return render(request, "users/tester.html", context)
-    if not form.user_name:
-        errors["user"] = "Choose a user."
-    if form.verb not in VERBS:
-        errors["verb"] = "Choose an operation."
-    key_and_end = range_of(request.GET, errors)
-    if key_and_end and not errors:
-        context["span"] = span = span_of(*key_and_end)
-        context["verb_words"] = VERBS[form.verb].text
-        requirements = _requirements(request, form, span, errors)
-        if not errors:
-            context |= _answer(request, form.user_name, requirements)
-            context["watch_hole"] = _versions_with_watch_bug(request, form.verb, span)
+    if who:
+        verb, sees, lease = (form.cleaned_data[name] for name in ("verb", "prev", "lease"))
+        is_attached = verb == "attach" and lease
+        keys = request.reader.lease_time(lease, has_keys=True).keys if is_attached else ()
+        requirements = requirements_of(verb, form.span, sees_previous=sees, lease_keys=keys)
+        context |= _answer(request, who, requirements) | {
+            "span": form.span,
+            "verb_words": VERBS[verb].text,
+            "watch_hole": _versions_with_watch_bug(request, verb, form.span),
+        }
     return render(request, "users/tester.html", context)
-
-
-def _requirements(
-    request: ConsoleRequest, form: TesterForm, span: Span, errors: dict[str, str]
-) -> list[Requirement]:
-    keys: tuple[bytes, ...] = ()
-    if form.verb == "attach" and form.lease:
-        try:
-            keys = request.reader.lease_time(lease_id(form.lease), has_keys=True).keys
-        except BadAddress as error:
-            errors["lease"] = sentence(error)
-    return requirements_of(form.verb, span, sees_previous=form.sees_previous, lease_keys=keys)
 
 
 def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
@@ -109,21 +88,6 @@ def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> 
     rows = sampler.poll(request.cluster).health.rows
     versions = {row.member.status.version for row in rows if row.member.status}
     return sorted(version for version in versions if not checks_whole_watch(version))
-
-
-def _page_context(
-    request: ConsoleRequest, user_name: str, errors: dict[str, str]
-) -> dict[str, Any]:
-    try:
-        names = auth.user_names(request.reader)
-    except Denied:
-        names = [name for name in [connection_user(request.cluster)] if name]
-    return users_context(request, "permissions") | {
-        "names": names,
-        "who": user_name,
-        "errors": errors,
-        "command": ctl(request).line("user get", user_name or "USER", detail=True),
-    }
 
 
 def _answer(request: ConsoleRequest, name: str, requirements: list[Requirement]) -> dict[str, Any]:
@@ -165,19 +129,11 @@ def _roles_that_would_allow(
 @allow(Role.OPERATOR)
 @with_error_pages
 def who_tester(request: ConsoleRequest) -> HttpResponse:
-    errors: dict[str, str] = {}
-    params = request.GET
-    context = users_context(request, "permissions_who") | {
-        "errors": errors,
-        "shapes": SHAPES,
-        "shape": params.get("shape", "key"),
-        "key_text": params.get("key", ""),
-        "end_text": params.get("end", ""),
-        "command": ctl(request).line("user list"),
-    }
-    key_and_end = range_of(params, errors) if "shape" in params else None
-    if key_and_end:
-        context |= touching(request, span_of(*key_and_end))
+    form = RangeForm.previewed(request)
+    context = users_context(request, "permissions_who")
+    context |= {"form": form, "command": ctl(request).line("user list")}
+    if form.is_valid():
+        context |= touching(request, form.span)
     return render(request, "users/who.html", context)
 
 

@@ -3,8 +3,7 @@ roles."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
+from django import forms
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
@@ -20,17 +19,44 @@ from console.domain.roles import Role
 from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, reach
 from console.encryption import encrypt
 from console.models import Cluster, PersonalCredentials
-from console.pages.users import by_name
+from console.pages.users import by_name, steps
 from console.pages.users.by_name import USER
-from console.pages.users.forms import ctl, name_of, new_password, users_context, with_error_pages
+from console.pages.users.forms import (
+    NameField,
+    PasswordForm,
+    ctl,
+    name_of,
+    users_context,
+    with_error_pages,
+)
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.forms import Form
 from console.web.key_urls import number_of
 from console.web.layout import is_dialog, pager
 
 PAGE_USERS = 50
 COLUMNS_MAX = 24
 RANGES_COUNTED = 8
+
+
+class NewUserForm(PasswordForm):
+    name = NameField()
+    signs_in = forms.CharField(required=False)
+
+    def needs_password(self) -> bool:
+        return self.cleaned_data.get("signs_in") != "nothing"
+
+
+class ChangePasswordForm(PasswordForm):
+    keep = forms.BooleanField(required=False)
+
+
+class UserRoleForm(Form):
+    """`do` is the change that the confirmation showed."""
+
+    do = forms.ChoiceField(choices={"grant": "grant", "revoke": "revoke"})
+    back = forms.CharField(required=False)
 
 
 @allow(Role.OPERATOR)
@@ -102,15 +128,13 @@ def _grantable(request: ConsoleRequest, user: EtcdUser) -> list[str]:
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def new_user(request: WriteRequest) -> HttpResponse:
-    method = request.POST.get("with", "password")
+    form = NewUserForm.posted(request)
 
-    def plan(name: str, errors: dict[str, str]) -> tuple[str, Callable[[], None]]:
-        has_password = method != "nothing"
-        password = new_password(request, errors) if has_password else None
-        command = commands.add_user(ctl(request), name, has_password=has_password)
-        return command, lambda: auth.add_user(request.writer, name, password)
+    def plan() -> steps.AuthStep:
+        values = form.cleaned_data
+        return steps.create_user(request, values["name"], values["password"] or None)
 
-    return by_name.create(request, USER, plan, {"with": method})
+    return by_name.create(request, USER, form, plan)
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
@@ -135,41 +159,40 @@ def user_password(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
     etcd_user = auth.user(request.reader, name)
     command = commands.change_password(ctl(request), name)
-    is_own = name == request.cluster.user_name
-    errors: dict[str, str] = {}
-    if request.method == "POST":
-        password = new_password(request, errors)
-        if not is_confirmed(request):
-            errors["confirm"] = WRONG_NAME
-        if not errors:
-            with recorded(request, "set etcd password", name, command=command):
-                auth.change_password(request.writer, name, password)
-            if is_own and "keep" in request.POST:
-                _store_password(request, password)
-            messages.success(request, f"Password changed for {show(name.encode())}.")
-            return redirect(USER.page(request, name))
+    form = ChangePasswordForm.posted(request)
+    is_refused = form.is_bound and not is_confirmed(request)
+    if form.is_valid() and not is_refused:
+        with recorded(request, "set etcd password", name, command=command):
+            auth.change_password(request.writer, name, form.cleaned_data["password"])
+        if form.cleaned_data["keep"]:
+            _store_password(request, name, form.cleaned_data["password"])
+        messages.success(request, f"Password changed for {show(name.encode())}.")
+        return redirect(USER.page(request, name))
     context = users_context(request, "users", "Set password", show(name.encode()), "Password") | {
         "etcd_user": etcd_user,
-        "is_own": is_own,
-        "errors": errors,
-        "confirm_error": errors.get("confirm", ""),
+        "is_own": name == request.cluster.user_name,
+        "form": form,
+        "confirm_error": WRONG_NAME if is_refused else "",
         "command": command,
         "back": USER.page(request, name),
     }
-    return render(request, "users/password.html", context, status=422 if errors else 200)
+    return render(request, "users/password.html", context, status=422 if form.is_bound else 200)
 
 
-def _store_password(request: ConsoleRequest, password: str) -> None:
-    """Save the changed password of the etcd user that the console signs in as, so that the console
-    keeps its access."""
+def _store_password(request: ConsoleRequest, name: str, password: str) -> None:
+    """Save a changed password wherever the console signs in with it, so that it keeps its
+    access."""
     cluster: Cluster = request.cluster
-    if cluster.asks_sign_in:
+    own = cluster.credentials
+    if name == cluster.etcd_user:
+        cluster.etcd_password_encrypted = encrypt(password)
+        cluster.save(update_fields=["etcd_password_encrypted", "changed_at"])
+        detail = "password of its user"
+        note(request, "change connection", cluster.name, detail=detail, cluster=cluster)
+    if own:  # also for another user, because changing the connection ends every sign-in
         clients.forget(cluster)
-        remember(request.session, cluster, PersonalCredentials(cluster.user_name, password))
-        return
-    cluster.etcd_password_encrypted = encrypt(password)
-    cluster.save(update_fields=["etcd_password_encrypted", "changed_at"])
-    note(request, "change connection", cluster.name, detail="password of its user", cluster=cluster)
+        own = PersonalCredentials(name, password) if name == own.user else own
+        remember(request.session, cluster, own)
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
@@ -180,8 +203,12 @@ def user_role(request: WriteRequest) -> HttpResponse:
     etcd_user = auth.user(request.reader, name)
     verb = "revoke" if role in etcd_user.roles else "grant"
     command = ctl(request).line(f"user {verb}-role", name, role)
-    if request.method == "POST" and request.POST.get("do") == verb:
-        return _grant_or_revoke(request, verb, etcd_user, role, command)
+    form = UserRoleForm.posted(request)
+    if form.is_valid() and form.cleaned_data["do"] == verb:
+        _grant_or_revoke(request, verb, etcd_user, role, command)
+        if form.cleaned_data["back"] == "matrix":
+            return redirect("users", request.cluster.slug)
+        return redirect(USER.page(request, name))
     [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
     counted = etcd_role.permissions[:RANGES_COUNTED]
     shown = show(name.encode())
@@ -204,7 +231,7 @@ def user_role(request: WriteRequest) -> HttpResponse:
 
 def _grant_or_revoke(
     request: WriteRequest, verb: str, user: EtcdUser, role: str, command: str
-) -> HttpResponse:
+) -> None:
     change = auth.grant_role if verb == "grant" else auth.revoke_role
     to = "to" if verb == "grant" else "from"
     target = f"{role} {to} {user.name}"
@@ -213,6 +240,3 @@ def _grant_or_revoke(
     done = "Granted" if verb == "grant" else "Revoked"
     shown = f"{show(role.encode())} {to} {show(user.name.encode())}"
     messages.success(request, f"{done} role {shown}.")
-    if request.POST.get("back") == "matrix":
-        return redirect("users", request.cluster.slug)
-    return redirect(USER.page(request, user.name))

@@ -219,6 +219,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
         expect_success(page, "m4")
         keys.link("Change the addresses of m4")
         keys.field("Peer addresses", peer)
+        keys.button("Preview")
         keys.button("Change m4")
         expect_success(page, peer)
         for name in ("m4", "m0"):
@@ -409,7 +410,6 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     keys.submit()
     keys.choose("Allows", "read and")
     keys.field("Key", "/app/", exact=True)
-    expect(page.locator("#bounds")).to_contain_text("under /app/")
     keys.submit()
     keys.button("Grant permission")
     expect(page.locator("table.log")).to_contain_text("Read and write")

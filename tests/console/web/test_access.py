@@ -128,7 +128,6 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "etcd_role": (Role.OPERATOR, False),
     "delete_role": (Role.ADMIN, True),
     "grant_permission": (Role.ADMIN, True),
-    "permission_range": (Role.OPERATOR, False),
     "revoke_permission": (Role.ADMIN, True),
     "permissions": (Role.OPERATOR, False),
     "access": (Role.VIEWER, False),

@@ -113,7 +113,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "delete_role": Action(3, "?name=readers"),
     "add_member": Action(3, "?name=m9&peer_urls=http://127.0.0.1:1"),
     "promote_member": Action(3, "?member={member}"),
-    "update_member": Action(3, "?member={member}"),
+    "update_member": Action(3, "?member={member}&peer_urls=http://127.0.0.1:1"),
     "move_leader": Action(3, "?member={member}"),
     # 4: checks, and a reason for the audit
     "remove_member": Action(4, "?member={member}"),

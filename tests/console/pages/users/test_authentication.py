@@ -427,7 +427,7 @@ def test_changing_the_personal_etcd_password_keeps_the_session(admin, personal_c
     assert admin.post(url("user_password", name="root"), form).status_code == 302
     assert admin.get(url("users")).status_code == 200
     personal_cluster.refresh_from_db()
-    assert secrets.decrypt(personal_cluster.etcd_password_encrypted) == "root's"
+    assert secrets.decrypt(personal_cluster.etcd_password_encrypted) == "new password"
 
 
 def test_password_changed_elsewhere_requires_a_new_login(

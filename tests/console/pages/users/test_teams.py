@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.http import HttpResponse
 from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
@@ -16,10 +17,12 @@ from console.cluster_api.continuous_backup import directory_of
 from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
+from console.encryption import encrypt
 from console.jobs import runner
 from console.jobs.scheduler import start_due_snapshots
 from console.jobs.worker import create_for
 from console.models import (
+    Account,
     AuditRow,
     Cluster,
     Job,
@@ -30,7 +33,7 @@ from console.models import (
 )
 from console.monitoring.recorder import record_all
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.pages import errors, hidden, select, states, texts
+from tests.console.support.pages import errors, hidden, select, states, text_of, texts
 from tests.console.support.routes import ROUTES
 from tests.console.support.store import Store
 from tests.console.support.users import as_user, get, put, url
@@ -97,6 +100,48 @@ def signed_in(cluster: Cluster, user: str, password: str) -> Browser:
     browser = browser_of(make_account(f"{user}-account", cluster, Role.OPERATOR))
     browser.post(url("etcd_sign_in"), {"user": user, "password": password})
     return browser
+
+
+def test_new_person_of_a_team_signs_in_once_and_gets_only_its_keys(root, cluster: Cluster) -> None:
+    root.put_all({b"/pay/own": b"v", b"/b/foreign": b"v"})
+    query = {**TEAM, "users": "", "people": "carl"}
+    not_console_admin = browser_of(make_account("otto", cluster, Role.ADMIN))
+    admin = browser_of(make_account("root"))
+    for browser in (not_console_admin, admin):
+        browser.post(url("etcd_sign_in"), {"user": "root", "password": "root's"})
+    assert not_console_admin.post(url("team_access"), query).status_code == 403
+    [password] = texts(confirm(admin, admin.get(url("team_access", **query))), "#accounts td.mono")
+    Account.objects.update(must_change_password=False)
+
+    def keys_of_a_new_session() -> HttpResponse:
+        carl = Browser()
+        carl.post(reverse("login"), {"username": "carl", "password": password})
+        return carl.get(url("key_search", q="/"))
+
+    page = keys_of_a_new_session()
+    assert "own" in page.text and "own-ranges" in states(page) and "foreign" not in page.text
+    cluster.endpoints += "\nhttp://127.0.0.1:1"
+    cluster.save()
+    assert keys_of_a_new_session()["Location"].startswith(url("etcd_sign_in"))
+
+
+def test_team_gets_no_console_accounts_on_a_shared_connection(cluster: Cluster) -> None:
+    admin = browser_of(make_account("root"))
+    assert admin.get(url("team_access", **TEAM, people="carl")).status_code == 403
+
+
+def test_deleting_the_saved_etcd_user_is_warned_about_and_reported(root, cluster: Cluster) -> None:
+    cluster.etcd_user, cluster.etcd_password_encrypted = "bea", encrypt("pw")
+    cluster.save()
+    admin = browser_of(make_account("root"))
+    admin.post(url("etcd_sign_in"), {"user": "root", "password": "root's"})
+    for page in (url("delete_user", name="bea"), url("user_role", user="bea", role="team")):
+        assert "console-user" in states(admin.get(page))
+    admin.post(url("delete_user", name="bea"))
+    with ThreadPoolExecutor(1) as pool:
+        record_all(pool)
+    for page in (reverse("clusters"), url("overview")):
+        assert "Not monitored" in text_of(admin.get(page), "main")
 
 
 @pytest.fixture

@@ -68,10 +68,10 @@ def test_role_is_created_tested_and_used_for_a_login(
     )
     assert "under /app/" in plain(shown.text)
     assert auth.role(Reader(cluster), "app").permissions == ()  # the preview grants nothing
-    form = {"kind": "readwrite", "key": "/app/", "range_end": "/app0"}
+    form = {"kind": "readwrite", "shape": "prefix", "key": "/app/"}
     assert admin.post(url("grant_permission", name="app"), form).status_code == 302
     assert last_row().command.endswith("role grant-permission --prefix app readwrite /app/")
-    form = {"name": "amy", "with": "password", "password": "s3cret!", "again": "s3cret!"}
+    form = {"name": "amy", "signs_in": "password", "password": "s3cret!", "again": "s3cret!"}
     assert admin.post(url("new_user"), form).status_code == 302
     assert admin.post(url("user_role", user="amy", role="app"), {"do": "grant"}).status_code == 302
     assert last_row().command.endswith("user grant-role amy app")
@@ -216,7 +216,7 @@ def test_user_without_a_password_can_be_created(
     admin, auth_admin, cluster, member: ServerProcess
 ) -> None:
     auth_admin.role("app", (2, b"/app/", b"/app0"))
-    assert admin.post(url("new_user"), {"name": "certy", "with": "nothing"}).status_code == 302
+    assert admin.post(url("new_user"), {"name": "certy", "signs_in": "nothing"}).status_code == 302
     assert last_row().command.endswith("user add --no-password certy")
     auth_admin.enable()
     client = as_user(member, "certy", "")
@@ -228,7 +228,7 @@ def test_user_without_a_password_can_be_created(
 def test_existing_and_invalid_user_and_role_names_are_rejected(admin, auth_admin) -> None:
     auth_admin.role("app")
     auth_admin.user("amy")
-    form = {"name": "amy", "with": "nothing"}
+    form = {"name": "amy", "signs_in": "nothing"}
     assert "user name already exists" in plain(admin.post(url("new_user"), form).text)
     assert last_row().outcome == "refused"
     response = admin.post(url("new_role"), {"name": "app"})
@@ -236,7 +236,7 @@ def test_existing_and_invalid_user_and_role_names_are_rejected(admin, auth_admin
     assert "role name already exists" in plain(response.text)
     for name in ("", "\\", r"\xff", "x" * 201):
         assert admin.post(url("new_role"), {"name": name}).status_code == 422
-        assert admin.post(url("new_user"), {"name": name, "with": "nothing"}).status_code == 422
+        assert admin.post(url("new_user"), {"name": name, "signs_in": "nothing"}).status_code == 422
 
 
 @pytest.mark.parametrize("page", ["etcd_user", "delete_user", "user_password"])
@@ -297,8 +297,6 @@ def test_permission_for_every_kind_of_range_is_described_granted_and_revoked(
     auth_admin.role("r")
     shown = admin.get(url("grant_permission", name="r", kind="read", **query)).text
     assert description in plain(shown)
-    live = admin.get(url("permission_range", **query)).text
-    assert description in plain(live)
     fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)">', shown))
     fields = {name: html.unescape(value) for name, value in fields.items()}
     assert admin.post(url("grant_permission", name="r"), fields).status_code == 302
@@ -332,8 +330,8 @@ def test_permission_with_an_invalid_range_is_rejected(admin, auth_admin, query) 
     auth_admin.role("r")
     shown = admin.get(url("grant_permission", name="r", **{"kind": "read", **query}))
     assert not select(shown, "form.confirm")
-    for form in ({"kind": "read", "key": ""}, {"kind": "read", "key": "b", "range_end": "a"}, {}):
-        assert admin.post(url("grant_permission", name="r"), form).status_code == 400
+    for form in ({"kind": "read", **query}, {}):
+        assert admin.post(url("grant_permission", name="r"), form).status_code == 422
     assert not AuditRow.objects.exists()
 
 
@@ -399,7 +397,7 @@ def test_permission_tester_includes_the_keys_of_a_lease(admin, auth_admin) -> No
 
 
 def test_permission_tester_rejects_a_missing_or_unknown_user(admin, auth_admin) -> None:
-    result = admin.get(url("permissions", shape="key", key="a", verb="read"))
+    result = admin.get(url("permissions", user="", shape="key", key="a", verb="read"))
     assert errors(result) == {"user"}
     result = admin.get(url("permissions", user="ghost", shape="key", key="a", verb="read"))
     assert result.status_code == 404
