@@ -36,14 +36,20 @@ def member_fields(member: Member) -> dict[str, Any]:
 
 
 def encode_conf_context(
-    member: Member, *, is_promote: bool = False, peer_urls: Sequence[str] | None = ()
+    member: Member,
+    *,
+    is_promote: bool = False,
+    peer_urls: Sequence[str] | None = (),
+    learners_max: int | None = None,
 ) -> bytes:
     """Encode the context of a conf change. `peer_urls=None` is written as null, as in a
-    promotion."""
+    promotion. etcd ignores `learners_max` (see `decode_learners_max`)."""
     fields = member_fields(member)
     fields["peerURLs"] = None if peer_urls is None else list(peer_urls or member.peer_urls)
     if is_promote:
         fields["isPromote"] = True
+    if learners_max is not None:
+        fields["maxLearners"] = learners_max
     return _dump(fields)
 
 
@@ -51,6 +57,13 @@ def decode_conf_context(context: bytes) -> tuple[Member, bool]:
     """Return the member of a conf change, and whether it is a promotion. Raises ValueError."""
     fields = JsonObject.parse(context)
     return member_of(fields), fields.flag("isPromote")
+
+
+def decode_learners_max(context: bytes) -> int | None:
+    """Return the `--max-learners` of the Keydeck member that proposed a learner. With it, the entry
+    has the same effect whenever it is applied, whatever the flag is then. Raises ValueError."""
+    fields = JsonObject.parse(context)
+    return fields.number("maxLearners") if "maxLearners" in fields else None
 
 
 def member_of(fields: JsonObject) -> Member:

@@ -46,7 +46,7 @@ class Membership:
         """The list that the cluster gave to this member when it joined or began a repair. It is
         cleared when the member has applied as much."""
         self._tables = tables
-        self._learners_max = learners_max
+        self.learners_max = learners_max
         self._members: dict[int, Member] = {}
         self._removed: set[int] = set()
         self.version: str | None = None
@@ -99,8 +99,16 @@ class Membership:
 
     # -- checking a change, before it is proposed and again when it is applied
 
-    def check_change(self, kind: int, member: Member, *, is_promote: bool = False) -> None:
-        """Raise an error if this membership change is currently invalid (spec/raft-wire.md §4)."""
+    def check_change(
+        self,
+        kind: int,
+        member: Member,
+        *,
+        is_promote: bool = False,
+        learners_max: int | None = None,
+    ) -> None:
+        """Raise an error if this membership change is currently invalid (spec/raft-wire.md §4).
+        `learners_max` is the limit that the change names, if any."""
         if member.id in self._removed:
             raise errors.MemberNotFound
         known = self._members.get(member.id)
@@ -108,7 +116,7 @@ class Membership:
             if is_promote:
                 self._check_promote(known)
             else:
-                self._check_add(known, member)
+                self._check_add(known, member, learners_max)
         elif known is None:
             raise errors.MemberNotFound
         elif kind == UPDATE:
@@ -120,13 +128,14 @@ class Membership:
         if not known.is_learner:
             raise errors.MemberNotLearner
 
-    def _check_add(self, known: Member | None, member: Member) -> None:
+    def _check_add(self, known: Member | None, member: Member, learners_max: int | None) -> None:
         if known is not None:
             raise errors.MemberExist
         self._check_urls(member)
-        if member.is_learner:
+        # A member that the cluster has listed was accepted, perhaps under another limit.
+        if member.is_learner and all(member.id != listed.id for listed in self.joined_members):
             learners = sum(1 for other in self._members.values() if other.is_learner)
-            if learners >= self._learners_max:
+            if learners >= (self.learners_max if learners_max is None else learners_max):
                 raise errors.TooManyLearners
 
     def _check_urls(self, member: Member) -> None:

@@ -1,14 +1,17 @@
 """The membership state machine (spec/cluster.md §3, spec/raft-wire.md §4)."""
 
 import json
+from contextlib import suppress
 
 import pytest
 
 from kvserver import errors
+from kvserver.member.applying.conf_changes import change_membership
 from kvserver.membership.codec import decode_conf_context, encode_conf_context
 from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.membership.member import Member
 from kvserver.membership.membership import ADD_LEARNER, ADD_VOTER, REMOVE, UPDATE, Membership
+from kvserver.raft.types import ConfChange, ConfChangeType
 from tests.support.memory_backend import MemoryBackend
 
 A = Member(0xA, ("http://a:2380",), "a", ("http://a:2379",))
@@ -56,6 +59,22 @@ def test_invalid_membership_change_is_rejected(
 ) -> None:
     with pytest.raises(error):
         membership_of(A, L).check_change(kind, member, is_promote=is_promote)
+
+
+@pytest.mark.parametrize(
+    ("own_limit", "named_limit", "listed", "is_added"),
+    [(1, 2, (), True), (2, 1, (), False), (1, None, (B,), True), (1, None, (), False)],
+)
+def test_replayed_addition_of_a_learner_has_its_first_effect_under_another_limit(
+    own_limit: int, named_limit: int | None, listed: tuple[Member, ...], is_added: bool
+) -> None:
+    membership = Membership(MemoryBackend(), own_limit, listed)
+    membership.apply_change(ADD_LEARNER, L)
+    context = encode_conf_context(B._replace(is_learner=True), learners_max=named_limit)
+    with suppress(errors.TooManyLearners):
+        change = ConfChange(1, ConfChangeType.ADD_LEARNER_NODE, B.id, context)
+        change_membership(change, 5, membership)
+    assert bool(membership.get(B.id)) == is_added
 
 
 def test_removed_member_id_cannot_be_reused() -> None:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvserver import errors
 from kvserver.errors import FatalError
-from kvserver.membership.codec import decode_conf_context
+from kvserver.membership.codec import decode_conf_context, decode_learners_max
 from kvserver.membership.member import Member
 from kvserver.membership.membership import REMOVE, Membership
 from kvserver.raft.codec import decode_conf_change
@@ -57,16 +57,17 @@ def change_membership(change: ConfChange, index: int, membership: Membership) ->
     invalid."""
     kind = int(change.type)
     if kind == REMOVE:
-        member, is_promote = Member(change.node_id), False
+        member, is_promote, learners_max = Member(change.node_id), False, None
     else:
-        member, is_promote = _decode(change, index)
-    membership.check_change(kind, member, is_promote=is_promote)
+        member, is_promote, learners_max = _decode(change, index)
+    membership.check_change(kind, member, is_promote=is_promote, learners_max=learners_max)
     membership.apply_change(kind, member, is_promote=is_promote)
 
 
-def _decode(change: ConfChange, index: int) -> tuple[Member, bool]:
+def _decode(change: ConfChange, index: int) -> tuple[Member, bool, int | None]:
     try:
         member, is_promote = decode_conf_context(change.context)
+        learners_max = decode_learners_max(change.context)
     except ValueError as error:
         raise FatalError(f"the conf change in log entry {index} is unreadable: {error}") from None
     if member.id != change.node_id:
@@ -74,4 +75,4 @@ def _decode(change: ConfChange, index: int) -> tuple[Member, bool]:
             f"the conf change in log entry {index} names member {member.id:x} "
             f"but changes {change.node_id:x}"
         )
-    return member, is_promote
+    return member, is_promote, learners_max

@@ -53,7 +53,8 @@ class MemberChanges:
         async with self._lock:
             if self._is_strict:
                 check_add(self._membership.members(), is_learner, await self._ready())
-            await self._propose(kind, number, encode_conf_context(added))
+            limit = self._membership.learners_max if is_learner else None
+            await self._propose(kind, number, encode_conf_context(added, learners_max=limit))
         return added
 
     async def remove(self, number: int) -> None:
