@@ -131,12 +131,16 @@ class LeaseService:
         return None
 
     def _time_to_live(self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest) -> bytes:
-        member = self._member
-        lease_id = request.ID
-        ttl, granted = member.lessor.time_to_live(lease_id, member.clock.monotonic())
+        ttl, granted = self._member.lessor.time_to_live(request.ID, self._member.clock.monotonic())
+        return self._describe(call, request, ttl, granted)
+
+    def _describe(
+        self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest, ttl: int, granted: int
+    ) -> bytes:
+        member, lease_id = self._member, request.ID
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=lease_id, TTL=ttl, grantedTTL=granted)
         if request.keys:
-            keys = member.state.lease_keys(lease_id)
+            keys = member.state.lease_keys(lease_id) if granted else ()
             self._permit(call, "read", keys)
             response.keys.extend(keys)
         return member.header(member.store.revision) + response.SerializeToString()
@@ -147,13 +151,15 @@ class LeaseService:
         member = self._member
         try:
             if not member.lessor.is_primary and self._leader is not None:
-                response = await self._leader.time_to_live(request)
-                if response is not None:
+                # This member has the keys too, and they may be many.
+                without_keys = rpc_pb2.LeaseTimeToLiveRequest(ID=request.ID)
+                known = await self._leader.time_to_live(without_keys)
+                if known is not None:
                     if request.keys:
-                        self._permit(call, "read", sorted(response.keys))
-                    response.ClearField("header")
-                    header = member.header(member.store.revision)
-                    return header + response.SerializeToString()
+                        await member.reads.readable()
+                    is_gone = request.keys and not member.lessor.exists(request.ID)
+                    ttl, granted = (-1, 0) if is_gone else (known.TTL, known.grantedTTL)
+                    return self._describe(call, request, ttl, granted)
             await self._wait_until_primary()
             await self._wait_until_applied()
             await failpoints.wait("beforeLookupWhenLeaseTimeToLive")
