@@ -178,12 +178,13 @@ def compares(*ranges: tuple[bytes, bytes]) -> rpc.TxnRequest:
         (compares(*[(b"k", b"l")] * 5), TooManyOps),
         (compares(*[(b"k", b"\0")] * 5), TooManyOps),
         (compares(*[(b"k%03d" % n, b"k%03d" % (n + 1)) for n in range(100)], (b"k", b"\0")), None),
-        (compares(*[(b"k", KEYS[16])] * 128), None),
-        (compares(*[(b"k", KEYS[2])] * 900, (b"k", b"l")), None),
-        (compares(*[(b"k", KEYS[2])] * 1100, (b"k", b"l")), TooManyOps),
-        (compares(*[(b"large", b"largf")] * 128), TooManyOps),
+        (compares(*[(b"k", KEYS[70])] * 31, (b"k", b"l")), None),
+        (compares(*[(b"k", KEYS[80])] * 31, (b"k", b"l")), TooManyOps),
+        (compares(*[(b"not yet", b"o")] * 33), TooManyOps),
+        (txn(*[Delete(key=b"not yet", range_end=b"o")] * 257), TooManyOps),
+        (compares(*[(b"large", b"largf")] * 32), TooManyOps),
         (txn(compare=[Compare(key=b"large", target="VALUE")] * 4), None),
-        (txn(compare=[Compare(key=b"large", target="VALUE")] * 128), TooManyOps),
+        (txn(compare=[Compare(key=b"large", target="VALUE")] * 32), TooManyOps),
         (txn(compare=[Compare(key=b"large", target="VERSION")] * 128), None),
         (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:5]]), None),
         (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:11]]), RequestTooLarge),
@@ -199,7 +200,7 @@ def test_transaction_is_refused_only_if_it_multiplies_the_work_for_its_keys(
     monkeypatch.setattr(txn_cost, "COPIED_BYTES_MAX", 1000)
     kv_store = MemoryStore()
     kv_store.txn(*[Put(key=key, value=bytes(100)) for key in KEYS])
-    kv_store.txn(Put(key=b"large", value=bytes(1_000_000)))
+    kv_store.txn(Put(key=b"large", value=bytes(1_400_000)))
     if error is None:
         check_txn_cost(kv_store.store, request_, 128)
     else:

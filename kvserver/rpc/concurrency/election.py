@@ -15,6 +15,7 @@ from kvserver.rpc.concurrency.lock_queue import (
     Participant,
     Work,
     as_unknown,
+    awaited_key,
     created_at,
     deletion,
     oldest_participant,
@@ -71,17 +72,20 @@ class ElectionService:
                 failure=[read(rpc_pb2.RangeRequest(key=key))],
             ),
         )
-        revision = txn_response.header.revision
+        response = election_pb2.CampaignResponse(header=txn_response.header)
+        revision, is_changed = response.header.revision, False
         if not txn_response.succeeded:
             existing = txn_response.responses[0].response_range.kvs[0]
-            revision = existing.create_revision
+            revision, is_changed = existing.create_revision, existing.value != request.value
+            del existing
+        del txn_response  # not counted while the call waits
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
-        if not txn_response.succeeded and existing.value != request.value:
+        if is_changed:
             await self._proclaim(call, leader, request.value)
         participant = Participant(prefix, key, revision)
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
             await self._queues.wait(call, participant)
-        return election_pb2.CampaignResponse(header=txn_response.header, leader=leader)
+        return election_pb2.CampaignResponse(header=response.header, leader=leader)
 
     async def proclaim(
         self, call: AnyCall, request: election_pb2.ProclaimRequest
@@ -158,18 +162,28 @@ class ElectionService:
         """Stream the key and value of each successive election leader until the call ends. A
         short-lived leader may be skipped. Nothing is sent while there is no leader."""
         while True:
-            response = await self._client.range_(stream, oldest_participant(prefix))
-            header = response.header
-            if response.kvs:
-                kv = response.kvs[0]
-            else:
-                found = await self._first_put(stream, prefix, header.revision)
-                if found is None:
-                    continue
-                kv = found
-                header.revision = kv.mod_revision
-            await _send_leader(stream, header, kv)
-            await self._follow(stream, kv.key, header.revision)
+            key, revision = await self._send_first(stream, prefix)
+            if key:
+                await self._follow(stream, key, revision)
+
+    # No memory limit counts a parsed response, so each is dropped before the stream waits again.
+
+    async def _send_first(self, stream: AnyStream, prefix: bytes) -> tuple[bytes, int]:
+        """Wait for a leader and send it. Return its key and the revision; no key after a
+        compaction."""
+        response = await self._client.range_(stream, oldest_participant(prefix))
+        header = response.header
+        if response.kvs:
+            kv = response.kvs[0]
+        else:
+            found = await self._first_put(stream, prefix, header.revision)
+            if found is None:
+                return b"", 0
+            kv = found
+            header.revision = kv.mod_revision
+        key = awaited_key(prefix, kv.key)
+        _send_leader(stream, header, kv)
+        return key, header.revision
 
     async def _first_put(
         self, stream: AnyStream, prefix: bytes, revision: int
@@ -188,17 +202,27 @@ class ElectionService:
     async def _follow(self, stream: AnyStream, key: bytes, revision: int) -> None:
         """Stream each new value of the election leader's `key`, until the key is deleted."""
         request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
+        await _drain(stream)
         with closing(self._client.watch(stream, request)) as watch:
-            async for response in watch:
-                for event in response.events:
-                    if event.type == kv_pb2.Event.DELETE:
-                        return
-                    await _send_leader(stream, response.header, event.kv)
+            while _send_values(stream, await anext(watch, None)):
+                await _drain(stream)
 
 
-async def _send_leader(
-    stream: AnyStream, header: rpc_pb2.ResponseHeader, kv: kv_pb2.KeyValue
-) -> None:
+def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> bool:
+    """Send the new values in a watch response. Return whether the key and its watch still exist."""
+    if response is None:
+        return False
+    for event in response.events:
+        if event.type == kv_pb2.Event.DELETE:
+            return False
+        _send_leader(stream, response.header, event.kv)
+    return True
+
+
+def _send_leader(stream: AnyStream, header: rpc_pb2.ResponseHeader, kv: kv_pb2.KeyValue) -> None:
     stream.send(election_pb2.LeaderResponse(header=header, kv=kv).SerializeToString())
+
+
+async def _drain(stream: AnyStream) -> None:
     if not stream.writable:
         await stream.drain()

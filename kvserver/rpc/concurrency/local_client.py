@@ -73,6 +73,7 @@ class LocalClient:
 
     async def _request(self, caller: Caller, handler: Handler, request: Any) -> bytes:
         await self._access.wait_for_token(caller)
+        await self._access.admit_size(caller, request.ByteSize())
         call = LocalCall(caller.metadata, caller.remote)
         return await call.call_handler(handler, request.SerializeToString())
 

@@ -42,23 +42,26 @@ class LockService:
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
-        first = read(oldest_participant(prefix))
+        first = read(oldest_participant(prefix, keys_only=True))
         txn_response = await self._queues.enter(
             call,
             Participant(prefix, key, 0),
             rpc_pb2.TxnRequest(
                 compare=[created_at(key, 0)],
                 success=[put(key, b"", lease_id), first],
-                failure=[read(rpc_pb2.RangeRequest(key=key)), first],
+                failure=[read(rpc_pb2.RangeRequest(key=key, keys_only=True)), first],
             ),
         )
         participant = Participant(prefix, key, _create_revision(txn_response))
         holders = txn_response.responses[1].response_range.kvs
         if not holders or holders[0].create_revision == participant.revision:
             return lock_pb2.LockResponse(header=txn_response.header, key=key)
+        del txn_response, holders  # not counted while the call waits
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
             await self._queues.wait(call, participant, serializable=True)
-            key_response = await self._client.range_(call, rpc_pb2.RangeRequest(key=key))
+            key_response = await self._client.range_(
+                call, rpc_pb2.RangeRequest(key=key, keys_only=True)
+            )
         if not key_response.kvs:  # the lease has ended while its owner waited (L4)
             raise errors.RequestError(SESSION_EXPIRED)
         return lock_pb2.LockResponse(header=key_response.header, key=key)

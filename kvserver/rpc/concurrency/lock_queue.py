@@ -28,6 +28,10 @@ SESSION_TTL_SECONDS = 60
 """The TTL of the lease that the server grants when a Lock or Campaign request names no lease
 (spec/concurrency.md B4)."""
 
+KEY_SUFFIX_BYTES_MAX = 1024
+"""A key that others wait for may be so much longer than its queue's prefix. Each of them holds a
+copy, which no memory limit counts."""
+
 _Compare = rpc_pb2.Compare
 _Range = rpc_pb2.RangeRequest
 Work = Callable[[Any, Any], Coroutine[Any, Any, Message]]
@@ -66,6 +70,13 @@ def _ranked(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
         limit=1,
         **bounds,
     )
+
+
+def awaited_key(prefix: bytes, key: bytes) -> bytes:
+    """Return `key`, or raise `RequestError` if it is too long to wait for."""
+    if len(key) > len(prefix) + KEY_SUFFIX_BYTES_MAX:
+        raise errors.RequestError("keydeck: a key under this name is too long for a participant")
+    return key
 
 
 def created_at(key: bytes, revision: int) -> rpc_pb2.Compare:
@@ -167,14 +178,12 @@ class LockQueue:
         With `serializable`, the queue is read from this member's local state, and the caller must
         make a linearizable read afterwards. That is safe because this member already has the
         participant's key, and therefore all older keys."""
-        while True:
-            bound = participant.revision - 1
-            request = _ranked(participant.prefix, _Range.DESCEND, max_create_revision=bound)
-            request.serializable = serializable
-            response = await self.client.range_(call, request)
-            if not response.kvs:
-                return
-            await self._wait_for_deletion(call, response.kvs[0].key, response.header.revision)
+        prefix, bound = participant.prefix, participant.revision - 1
+        request = _ranked(prefix, _Range.DESCEND, max_create_revision=bound, keys_only=True)
+        request.serializable = serializable
+        while (response := await self.client.range_(call, request)).kvs:
+            key = awaited_key(prefix, response.kvs[0].key)
+            await self._wait_for_deletion(call, key, response.header.revision)
 
     async def _wait_for_deletion(self, call: AnyCall, key: bytes, revision: int) -> None:
         """Wait until `key` is deleted after `revision`, or until that revision is compacted."""

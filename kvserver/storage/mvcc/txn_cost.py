@@ -1,7 +1,8 @@
 """Refuses a writing transaction that would keep all members busy, before it is proposed.
 
 etcd has no such limits, and a committed entry must be applied as etcd applies it. So the cost is
-estimated from the keys that exist when the request arrives."""
+estimated from the keys that exist when the request arrives. Other writes may be applied before it,
+so the overlap of its ranges has a limit of its own."""
 
 from __future__ import annotations
 
@@ -18,6 +19,8 @@ FREE_COMPARED_KEYS: Final = 2048
 FREE_DELETED_KEYS: Final = 5_000_000
 """The ranges of compares may contain each of their keys `VISITS_PER_KEY_MAX` times, and so many
 keys in addition. So may those of deletes, which quickly pass over keys that are already deleted."""
+OVERLAP_MAX: Final = 32
+"""The maximum number of compares whose ranges contain the same key, whether it exists or not."""
 FREE_COMPARED_BYTES: Final = 32 * 1024 * 1024
 """The size of the records that those additional visits of compares may read."""
 NESTED_DELETED_KEYS_MAX: Final = 50_000
@@ -45,9 +48,8 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
                 copied.add(op.request_put.key)
             elif kind == "request_delete_range" and op.request_delete_range.range_end:
                 deleted.append((op.request_delete_range.key, op.request_delete_range.range_end))
-    for ranges, free in ((compared, FREE_COMPARED_KEYS), (deleted, FREE_DELETED_KEYS)):
-        if sum([n * store.index.live.count(key, end) for key, end, n in _excess(ranges)]) > free:
-            raise TooManyOps
+    _check_visits(store, compared, OVERLAP_MAX, FREE_COMPARED_KEYS)
+    _check_visits(store, deleted, 2 * ops_max, FREE_DELETED_KEYS)
     compared_bytes = 0
     for key, end, visits in _excess(compared):
         for revision in store.index.page(key, end, FREE_COMPARED_KEYS)[0]:
@@ -64,6 +66,15 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
             copied_bytes += len(store.record(current))
         if copied_bytes > COPIED_BYTES_MAX:
             raise RequestTooLarge
+
+
+def _check_visits(
+    store: Store, ranges: list[tuple[bytes, bytes]], overlap_max: int, free_visits: int
+) -> None:
+    for key, end, visits in _excess(ranges):
+        free_visits -= visits * store.index.live.count(key, end)
+        if free_visits < 0 or VISITS_PER_KEY_MAX + visits > overlap_max:
+            raise TooManyOps
 
 
 def _keys(store: Store, ranges: list[tuple[bytes, bytes]]) -> int:

@@ -127,6 +127,17 @@ def write_under_overlapping_watches(caller: Caller) -> None:
     caller.call(KV + "Txn", txn(*[txn(*puts[first::18]) for first in range(18)]))
 
 
+def observe_a_large_value(caller: Caller) -> None:
+    for _ in range(200):
+        next(caller.open(ELECTION + "Observe", [election_pb2.LeaderRequest(name=LARGE[:-1])]))
+
+
+def wait_behind_a_large_value(caller: Caller) -> None:
+    for _ in range(200):
+        caller.open(LOCK + "Lock", [lock_pb2.LockRequest(name=LARGE[:-1], lease=SESSION_ID)])
+        caller.call(KV + "Put", PUT)  # the waiter's transaction comes first
+
+
 def watch_the_past(caller: Caller) -> None:
     """The history has the values that other cases have copied."""
     fields = {"key": PREFIX, "start_revision": 1, "prev_kv": True, "fragment": True}
@@ -302,6 +313,8 @@ CASES = [
             ELECTION + "Observe", [election_pb2.LeaderRequest(name=PREFIX[:-1])], 1
         ),
     ),
+    Case(ELECTION + "Observe", "many of a large value", observe_a_large_value),
+    Case(LOCK + "Lock", "behind a large value", wait_behind_a_large_value, "writer", "", LEASES),
     unary(
         ELECTION + "Proclaim",
         "not the leader",
