@@ -196,8 +196,9 @@ class LoginFailure(models.Model):
 class Job(models.Model):
     """A background operation on a cluster, such as a defragmentation (jobs/worker.py).
 
-    Jobs with the same `lane` can't run at the same time on one cluster. `steps` records the
-    progress for each member or stage. Its IDs are hexadecimal text, because JSON may round them."""
+    Jobs with the same `lane` can't run at the same time on one cluster, except those that write
+    keys, whose writes are guarded. `steps` records the progress for each member or stage. Its IDs
+    are hexadecimal text, because JSON may round them."""
 
     class State(models.TextChoices):
         RUNNING = "running", "running"
@@ -214,7 +215,9 @@ class Job(models.Model):
         OPEN = "open", "Reading of a snapshot"
         COMPARE = "compare", "Comparison"
         IMPORT = "import", "Import"
-        REWIND = "rewind", "Rewind"
+        RESTORE = "restore", "Restore"
+        COPY = "copy", "Copy"
+        DELETE = "delete", "Delete"
         MOVE = "move", "Move"
         SPACE = "space", "Free up space"
 
@@ -223,6 +226,7 @@ class Job(models.Model):
         SCAN = "scan", "reads keys"
         SNAPSHOT = "snapshot", "saves a snapshot"
         OPEN = "open", "reads a snapshot"
+        COMPARE = "compare", "compares keys"
         KEYS = "keys", "writes keys"
 
     lane = models.CharField(max_length=16, choices=Lane.choices, default=Lane.MEMBERS)
@@ -247,7 +251,7 @@ class Job(models.Model):
         constraints: ClassVar = [
             models.UniqueConstraint(
                 fields=["cluster", "lane"],
-                condition=models.Q(state="running"),
+                condition=models.Q(state="running") & ~models.Q(lane="keys"),
                 name="one_running_job_a_lane",
             )
         ]
@@ -268,28 +272,6 @@ class Heartbeat(models.Model):
     task = models.CharField(max_length=50, primary_key=True)
     succeeded_at = models.DateTimeField(null=True)
     due_at = models.DateTimeField()
-
-
-class JobBatch(models.Model):
-    """The result of one transaction of an import or a rewind."""
-
-    job = models.ForeignKey(Job, on_delete=models.CASCADE, related_name="batches")
-    number = models.PositiveIntegerField()
-    changes = models.PositiveIntegerField()
-    first = models.BinaryField()
-    last = models.BinaryField()
-    state = models.CharField(max_length=10)
-    revision = models.BigIntegerField(default=0)
-    conflicts = models.JSONField(default=list)
-    """The first few keys, as escaped text, whose concurrent change made the transaction fail."""
-    conflicts_more = models.PositiveIntegerField(default=0)
-    detail = models.TextField(blank=True, default="")
-
-    class Meta:
-        ordering: ClassVar = ["number"]
-        constraints: ClassVar = [
-            models.UniqueConstraint(fields=["job", "number"], name="one_result_a_batch")
-        ]
 
 
 class PrefixSize(models.Model):

@@ -22,7 +22,7 @@ from kvserver.client.snapshot_download import SnapshotDownload
 
 SNAPSHOT_SECONDS_MAX = 4 * 3600.0
 
-__all__ = ["BackupEntry", "SnapshotStream", "backup_status", "key_at", "read"]
+__all__ = ["BackupEntry", "SnapshotStream", "backup_status", "key_at", "keys_under", "read"]
 
 
 class SnapshotStream(SnapshotDownload):
@@ -58,6 +58,13 @@ def read(path: str) -> Iterator[list[BackupEntry]]:
     OSError."""
     for page in backup_records(path):
         yield [_entry_of(record) for record in page]
+
+
+def keys_under(path: str, prefix: bytes) -> list[Key]:
+    """Return the live keys of a snapshot file that start with `prefix`, in order."""
+    records = (record for page in read(path) for record in page)
+    last = {record.key: record.kv for record in records if record.key.startswith(prefix)}
+    return [kv for key in sorted(last) if (kv := last[key])]
 
 
 def key_at(path: str, revision_key: bytes) -> Key | None:

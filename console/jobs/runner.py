@@ -14,8 +14,8 @@ from console.jobs.backups.snapshot_job import SnapshotJob
 from console.jobs.maintenance.defragmentation import Defragmentation
 from console.jobs.maintenance.free_space import FreeSpace
 from console.jobs.maintenance.size_scan import SizeScan
-from console.jobs.transfer.write_job import CompareJob, ImportJob, MoveJob, RewindJob
-from console.jobs.worker import HEARTBEAT_SECONDS, Worker, mark_interrupted
+from console.jobs.transfer.write_job import CompareJob, WriteJob
+from console.jobs.worker import HEARTBEAT_SECONDS, KEY_WRITES, Worker, mark_interrupted
 from console.models import Job, PersonalCredentials
 from console.monitoring.ticker import Ticker
 
@@ -27,9 +27,7 @@ WORKERS: dict[str, Callable[[Job, Any], Worker]] = {
     Job.Kind.SNAPSHOT: SnapshotJob,
     Job.Kind.OPEN: OpenBackup,
     Job.Kind.COMPARE: CompareJob,
-    Job.Kind.IMPORT: ImportJob,
-    Job.Kind.MOVE: MoveJob,
-    Job.Kind.REWIND: RewindJob,
+    **dict.fromkeys(KEY_WRITES, WriteJob),
 }
 
 WAIT_SECONDS = 1.0

@@ -17,6 +17,7 @@ from console.domain.backups import backup_index, uploads
 from console.jobs import runner, worker
 from console.jobs.backups import snapshot_job
 from console.jobs.backups.snapshot_job import archive
+from console.jobs.transfer.plan import remove_old_plans
 from console.jobs.worker import create_for
 from console.models import Account, Cluster, Job, SnapshotSchedule
 from console.monitoring.background import exclusive, lease
@@ -29,7 +30,7 @@ log = logging.getLogger(__name__)
 
 
 def scheduler() -> Ticker:
-    """Return the periodic task that starts scheduled snapshots and deletes expired uploads."""
+    """Return the periodic task that starts scheduled snapshots and deletes expired files."""
 
     def run_tasks() -> None:
         # After a database outage, running jobs need time to record a heartbeat again.
@@ -38,6 +39,7 @@ def scheduler() -> Ticker:
         snapshot_job.discard_unfinished()
         start_due_snapshots()
         remove_expired_uploads()
+        remove_old_plans()
 
     return exclusive("scheduler", lambda: TICK_SECONDS, run_tasks)
 

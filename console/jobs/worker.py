@@ -29,15 +29,13 @@ SILENT_SECONDS_MAX = 30.0
 PROGRESS_SECONDS = 0.5
 """How often a running job saves its progress counter to the database."""
 
+KEY_WRITES = (Job.Kind.RESTORE, Job.Kind.COPY, Job.Kind.IMPORT, Job.Kind.MOVE, Job.Kind.DELETE)
 LANES = {
     Job.Kind.SIZES: Job.Lane.SCAN,
     Job.Kind.SNAPSHOT: Job.Lane.SNAPSHOT,
     Job.Kind.OPEN: Job.Lane.OPEN,
-    # One at a time, because concurrent writes would conflict.
-    Job.Kind.COMPARE: Job.Lane.KEYS,
-    Job.Kind.IMPORT: Job.Lane.KEYS,
-    Job.Kind.MOVE: Job.Lane.KEYS,
-    Job.Kind.REWIND: Job.Lane.KEYS,
+    Job.Kind.COMPARE: Job.Lane.COMPARE,
+    **dict.fromkeys(KEY_WRITES, Job.Lane.KEYS),
 }
 """Maps each job kind to its lane (default `MEMBERS`). A lane is a group of job kinds that must not
 run at the same time on one cluster."""
@@ -135,10 +133,8 @@ def mark_interrupted(older_than_seconds: float = 0, among: Iterable[int] | None 
 
 
 def _unfinished(job: Job) -> tuple[str, str]:
-    if job.kind in READS_ONLY:
+    if job.kind in READS_ONLY or job.kind in KEY_WRITES:
         return "interrupted", ""
-    if LANES.get(Job.Kind(job.kind)) == Job.Lane.KEYS:
-        return "unknown", "one more batch may have been written"
     return "unknown", "the member may have finished"
 
 

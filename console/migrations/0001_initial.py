@@ -173,6 +173,7 @@ class Migration(migrations.Migration):
                             ("scan", "reads keys"),
                             ("snapshot", "saves a snapshot"),
                             ("open", "reads a snapshot"),
+                            ("compare", "compares keys"),
                             ("keys", "writes keys"),
                         ],
                         default="members",
@@ -190,7 +191,9 @@ class Migration(migrations.Migration):
                             ("open", "Reading of a snapshot"),
                             ("compare", "Comparison"),
                             ("import", "Import"),
-                            ("rewind", "Rewind"),
+                            ("restore", "Restore"),
+                            ("copy", "Copy"),
+                            ("delete", "Delete"),
                             ("space", "Free up space"),
                         ],
                         max_length=16,
@@ -239,32 +242,6 @@ class Migration(migrations.Migration):
             ],
             options={
                 "ordering": ["-id"],
-            },
-        ),
-        migrations.CreateModel(
-            name="JobBatch",
-            fields=[
-                ("id", primary_key()),
-                ("number", models.PositiveIntegerField()),
-                ("changes", models.PositiveIntegerField()),
-                ("first", models.BinaryField()),
-                ("last", models.BinaryField()),
-                ("state", models.CharField(max_length=10)),
-                ("revision", models.BigIntegerField(default=0)),
-                ("conflicts", models.JSONField(default=list)),
-                ("conflicts_more", models.PositiveIntegerField(default=0)),
-                ("detail", models.TextField(blank=True, default="")),
-                (
-                    "job",
-                    models.ForeignKey(
-                        on_delete=models.CASCADE,
-                        related_name="batches",
-                        to="console.job",
-                    ),
-                ),
-            ],
-            options={
-                "ordering": ["number"],
             },
         ),
         migrations.CreateModel(
@@ -473,14 +450,10 @@ class Migration(migrations.Migration):
         migrations.AddConstraint(
             model_name="job",
             constraint=models.UniqueConstraint(
-                condition=models.Q(("state", "running")),
+                condition=models.Q(("state", "running"), models.Q(("lane", "keys"), _negated=True)),
                 fields=("cluster", "lane"),
                 name="one_running_job_a_lane",
             ),
-        ),
-        migrations.AddConstraint(
-            model_name="jobbatch",
-            constraint=models.UniqueConstraint(fields=("job", "number"), name="one_result_a_batch"),
         ),
         migrations.AddConstraint(
             model_name="leaderchange",

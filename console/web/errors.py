@@ -21,7 +21,9 @@ from console.cluster_api import (
     TooLarge,
     Unreachable,
 )
+from console.domain.transfer.differences import BadPlan
 from console.encryption import SecretLost
+from console.jobs.transfer.plan import Expired
 from console.web import setup_errors
 from console.web.key_urls import BadAddress
 
@@ -171,6 +173,11 @@ class ErrorPagesMiddleware(MiddlewareMixin):
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         if isinstance(error, BadAddress):
             return plain(request, "This address is not valid", sentence(error), 400)
+        if isinstance(error, BadPlan):
+            return plain(request, "This change can't be previewed", sentence(error), 422)
+        if isinstance(error, Expired):
+            text = "A preview is kept for an hour, and Undo for a day. History has older changes."
+            return plain(request, "This preview has expired", text, 410)
         if isinstance(error, FailedAttempt):
             return cluster_error(request, error.error, error.tried, **error.context)
         if isinstance(error, ClusterError):

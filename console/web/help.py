@@ -15,8 +15,8 @@ AREAS: dict[str, tuple[str, ...]] = {
     "history": (
         "Every write gets a revision number. You can view, compare and restore old versions until "
         "they are compacted.",
-        "Each row of the timeline is one request. Revert undoes it after a preview, and skips keys "
-        "that have changed again.",
+        "Each row of the timeline is one request. Restore previous undoes it after a preview, and "
+        "leaves keys alone that have changed again.",
         "Every revision field also takes a time, such as yesterday 18:20 or 10 min ago. etcd "
         "doesn't record times, so the console estimates them to about ten seconds while it runs.",
     ),
@@ -60,7 +60,12 @@ AREAS: dict[str, tuple[str, ...]] = {
         "A snapshot is a copy of all keys in one file.",
         "A continuous backup also stores every change, so you can restore keys as of any second.",
     ),
-    "transfer": ("Imports, copies and rewinds show their changes first, then write in batches.",),
+    "transfer": (
+        "Restore, Copy, Import, Move and Delete first list every key that would change. Only the "
+        "selected keys are written, and none that has changed since the preview.",
+        "Keys with a lease, and keys in other folders that match the prefix, are left alone unless "
+        "you select them. The result has Undo for a day, or until the history is compacted.",
+    ),
     "audit": (
         "Every write made with this console: time, account, cluster, the equivalent etcdctl "
         "command and the result.",
@@ -102,40 +107,9 @@ PAGES: dict[str, tuple[str, ...]] = {
         "revision, until it has read all of them or you stop it. A prefix makes it faster.",
         "A star matches any characters, including the separator: /config/*/db.json.",
     ),
-    "delete_range": (
-        "Deletes all keys of a range in one transaction, unless one of them has changed since "
-        "this page was opened. You can restore them until the revision is compacted.",
-    ),
-    "rewind": (
-        "Restores all keys of a range to an earlier revision. Newer values are replaced, and keys "
-        "created since then are deleted. You see every change before it is written.",
-    ),
-    "move_keys": (
-        "Moves all keys under a prefix to a new prefix, and keeps their values and leases. Each "
-        "key is created and deleted in one transaction, unless it has changed since the preview.",
-    ),
-    "import_keys": (
-        "Reads a file that was written by Export, shows what it would change, and writes it in "
-        "transactions of up to 128 keys, with a result for each.",
-    ),
-    "key_job": (
-        "An import or a restore, or the comparison before it. It continues when you close this "
-        "page. If you stop it, the current batch is finished first.",
-        "Each batch is one transaction. It is skipped if one of its keys has changed since the "
-        "comparison.",
-    ),
     "upload_value": (
         "Stores a file as a value, byte for byte. An existing key is replaced only if it hasn't "
         "changed since this page was opened.",
-    ),
-    "copy_keys": (
-        "Compares the keys of another prefix, cluster, revision or backup with these, and copies "
-        "the ones you select. To restore a prefix from a backup, choose the backup and the same "
-        "prefix on both sides.",
-    ),
-    "delete_selected": (
-        "Deletes the selected keys in one transaction, unless one of them has changed since this "
-        "page was opened.",
     ),
     "favourite": (
         "The search field (Ctrl K) lists your favorites and recently opened keys. Other "

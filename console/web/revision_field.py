@@ -17,12 +17,11 @@ from console.cluster_api import ClusterError, Reader
 from console.domain.paging import EVERYTHING
 from console.monitoring.time_lookup import NoRevisionAtTime, RevisionAtTime, revision_at_time
 from console.web.errors import plain
-from console.web.key_urls import BadAddress, number_of
+from console.web.key_urls import BadAddress
 from kvserver.platform.times import BadTime, parse_time
 
 PARAMETERS = {
     **dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev"),
-    "rewind": "to",
     "compact": "revision",
 }
 """The query parameter for a revision, by route."""
@@ -52,17 +51,6 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
     # A watch starts with the first change after that time.
     query[name] = str(found.revision + (route == "watch"))
     return redirect(f"{request.path}?{query.urlencode(safe='/:')}")
-
-
-def revision_of(request: HttpRequest, reader: Reader, text: str) -> int:
-    """Convert the field of a posted form to a revision; 0 if it is empty. Raises BadAddress and
-    NoRevisionAtTime."""
-    found = look_up(reader, text)
-    if found is None:
-        return number_of(text.strip())
-    if not found.is_exact:
-        messages.warning(request, found.description)
-    return found.revision
 
 
 def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) -> datetime | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Protocol, TypeVar
 
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
@@ -73,18 +74,22 @@ class Leased(StrEnum):
         return Change(key, base, value, keeps_lease=base > 0)
 
 
-def batched(
-    changes: Iterable[Change], ops_max: int = 0, *, together: int = 1
-) -> Iterator[list[Change]]:
+class _Sized(Protocol):
+    @property
+    def size_bytes(self) -> int: ...
+
+
+T = TypeVar("T", bound=_Sized)
+
+
+def batched(changes: Iterable[T], ops_max: int = 0) -> Iterator[list[T]]:
     """Group changes into batches of at most `ops_max` (default OPS_MAX) changes and BYTES_MAX
-    bytes. A larger change is a separate batch. Groups of `together` changes are never split."""
-    batch: list[Change] = []
+    bytes. A larger change is a separate batch."""
+    batch: list[T] = []
     size = 0
     for change in changes:
-        is_full = (
-            len(batch) + together > (ops_max or OPS_MAX) or size + change.size_bytes > BYTES_MAX
-        )
-        if batch and is_full and len(batch) % together == 0:
+        is_full = len(batch) >= (ops_max or OPS_MAX) or size + change.size_bytes > BYTES_MAX
+        if batch and is_full:
             yield batch
             batch, size = [], 0
         batch.append(change)

@@ -106,7 +106,8 @@ def encryption_key_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(autouse=True)
 def encryption_key(settings, encryption_key_file: Path) -> None:
-    """Use a temporary encryption key file, so that tests need no data directory."""
+    """Use a temporary directory for the console's files, so that tests need no data directory."""
+    settings.CONSOLE_DIR = encryption_key_file.parent
     settings.ENCRYPTION_KEY_FILE = encryption_key_file
 
 

@@ -46,7 +46,7 @@ def _browse(directory: Path, server_output: Path) -> None:
         expect(page.locator("pre.value")).to_have_text("db2")
         _save(page, directory / "tutorial-key.png")
         menu.get_by_role("link", name="History").click()
-        expect(page.get_by_role("link", name="Revert").first).to_be_visible()
+        expect(page.get_by_role("link", name="Restore previous").first).to_be_visible()
         _save(page, directory / "tutorial-history.png")
         tab.assert_no_errors()
 

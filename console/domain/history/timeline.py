@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 from console.domain.records import Event
+from console.domain.transfer.prefixes import common_folder
 
 SAMPLE_EVENTS = 3
 VERBS = {"create": "created", "put": "changed", "delete": "deleted"}
@@ -40,10 +41,7 @@ class TimelineEntry:
     @property
     def folder(self) -> bytes:
         """The deepest folder that contains all keys."""
-        folder = self.first[: self.first.rfind(b"/") + 1]
-        while not self.last.startswith(folder):
-            folder = folder[: folder.rfind(b"/", 0, -1) + 1]
-        return folder
+        return common_folder(self.first, self.last)
 
     @property
     def verb(self) -> str:

@@ -1,1 +1,1 @@
-"""Plans for importing keys, and for rewinding keys to an earlier revision."""
+"""The differences that a change to many keys consists of, and the rules for prefixes."""

@@ -1,1 +1,1 @@
-"""Jobs that import, copy and rewind keys."""
+"""Plans for changes to many keys, and the jobs that compute and write them."""

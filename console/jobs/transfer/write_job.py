@@ -1,40 +1,58 @@
-"""The background jobs that import keys, or restore ("rewind") keys to an earlier revision.
+"""The jobs that compute a large plan, and that write the selected keys of a plan.
 
-One job computes the preview if that takes long. Another writes the changes in batches, each with a
-`JobBatch` row and an audit row. A batch with a conflict is skipped, but a failed call ends the job.
-The parameters are stored in `Job.result`."""
+Every write is guarded by the version of the key that the preview showed. A selection that fits in
+one transaction is written completely or not at all. A larger one is written in batches, and keys
+that have changed are skipped. A failed call ends the job.
+"""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
-from itertools import islice
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import chain, groupby, islice
 from typing import Any, ClassVar
 
-from console.cluster_api import ClusterError, Reader, Unreachable, Writer
-from console.cluster_api.limited_reader import within_own_ranges
+from console.audit_log import Outcome, etcdctl_for, recorded
+from console.cluster_api import ClusterError, OutcomeUnknown, Unreachable, Writer
+from console.commands.command import Command
 from console.domain.byte_text import show
+from console.domain.keys.txn import TxnResult, none_newer
 from console.domain.roles import Role
-from console.domain.transfer.batches import BatchResult, already_applied
-from console.domain.transfer.move import Move
-from console.domain.transfer.plan import Plan
-from console.domain.transfer.revert import Revert, rewind_of
-from console.domain.transfer.rewind import VALUES_AT_ONCE, Rewind
-from console.encryption import decrypt, encrypt
-from console.jobs.transfer import differences, import_file
-from console.jobs.transfer.import_file import Source
-from console.jobs.transfer.write_batch import write_batch
-from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
-from console.models import Job, JobBatch
-from kvserver.admin.batches import Change, Leased, batched
+from console.domain.transfer.differences import BadPlan, effect
+from console.jobs.transfer.comparisons import Differences, blocks, check_cluster, differences
+from console.jobs.transfer.plan import Expired, Plan, Row, open_plan
+from console.jobs.worker import Actor, JobStep, Stopped, Worker
+from console.models import Cluster, Job
+from kvserver.admin import batches
 from kvserver.admin.key_files import KeyFileError
-from kvserver.client.key_ranges import one_key
+from kvserver.client.key_ranges import KeyRange, after, one_key
+from kvserver.client.txn import Delete, Txn
 
-CONFLICTS_KEPT = 20
+SKIPPED_SHOWN = 20
 READS_TRIED = 4
+RANGE_KEYS_MAX = 10_000
+"""The number of keys that one transaction deletes by range. More can stall a cluster."""
+COMMAND_KEYS_MAX = 8
 
 
-class _RetryingReader(Writer):
+def _txn_of(rows: Sequence[Row]) -> Txn:
+    return batches.txn_of([change for row in rows for change in row.difference.changes])
+
+
+def command_of(cluster: Cluster, rows: Sequence[Row], count: int) -> Command:
+    """Return the etcdctl command for the first of `count` rows."""
+    shown = rows[:COMMAND_KEYS_MAX]
+    command = etcdctl_for(cluster).txn(_txn_of(shown))
+    return (
+        command.under(f"the first {len(shown)} of {count} keys") if len(shown) < count else command
+    )
+
+
+def batches_of(plan: Plan, rows: Iterator[Row]) -> Iterator[list[Row]]:
+    return batches.batched(rows, batches.OPS_MAX // (2 if "move" in plan.counts() else 1))
+
+
+class _RetryingWriter(Writer):
     """Retries failed reads, so that a briefly busy member doesn't end a job. Writes aren't
     retried."""
 
@@ -47,227 +65,134 @@ class _RetryingReader(Writer):
         return super()._read(call)
 
 
-class _KeysJob(Worker):
+class _PlanJob(Worker):
+    """A job with one step. `Job.result` has the token of its plan."""
+
     needs: ClassVar[Role] = Role.EDITOR
 
     def __init__(self, job: Job, dependencies: Any = None) -> None:
         super().__init__(job)
-        self.params: dict[str, Any] = job.result
+        self.writer = _RetryingWriter(job.cluster)
+        self.step: JobStep = job.steps[0]
 
     def work(self) -> str:
         self.check_allowed()
-        [step] = self.job.steps
-        self.begin(step, step["total"])
+        self.begin(self.step, self.step["total"])
         try:
-            self.process(step)
-        except KeyFileError as error:
-            raise Stopped(f"Invalid file: {error}.") from None
-        except FileNotFoundError:
-            raise Stopped("The file is no longer available. Upload it again.") from None
+            with open_plan(self.job.result["plan"]) as plan:
+                self.process(plan)
+        except (BadPlan, KeyFileError) as error:
+            raise Stopped(f"{str(error)[:1].upper()}{str(error)[1:]}.") from None
+        except (Expired, FileNotFoundError):
+            raise Stopped("The preview has expired.") from None
         except ClusterError as error:
-            raise Stopped(f"Reading failed: {error.code}: {error.message}") from None
+            raise Stopped(f"{error.code}: {error.message}.") from None
+        self.finish(self.step)
         return ""
 
-    def process(self, step: JobStep) -> None:
+    def process(self, plan: Plan) -> None:
         raise NotImplementedError
 
 
-class CompareJob(_KeysJob):
-    """The job that computes and stores the preview of an import or a rollback. It changes no
-    keys."""
+class CompareJob(_PlanJob):
+    """Computes a plan. It changes no keys."""
 
-    def process(self, step: JobStep) -> None:
-        plan = self.job_plan(step)
-        # Encrypted, because the plan contains values of the cluster.
-        self.job.result["plan"] = encrypt(json.dumps(plan.to_json()))
-        self.finish(step)
+    def process(self, plan: Plan) -> None:
+        plan.fill(self._counted(differences(self.writer, plan)))
 
-    def job_plan(self, step: JobStep) -> Plan:
-        reader = _RetryingReader(self.job.cluster)
-        if "source" in self.params:
-            source = Source(**self.params["source"])
-            base = reader.newest_revision(one_key(import_file.first_key(source)))
-            found = import_plan(reader, source, base)
-        else:
-            rewind = rewind_of(self.params["rewind"])
-            base = reader.newest_revision(rewind.keys)
-            found = rewind_plan(reader_for(rewind, reader), rewind, base)
-        plan = Plan(0)
-        for done, so_far in found:
-            plan = so_far
-            self.count(step, done)
-        step["done"] = step["total"] = sum(plan.counts.values())
-        return plan
+    def _counted(self, found: Differences) -> Differences:
+        for count, difference in enumerate(found, 1):
+            self.count(self.step, count)
+            yield difference
 
 
-def kept_plan(job: Job) -> Plan:
-    """Return the import or rewind plan that a finished `CompareJob` has stored."""
-    return Plan.from_json(json.loads(decrypt(job.result["plan"])))
+class WriteJob(_PlanJob):
+    """Writes a plan. Its step counts the `written` keys by kind, names the first `skipped` ones,
+    has the first and last of the `revisions`, and says whether a write `is_unconfirmed`."""
 
+    def process(self, plan: Plan) -> None:
+        self.plan = plan
+        self.step |= {"written": {}, "skipped": [], "skipped_count": 0, "revisions": []}
+        for row in islice(plan.selected(), 1):
+            check_cluster(self.writer, plan, row.difference.key)
+            self.revision = self.writer.newest_revision(one_key(row.difference.key))
+        rows = plan.selected()
+        if plan.facts.listed_at and self.step["total"] > batches.OPS_MAX:
+            parts = blocks(rows, RANGE_KEYS_MAX)
+            rows = chain.from_iterable(part for part in parts if not self._delete_ranges(part))
+        for batch in batches_of(plan, rows):
+            is_everything = len(batch) == self.step["total"]
+            while batch and (changed := self._write(batch)):
+                self._skip([row for row in batch if row.number in changed])
+                batch = [] if is_everything else [row for row in batch if row.number not in changed]
 
-def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int, Plan]]:
-    """Compare an import file with the cluster; yield (entries compared, plan so far)."""
-    plan = Plan(base)
-    yield 0, plan
-    with differences.recording(source) as record:
-        for number, (entry, now, change) in enumerate(
-            import_file.compared(reader, source, base), 1
-        ):
-            if change:
-                plan.add(entry.key, change.kind, change)
-                record(change)
-            elif now is None:
-                plan.leave_out(entry.key)
-            else:
-                plan.counts["same" if now.value == entry.value else "skipped"] += 1
-            yield number, plan
+    def _delete_ranges(self, rows: list[Row]) -> bool:
+        """Delete neighbouring keys as ranges, in one revision. Returns False if the keys have to
+        be deleted one by one: there are too many ranges, or one has changed."""
+        ranges: dict[KeyRange, int] = {}
+        for _, run in groupby(enumerate(rows), lambda pair: pair[1].number - pair[0]):
+            keys = [row.difference.key for _, row in run]
+            ranges[KeyRange(keys[0], after(keys[-1]))] = len(keys)
+        listed_at = self.plan.facts.listed_at
+        if len(ranges) > batches.OPS_MAX or self.revision < listed_at:
+            return False
+        if any(self.writer.count(keys) != count for keys, count in ranges.items()):
+            return False
+        txn = Txn(
+            tuple(none_newer(keys, listed_at) for keys in ranges),
+            tuple(Delete(keys.start, keys.end) for keys in ranges),
+        )
+        return self._send(rows, txn, etcdctl_for(self.job.cluster).txn(txn)).succeeded
 
+    def _write(self, rows: list[Row]) -> set[int]:
+        """Write all rows. If that is not possible, return the numbers of those that have changed
+        or whose lease has ended."""
+        leases = {row.difference.change.lease for row in rows} - {0}
+        if ended := {lease for lease in leases if self.writer.lease_time(lease).is_gone}:
+            return {row.number for row in rows if row.difference.change.lease in ended}
+        result = self._send(rows, _txn_of(rows), command_of(self.job.cluster, rows, len(rows)))
+        if result.succeeded:
+            return set()
+        now = {key.key: key.mod_revision for answer in result.answers for key in answer.keys}
+        return {
+            row.number
+            for row in rows
+            if any(now.get(change.key, 0) != change.base for change in row.difference.changes)
+        }
 
-def reader_for(rewind: Rewind, reader: Reader) -> Reader:
-    """A rewind must see its whole range. A revert covers the keys that the timeline showed,
-    which may be in several permitted ranges."""
-    return within_own_ranges(reader) if isinstance(rewind, Revert) else reader
+    def _send(self, rows: list[Row], txn: Txn, command: Command) -> TxnResult:
+        """Send a transaction. It is recorded first, so that Undo covers it whatever happens."""
+        self.check_allowed()
+        self.step["is_unconfirmed"] = True
+        self.save()
+        self.plan.mark(rows, self.revision)
+        counts = Counter(row.difference.kind for row in rows)
+        action, title = f"{self.job.kind} keys", self.plan.facts.title
+        try:
+            with recorded(
+                Actor.of(self.job), action, title, command=command, writer=self.writer
+            ) as audit:
+                result = self.writer.txn(txn)
+                audit.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
+                audit.revision_after = self.revision = result.revision
+                audit.detail = effect(counts, is_past=True) if result.succeeded else ""
+        except ClusterError as error:
+            if not isinstance(error, OutcomeUnknown):
+                self._record(rows, 0)
+            raise
+        if result.succeeded:
+            self.step["written"] = dict(counts + Counter(self.step["written"]))
+            self.step["revisions"][1:] = [result.revision]
+            self.step["done"] += len(rows)
+        self._record(rows, result.revision if result.succeeded else 0)
+        return result
 
+    def _record(self, rows: list[Row], revision: int) -> None:
+        """Record that the rows were written at `revision`, or, if that is 0, that they weren't."""
+        self.plan.mark(rows, revision and revision - 1, is_written=bool(revision))
+        self.step["is_unconfirmed"] = False
 
-def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int, Plan]]:
-    """Build the preview of a rollback by comparing the keys at revision `base` with those at the
-    earlier revision in `rewind`. Yields (number of keys compared, preview so far)."""
-    plan = Plan(base)
-    yield 0, plan
-    found = rewind.differences(reader, base)
-    while block := list(islice(found, VALUES_AT_ONCE)):
-        left_out = rewind.left_out(reader, block)
-        for difference in block:
-            if difference is None:
-                plan.counts["same"] += 1
-            elif difference.is_skipped:
-                plan.counts["skipped"] += 1
-            elif difference.key in left_out:
-                plan.leave_out(difference.key)
-            else:
-                plan.add(difference.key, difference.kind)
-        yield sum(plan.counts.values()), plan
-
-
-class _WriteJob(_KeysJob):
-    action: ClassVar[str]
-    together: ClassVar[int] = 1
-    """The number of consecutive changes that must be in the same transaction."""
-
-    def changes(self, reader: Reader) -> Iterator[Change]:
-        raise NotImplementedError
-
-    @property
-    def target(self) -> str:
-        raise NotImplementedError
-
-    def process(self, step: JobStep) -> None:
-        writer = _RetryingReader(self.job.cluster)
-        actor = Actor.of(self.job)
-        last = self.job.batches.last()  # only a resumed job starts with batches
-        changes = _after(bytes(last.last), self.changes(writer)) if last else self.changes(writer)
-        is_in_doubt = "resumes" in self.params
-        batches = batched(changes, together=self.together)
-        for number, batch in enumerate(batches, last.number + 1 if last else 1):
-            if is_in_doubt and _is_applied(writer, batch):
-                result = already_applied(number, batch)
-            else:
-                is_in_doubt = False
-                result = write_batch(actor, writer, self.action, self.target, number, batch)
-            keep_result(self.job, result)
-            if result.state in {"failed", "unknown"}:
-                raise Stopped(_failure_text(result))
-            self.count(step, step["done"] + len(batch))
-        self.finish(step)
-
-
-def _after(key: bytes, changes: Iterator[Change]) -> Iterator[Change]:
-    """Skip the changes up to and including `key`. They are computed at the plan's revision, so
-    every run has the same order."""
-    if not any(change.key == key for change in changes):
-        raise Stopped("The plan has changed, so the job can't be resumed.")
-    return changes
-
-
-def _is_applied(reader: Reader, batch: list[Change]) -> bool:
-    """Check whether the keys are as the batch leaves them. An interrupted job may have written a
-    batch without recording it."""
-    current = reader.keys_at([change.key for change in batch], 0)
-    return all(
-        key is None
-        if change.value is None
-        else key is not None and key.value == change.value and key.mod_revision != change.base
-        for change, key in zip(batch, current, strict=True)
-    )
-
-
-def _failure_text(result: BatchResult) -> str:
-    outcome = " It may or may not have been written." if result.state == "unknown" else ""
-    return f"Batch {result.number} failed: {result.detail}.{outcome}"
-
-
-def keep_result(job: Job, result: BatchResult) -> None:
-    JobBatch.objects.create(
-        job=job,
-        number=result.number,
-        changes=result.changes,
-        first=result.first,
-        last=result.last,
-        state=result.state,
-        revision=result.revision,
-        conflicts=[show(key) for key in result.conflicts[:CONFLICTS_KEPT]],
-        conflicts_more=max(0, len(result.conflicts) - CONFLICTS_KEPT),
-        detail=result.detail,
-    )
-
-
-class ImportJob(_WriteJob):
-    action = "import keys"
-
-    def run(self) -> None:
-        super().run()
-        self.job.refresh_from_db(fields=["state"])
-        if self.job.state != Job.State.INTERRUPTED:  # resuming needs the file
-            Source(**self.params["source"]).forget()
-
-    @property
-    def target(self) -> str:
-        return str(self.params["source"]["name"])
-
-    def changes(self, reader: Reader) -> Iterator[Change]:
-        source = Source(**self.params["source"])
-        if source.is_copy:
-            yield from differences.selected(source, int(self.params["selection"], 16))
-            return
-        for _, _, change in import_file.compared(reader, source, int(self.params["base"])):
-            if change:
-                yield change
-
-
-class RewindJob(_WriteJob):
-    action = "rewind range"
-
-    @property
-    def target(self) -> str:
-        return rewind_of(self.params["rewind"]).description
-
-    def changes(self, reader: Reader) -> Iterator[Change]:
-        rewind = rewind_of(self.params["rewind"])
-        reader = reader_for(rewind, reader)
-        return rewind.changes(reader, int(self.params["base"]), Leased(self.params["leases"]))
-
-
-class MoveJob(_WriteJob):
-    action = "move keys"
-    together = 2
-
-    @property
-    def target(self) -> str:
-        return Move.from_json(self.params["move"]).description
-
-    def changes(self, reader: Reader) -> Iterator[Change]:
-        return Move.from_json(self.params["move"]).changes(reader, int(self.params["base"]))
-
-
-def stages(title: str, total: int) -> list[JobStep]:
-    return [stage(title, "keys") | {"total": total}]
+    def _skip(self, rows: list[Row]) -> None:
+        names = [*self.step["skipped"], *(show(row.difference.key) for row in rows)]
+        self.step["skipped"] = names[:SKIPPED_SHOWN]
+        self.step["skipped_count"] += len(rows)

@@ -37,11 +37,11 @@ PERIODS = (
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """An entry with its time and author. `revert_url` leads to the preview of its revert."""
+    """An entry with its time and author. `restore_url` leads to the preview that undoes it."""
 
     entry: TimelineEntry
     change: Change
-    revert_url: str
+    restore_url: str
 
     @property
     def lines(self) -> list[diff.Row]:
@@ -55,17 +55,17 @@ class Row:
 
 
 def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
-    """Look up the authors of entries. `options` are parameters of the revert."""
+    """Look up the authors of entries. `options` are parameters of `restore_url`."""
     entries = list(entries)
     changes = changes_of(cluster, (entry.sample[0] for entry in entries))
-    path = page_url(cluster, "rewind")
+    path = page_url(cluster, "restore_previous")
     return [
         Row(
             entry,
             changes[entry.revision],
             query_url(
                 path,
-                revert=entry.revision,
+                revision=entry.revision,
                 start=show(entry.first),
                 end=show(after(entry.last)),
                 **options,

@@ -80,7 +80,7 @@ def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
             entries = [entry for entry in part.entries if entry.verb == "deleted"]
             if part.entries:
                 break
-    deletions = rows_of(request.cluster, entries[:DELETIONS_SHOWN], only="deleted")
+    deletions = rows_of(request.cluster, entries[:DELETIONS_SHOWN], only_deleted="on")
     return render(request, "history/_deletions.html", {"deletions": deletions})
 
 
@@ -126,7 +126,7 @@ def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
     return {
         "history": covered,
         "gone": shown,
-        "deletions": rows_of(request.cluster, islice(groups, DELETIONS_SHOWN), only="deleted"),
+        "deletions": rows_of(request.cluster, islice(groups, DELETIONS_SHOWN), only_deleted="on"),
         "changes": changes_of(request.cluster, (row.event for row in shown)),
         "dropped": len(gone) - len(shown),
         "window": window(compacted, newest, (row.deleted_at for row in shown)),

@@ -6,9 +6,7 @@ from console.pages.keys import (
     views_copy,
     views_key,
     views_list,
-    views_range,
     views_search,
-    views_selected,
     views_tree,
     views_upload,
     views_write,
@@ -29,7 +27,5 @@ pages = [
     path("/key/delete", views_write.delete_key, name="delete_key"),
     path("/key/rename", views_copy.rename_key, name="rename_key"),
     path("/key/duplicate", views_copy.duplicate_key, name="duplicate_key"),
-    path("/keys/delete", views_range.delete_range, name="delete_range"),
-    path("/keys/delete-selected", views_selected.delete_selected, name="delete_selected"),
     path("/key/undo", views_write.undo_put, name="undo_put"),
 ]

@@ -31,10 +31,6 @@ RESULTS: dict[str, tuple[str, str]] = {
     Job.Kind.SIZES: ("Storage by prefix", "sizes"),
     Job.Kind.SNAPSHOT: ("All snapshots", "snapshots"),
     Job.Kind.OPEN: ("Browse", "browse_snapshot"),
-    # These jobs have separate pages (transfer/views_job.py).
-    Job.Kind.COMPARE: ("", ""),
-    Job.Kind.IMPORT: ("", ""),
-    Job.Kind.REWIND: ("", ""),
 }
 """The link text and URL name of the page that shows a job's result, by job kind."""
 

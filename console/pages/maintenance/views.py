@@ -76,7 +76,7 @@ def _alarm_context(alarm: Alarm) -> dict[str, Any]:
 @allow(Role.OPERATOR)
 def job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = job_of(request, job)
-    if found.lane == Job.Lane.KEYS:
+    if found.lane in (Job.Lane.KEYS, Job.Lane.COMPARE):
         return redirect("key_job", request.cluster.slug, found.pk)
     context = page_context("maintenance", found.get_kind_display()) | job_context(found)
     return render(request, "maintenance/job.html", context)

@@ -1,1 +1,1 @@
-"""The pages that import, export and copy keys, and restore them to an earlier revision (rewind)."""
+"""The pages that export keys, and that restore, copy, import, move and delete many keys."""

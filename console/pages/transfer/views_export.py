@@ -15,11 +15,11 @@ from console.domain.byte_text import describe_range, show
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import read_parts
 from console.domain.roles import Role
-from console.pages.keys.forms import selected_keys
+from console.pages.transfer.forms import ExportForm, cleaned
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import attempt, plain, sentence
+from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
-from console.web.key_urls import BadAddress, bytes_of, number_of
+from console.web.key_urls import bytes_of
 from kvserver.admin.key_files import FORMATS, encode_entry, encode_error
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
@@ -53,11 +53,8 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
 @allow(Role.VIEWER, "POST")
 def export_selected(request: ConsoleRequest) -> HttpResponse:
     """Export the selected keys as NDJSON."""
-    try:
-        keys = selected_keys(request)
-        revision = number_of(request.POST.get("rev", ""))
-    except BadAddress as error:
-        return plain(request, "Nothing to export", sentence(error), 400)
+    given = cleaned(ExportForm.posted(request))
+    keys, revision = given["key"], given["rev"]
     with attempt("Exporting keys", section="keys"):
         found = request.reader.keys_at(keys, revision)
     note_read(request, "export keys", ", ".join(map(show, keys)))

@@ -1,96 +1,110 @@
-"""Views that show the progress of an import or rollback job, and stop it."""
+"""The progress and the result of a change to many keys, with Stop, Resume and Undo."""
 
 from __future__ import annotations
 
+from typing import Any
+
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
-from django.db import transaction
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 
 from console.audit_log import note
+from console.domain.byte_text import parse
 from console.domain.roles import Role
-from console.jobs import runner, worker
-from console.models import Job, JobBatch
+from console.domain.transfer.differences import effect
+from console.jobs.transfer.plan import Facts, directory
+from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.maintenance.job_context import poll_status
-from console.pages.transfer.job_context import job_context
-from console.pages.transfer.jobs import busy
-from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import plain
+from console.pages.transfer.views_preview import open_preview
+from console.web.access import ConsoleRequest, allow
+from console.web.key_urls import list_url
 from console.web.visibility import visible_jobs
+
+LANES = (Job.Lane.KEYS, Job.Lane.COMPARE)
+
+
+def _job(request: ConsoleRequest, pk: int) -> Job:
+    found = visible_jobs(request.cluster, request.user).filter(lane__in=LANES, pk=pk).first()
+    if found is None:
+        raise Http404("This job was not found on this cluster.")
+    return found
+
+
+def _context(job: Job, account: int | None) -> dict[str, Any]:
+    [step] = job.steps
+    is_running, is_compare = job.state == Job.State.RUNNING, job.kind == Job.Kind.COMPARE
+    has_ended = not is_running and not is_compare
+    has_plan = has_ended and (directory() / f"{job.result['plan']}.plan").exists()
+    is_unconfirmed = has_ended and step.get("is_unconfirmed")
+    return {
+        "job": job,
+        "cluster": job.cluster,
+        "step": step,
+        "is_running": is_running,
+        "is_compare": is_compare,
+        "is_own": job.account_id == account,
+        "is_unconfirmed": is_unconfirmed,
+        "effect": effect(step.get("written", {}), is_past=True),
+        "left": 0 if is_compare else step["total"] - step["done"],
+        "has_plan": has_plan,
+        "may_undo": has_plan and (step["done"] or is_unconfirmed),
+        "back_url": list_url(job.cluster, parse(job.result["folder"])),
+    }
 
 
 @allow(Role.EDITOR)
 def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    found = job_of(request, job)
-    context = keys_context(f"{found.get_kind_display()} {found.pk}")
-    return render(request, "transfer/job.html", context | job_context(found))
+    found = _job(request, job)
+    context = _context(found, request.user.pk)
+    if context["is_compare"] and context["is_own"] and found.state == Job.State.DONE:
+        return redirect("preview", request.cluster.slug, found.result["plan"])
+    title = f"{found.get_kind_display()} {found.pk}"
+    return render(request, "transfer/job.html", keys_context(title) | context)
 
 
 @allow(Role.EDITOR)
 def key_job_live(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Render the progress of an import or a rewind, for browsers that poll."""
-    found = job_of(request, job)
-    return render(request, "transfer/_job.html", job_context(found), status=poll_status(found))
+    """Render the progress, which the job's page polls."""
+    found = _job(request, job)
+    context = _context(found, request.user.pk)
+    return render(request, "transfer/_job.html", context, status=poll_status(found))
 
 
 @allow(Role.EDITOR, "POST")
 def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Stop an import or a rewind after its current batch. Keys already written stay. Read-only
-    connections allow this too."""
-    found = job_of(request, job)
-    was_running = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
-    if was_running:
+    """Stop a job after its current batch. Read-only connections allow this too."""
+    found = _job(request, job)
+    if Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True):
         note(request, "stop job", f"job {found.pk}", cluster=request.cluster)
-        messages.info(request, "The job is stopping. Keys that were already written are kept.")
     else:
         messages.info(request, f"Job {found.pk} has already ended.")
     return redirect("key_job", request.cluster.slug, found.pk)
 
 
-@allow(Role.EDITOR, "POST", writes=True)
-def resume_key_job(request: WriteRequest, job: int) -> HttpResponse:
-    """Continue an interrupted job as a new one, with the same plan and the same guards."""
-    found = job_of(request, job)
-    if found.account != request.user:
-        raise PermissionDenied(f"Only {found.account_name}, who reviewed the plan, can resume it.")
-    if request.cluster.changed_at > found.started_at:
-        text = "The connection has changed and may lead to another cluster. Start a new preview."
-        back = reverse("key_job", args=[request.cluster.slug, found.pk])
-        return plain(request, "This job can't be resumed", text, 409, back=back)
-    try:
-        resumed = _successor(request, found.pk)
-    except worker.Busy:
-        return busy(request)
-    if resumed is None:
-        messages.info(request, "This job was not interrupted, or has already been resumed.")
-        return redirect("key_job", request.cluster.slug, found.pk)
-    note(request, "resume job", f"job {found.pk} as job {resumed.pk}", cluster=request.cluster)
-    runner.launch_and_wait(resumed)
-    return redirect("key_job", request.cluster.slug, resumed.pk)
+@allow(Role.EDITOR)
+def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
+    """Preview the return of the keys that a job has written to their state before it."""
+    found = _job(request, job)
+    title = found.result["title"]
+    title = title.removeprefix("Undo: ") if title.startswith("Undo: ") else f"Undo: {title}"
+    return _follow_up(request, found, Job.Kind.RESTORE, title, "undo")
 
 
-@transaction.atomic
-def _successor(request: ConsoleRequest, pk: int) -> Job | None:
-    old = Job.objects.select_for_update().get(pk=pk)
-    if old.state != Job.State.INTERRUPTED or "resumed_as" in old.result:
-        return None
-    batches = list(old.batches.filter(state__in=["done", "conflict"]))
-    fresh = {"state": "waiting", "detail": "", "done": sum(batch.changes for batch in batches)}
-    steps = [step | fresh for step in old.steps]
-    new = worker.create(request, old.kind, steps, result=old.result | {"resumes": old.pk})
-    for batch in batches:
-        batch.pk, batch.job = None, new
-    JobBatch.objects.bulk_create(batches)
-    old.result["resumed_as"] = new.pk
-    old.save(update_fields=["result"])
-    return new
+@allow(Role.EDITOR)
+def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
+    """Preview the selected keys that a job has not written."""
+    found = _job(request, job)
+    if found.account != request.user:  # its plan has values that only this account has read
+        raise PermissionDenied(f"Only {found.account_name}, who started this job, can resume it.")
+    return _follow_up(request, found, found.kind, found.result["title"], "remainder")
 
 
-def job_of(request: ConsoleRequest, pk: int) -> Job:
-    found = visible_jobs(request.cluster, request.user).filter(lane=Job.Lane.KEYS, pk=pk).first()
-    if found is None:
-        raise Http404("This import or rewind was not found on this cluster.")
-    return found
+def _follow_up(
+    request: ConsoleRequest, job: Job, kind: str, title: str, comparison: str
+) -> HttpResponse:
+    if job.state == Job.State.RUNNING or job.lane != Job.Lane.KEYS:
+        return redirect("key_job", request.cluster.slug, job.pk)
+    arguments = {"applied": job.result["plan"]}
+    return open_preview(request, Facts(kind, title, comparison, arguments, job.result["folder"]))

@@ -57,6 +57,8 @@ def objects(
         expect_job(tab.page)
         ids["job"] = tab.page.url.rpartition("/")[2]
         ids["key_job"] = import_hostile(tab)
+        tab.open("/c/local/keys/delete?prefix=/app")
+        ids["preview"] = url_suffix(tab, "/preview/")
         tab.open("/c/local/maintenance/snapshots")
         tab.page.get_by_role("button", name="Save a snapshot now").click()
         expect_job(tab.page)
@@ -87,8 +89,8 @@ def import_hostile(tab: Visit) -> str:
     file = {"name": SCRIPT.rpartition("/")[2], "mimeType": "", "buffer": json.dumps(entry).encode()}
     tab.open("/c/local/keys/import")
     tab.page.get_by_label("File", exact=True).set_input_files(file)
-    tab.page.get_by_role("button", name="Compare with the cluster").click()
-    tab.page.get_by_role("button", name="Import keys").click()
+    tab.page.get_by_role("button", name="Preview").click()
+    tab.page.get_by_role("button", name="Create 1 key").click()
     expect_job(tab.page)
     return tab.page.url.rpartition("/")[2]
 

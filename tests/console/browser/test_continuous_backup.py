@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from playwright.sync_api import expect
 
-from tests.console.support.browser import Visit, expect_facts, expect_success
+from tests.console.support.browser import Visit, expect_success
 
 
 def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, served_store) -> None:
@@ -28,7 +28,7 @@ def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, serve
     page.get_by_label("Restore keys under").fill("/continuous/")
     page.get_by_label("As of time or revision").fill(str(revision))
     page.get_by_role("button", name="Restore keys…").click()
-    expect_facts(page, created=1, leased=1)
+    expect(page.locator("#apply")).to_have_text("Create 1 key")
     tab.assert_accessible_in_all_layouts()
     tab.open("/c/local/members/recovery?restore")
     expect(page.locator("#download-1")).to_contain_text("kvctl backup download")

@@ -88,8 +88,8 @@ def test_emptied_folder_offers_to_restore_its_keys(tab: Visit, served_store: Sto
     revision = served_store.put(b"/unrelated", b"v")
     expect(tab.page.locator(f"#live[data-seen='{revision}']")).to_be_attached()
     offer.click()
-    tab.page.get_by_label("Create them without a lease").check()
-    tab.page.get_by_role("button", name="Revert").click()
+    tab.page.get_by_role("button", name="Include").click()
+    tab.page.get_by_role("button", name="Create 3 keys").click()
     expect(tab.page.locator("#job")).to_have_attribute("data-state", "done")
     assert served_store.get(b"/emptied/c").value == b"c"
 

@@ -183,16 +183,15 @@ def test_range_is_deleted_and_restored_by_keyboard(keys: Keyboard, served_store:
     keys.unfold("View as etcdctl")
     keys.radio("curl", "etcdctl")
     expect(page.locator("#command-curl")).to_be_visible()
-    keys.button("Delete range")
-    expect(page.locator("h1")).to_contain_text("3 keys deleted")
-    keys.link("Restore keys")
+    keys.button("Delete 3 keys")
+    expect(page.locator("h1")).to_contain_text("Deleted 3 keys")
+    keys.link("Undo")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    keys.radio("Attach that lease", "Don't create them")
-    keys.button("Rewind range")
+    keys.button("Create 3 keys")
     expect_job(page)
     assert served_store.get(b"/hand-range/1").value == b"v"
     keys.link("Undo")
-    expect_facts(page, deleted=3)
+    expect_facts(page, delete=3)
 
 
 def test_keys_are_exported_and_imported_by_keyboard(keys: Keyboard, served_store: Store) -> None:
@@ -212,11 +211,9 @@ def test_keys_are_exported_and_imported_by_keyboard(keys: Keyboard, served_store
         keys.press("Enter")
     file = {"name": "keys.ndjson", "mimeType": "", "buffer": exported.replace(b'"1"', b'"2"')}
     chooser.value.set_files(file)
-    keys.radio("Skip: only add new keys", "Overwrite with the file's value")
-    keys.press("ArrowUp")
-    keys.button("Compare with the cluster")
-    expect_facts(page, created=0, changed=1)
-    keys.button("Import keys")
+    keys.button("Preview")
+    expect_facts(page, change=1)
+    keys.button("Change 1 key")
     expect_job(page)
     assert served_store.get(b"/hand-out/a").value == b"2"
     keys.link("Back to keys")

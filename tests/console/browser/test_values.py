@@ -14,15 +14,15 @@ def test_deselected_key_is_not_copied(tab: Visit, served_store: Store) -> None:
     served_store.put(b"/prod/00", b'{"host": "db-prod", "pool": 5} ')
     tab.open("/c/local/keys/copy?prefix=/staging/&target=/prod/")
     page = tab.page
-    page.get_by_role("button", name="Compare", exact=True).click()
+    page.get_by_role("button", name="Preview", exact=True).click()
     tab.settle()
     page.get_by_role("checkbox", name="/prod/00").uncheck()
-    expect(page.locator("[data-count]").first).to_have_text("51")
+    expect(page.locator("#apply")).to_have_text("Create 51 keys")
     page.get_by_role("button", name="Next").first.click()
     expect(page.get_by_role("checkbox", name="/prod/51")).to_be_checked()
     tab.assert_accessible_in_all_layouts()
-    page.get_by_role("button", name="Copy 51 selected").click()
-    expect(page.locator("[data-fact=written]")).to_have_text("51")
+    page.get_by_role("button", name="Create 51 keys").click()
+    expect(page.locator("h1")).to_have_text("Created 51 keys")
 
 
 def test_crlf_survives_an_edit(tab: Visit, served_store: Store) -> None:

@@ -16,8 +16,9 @@ import psycopg
 import pytest
 import requests
 
-from tests.console.support.pages import counts, hidden, states
+from tests.console.support.pages import states
 from tests.console.support.postgres import Postgres, running_postgres
+from tests.console.support.previews import effect, fields_of
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
 from tests.console.support.store import Store
 from tests.console.support.webhook import running_webhook
@@ -188,10 +189,8 @@ def test_job_is_interrupted_only_when_its_process_dies_and_can_be_resumed(
     before = store.revision()
     with psycopg.connect(postgres.url) as blocker:
         # The job writes its first batch, and then waits to record it.
-        blocker.execute("LOCK TABLE console_jobbatch IN SHARE MODE")
-        started = admin.submit(
-            first, "/c/local/keys/import", **hidden(plan.text) | {"step": "start"}
-        )
+        blocker.execute("LOCK TABLE console_authorship IN SHARE MODE")
+        started = admin.submit(first, plan.url.removeprefix(first.base), **fields_of(plan.text))
         path = started.url.removeprefix(first.base)
         first.wait_until(lambda: store.revision() > before)
         second.stop()
@@ -208,9 +207,10 @@ def test_job_is_interrupted_only_when_its_process_dies_and_can_be_resumed(
     postgres.query(f"UPDATE console_job SET heartbeat_at = {LONG_AGO}")
     postgres.query(f"UPDATE console_backgroundlease SET renewed_at = {LONG_AGO}")
     second.wait_until(lambda: "interrupted" in states(admin.page(second, f"{path}/live").text))
-    resumed = admin.submit(second, f"{path}/resume").url.removeprefix(second.base)
-    second.wait_until(lambda: "done" in states(admin.page(second, f"{resumed}/live").text))
-    page = admin.page(second, f"{resumed}/live").text
-    assert (counts(page)["written"], states(page).count("batch-done")) == (300, 3)
+    rest = admin.page(second, f"{path}/resume")
+    started = admin.submit(second, rest.url.removeprefix(second.base), **fields_of(rest.text))
+    live = started.url.removeprefix(second.base) + "/live"
+    second.wait_until(lambda: "done" in states(admin.page(second, live).text))
+    assert effect(admin.page(second, live).text) == "Created 172 keys"
     assert store.revision() == before + 3
     assert store.get(keys[-1].encode()).value == b"v"

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client as Browser
 from django.urls import reverse
 
 from console.domain.byte_text import show
 from console.models import Cluster
-from tests.console.support.pages import hidden
 
 
 def page_url(key: bytes, view: str, **params: object) -> str:
@@ -24,13 +22,3 @@ def page_of(browser: Browser, key: bytes, view: str = "key", **params: object):
 def post_to(browser: Browser, key: bytes, view: str, fields: dict[str, object], **params: object):
     url = page_url(key, view, **params)
     return browser.post(url, fields)
-
-
-def upload(browser, data: bytes, kind: str = "ndjson", **fields: str):
-    file = SimpleUploadedFile(f"keys.{kind}", data)
-    return browser.post(reverse("import_keys", args=["one"]), {"file": file, **fields})
-
-
-def apply(browser, plan, **fields: str):
-    everything = {**hidden(plan.text), "step": "start", **fields}
-    return browser.post(reverse("import_keys", args=["one"]), everything, follow=True)

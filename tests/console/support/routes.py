@@ -55,12 +55,13 @@ OBJECTS: dict[str, list[str]] = {
     "delete_key": ["/c/local/key/delete" + KEY],
     "rename_key": ["/c/local/key/rename" + KEY],
     "duplicate_key": ["/c/local/key/duplicate" + LEASED],
-    "delete_range": ["/c/local/keys/delete?prefix=/app/"],
-    "rewind": [
-        "/c/local/keys/rewind?prefix=/app/" + more
-        for more in ("", "&to={revision}", "&revert={revision}")
+    "delete_keys": [
+        "/c/local/keys/delete" + more for more in ("?prefix=/app/", KEY + "&key=/app/flags")
     ],
-    "move_keys": ["/c/local/keys/move?prefix=/app/&to=/moved/"],
+    "restore_previous": [
+        "/c/local/keys/restore-previous?start=/app/&end=/app0&revision={revision}"
+    ],
+    "preview": ["/c/local/keys/preview/{preview}"],
     "key_history": [
         "/c/local/key/history" + query
         for query in (KEY + "&a=1&b={revision}", "?key=/nothing", f"?key={SCRIPT}", f"?key={BYTES}")
@@ -70,7 +71,6 @@ OBJECTS: dict[str, list[str]] = {
     "key_revisions": ["/c/local/keys/revisions" + KEY],
     "key_access": ["/c/local/key/access" + KEY],
     "key_search": ["/c/local/keys/search" + more for more in ("", "?q=/app/", "?q=%3C&in=values")],
-    "delete_selected": ["/c/local/keys/delete-selected" + KEY + "&key=/app/flags"],
     "revision": ["/c/local/revision/{revision}"],
     "history": ["/c/local/history", "/c/local/history?show=deleted"],
     "watch": ["/c/local/watch", "/c/local/watch?prefix=/hostile/&prefix=/app/&rev=1"],
@@ -95,6 +95,8 @@ OBJECTS: dict[str, list[str]] = {
     "job_live": ["/c/local/maintenance/jobs/{job}/live"],
     "key_job": ["/c/local/keys/jobs/{key_job}"],
     "key_job_live": ["/c/local/keys/jobs/{key_job}/live"],
+    "undo_key_job": ["/c/local/keys/jobs/{key_job}/undo"],
+    "resume_key_job": ["/c/local/keys/jobs/{key_job}/resume"],
     "etcd_user": ["/c/local/user?name=ada"],
     "delete_user": ["/c/local/user/delete?name=ada"],
     "user_password": ["/c/local/user/password?name=ada"],

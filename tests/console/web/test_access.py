@@ -53,16 +53,19 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "duplicate_key": (Role.EDITOR, True),
     "export_keys": (Role.VIEWER, False),
     "export_selected": (Role.VIEWER, False),
-    "import_keys": (Role.EDITOR, True),
-    "move_keys": (Role.EDITOR, True),
-    "delete_range": (Role.EDITOR, True),
-    "delete_selected": (Role.EDITOR, True),
-    "rewind": (Role.EDITOR, True),
     "undo_put": (Role.EDITOR, True),
     "key_job": (Role.EDITOR, False),
     "key_job_live": (Role.EDITOR, False),
     "stop_key_job": (Role.EDITOR, False),
-    "resume_key_job": (Role.EDITOR, True),
+    "resume_key_job": (Role.EDITOR, False),
+    "undo_key_job": (Role.EDITOR, False),
+    "import_keys": (Role.EDITOR, False),
+    "move_keys": (Role.EDITOR, False),
+    "delete_keys": (Role.EDITOR, False),
+    "restore_keys": (Role.EDITOR, False),
+    "restore_previous": (Role.EDITOR, False),
+    "select_keys": (Role.EDITOR, False),
+    "preview": (Role.EDITOR, True),
     "key_history": (Role.VIEWER, False),
     "restore_key": (Role.EDITOR, True),
     "history": (Role.VIEWER, False),
@@ -217,6 +220,8 @@ def address(name: str, cluster: Cluster, account: Account) -> str:
         return reverse(name, args=[account.pk])
     if name == "guide":
         return reverse(name, args=["recovery"])
+    if name in {"preview", "select_keys"}:
+        return reverse(name, args=[cluster.slug, "0-none"])
     if name == "revision":
         return reverse(name, args=[cluster.slug, 2])
     if name in {"lease", "keep_alive", "revoke_lease"}:

@@ -62,7 +62,8 @@ DANGER_LEVELS: dict[str, Action] = {
                 "abort_job",
                 "stop_key_job",
                 "check_value",
-                "copy_keys",
+                *("copy_keys", "restore_keys", "import_keys", "move_keys", "delete_keys"),
+                "select_keys",
                 "favourite",
             ),
             *(
@@ -85,7 +86,6 @@ DANGER_LEVELS: dict[str, Action] = {
     "sample_data": Action(1),
     "remove_sample_data": Action(1),
     "keep_alive": Action(1),
-    "resume_key_job": Action(1),  # its plan has been confirmed already
     "new_user": Action(1, fields={"name": "eve", "with": "password", **PASSWORDS}),
     "new_role": Action(1, fields={"name": "writers"}),
     "try_passwords": Action(1),
@@ -98,11 +98,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "grant_permission": Action(2, "?name=readers&kind=write&shape=prefix&key=/b/"),
     "revoke_permission": Action(2, "?name=readers&key=/app/&range_end=/app0"),
     # 3: a plan page
-    "delete_range": Action(3, "?prefix=/guarded/"),
-    "move_keys": Action(3, "?prefix=/guarded/&to=/moved/"),
-    "delete_selected": Action(3, "?key=/guarded/key"),
-    "rewind": Action(3, "?prefix=/guarded/&to={revision}"),
-    "import_keys": Action(3),
+    "preview": Action(3),
     "compact": Action(3, "?revision={revision}"),
     "defragment": Action(3, "?member={member}"),
     "defragment_all": Action(3),
@@ -121,11 +117,11 @@ DANGER_LEVELS: dict[str, Action] = {
     "disable_auth": Action(4),
 }
 
-IN_BATCHES = {"rewind"}
-"""Routes that write many guarded transactions, each with an audit row and a command."""
-
-ON_THE_PAGE = [name for name, action in DANGER_LEVELS.items() if action.level >= 2]
-PLANS = [name for name, action in DANGER_LEVELS.items() if action.level >= 3]
+ON_THE_PAGE = [
+    name for name, action in DANGER_LEVELS.items() if action.level >= 2 and name != "preview"
+]
+"""The preview of many keys has a token in its address, and separate tests (pages/transfer)."""
+PLANS = [name for name in ON_THE_PAGE if DANGER_LEVELS[name].level >= 3]
 
 
 def test_every_post_route_declares_how_dangerous_it_is() -> None:
@@ -232,11 +228,7 @@ def address(name: str, objects: dict[str, str]) -> str:
 def shown(browser: Browser, name: str, objects: dict[str, str]) -> str:
     """Return the confirmation page of a route."""
     url = address(name, objects)
-    if name == "import_keys":
-        file = SimpleUploadedFile("keys.ndjson", b'{"key": "/guarded/new", "value": "v"}\n')
-        answer = browser.post(url, {"file": file})
-    else:
-        answer = browser.get(url)
+    answer = browser.get(url)
     assert answer.status_code == 200, (name, answer.text[-2000:])
     return answer.text
 
@@ -284,7 +276,7 @@ def test_dangerous_action_requires_typing_the_name_of_a_production_cluster(
     name: str, admin, objects
 ) -> None:
     text = shown(admin, name, objects)
-    assert 'class="command"' in text or name in IN_BATCHES, "the equivalent command"
+    assert 'class="command"' in text, "the equivalent command"
     fields = fields_of(confirming(text), name, objects)
     fields["reason"] = "a good one"
     for typed in ("", "another"):
@@ -310,10 +302,10 @@ REFUSED_WORDS = re.compile(r"permission denied|database space exceeded|PERMISSIO
 NO_FORM = {
     # Routes that need no object, don't depend on the cluster's permissions, or need several
     # requests.
-    *("undo_put", "keep_alive", "snapshot_key", "restore_key", "grant_lease", "import_keys"),
+    *("undo_put", "keep_alive", "snapshot_key", "restore_key", "grant_lease"),
     "remove_sample_data",
     # Jobs: their steps are audited one by one (tests/console/jobs).
-    *("resume_key_job", "defragment", "defragment_all", "rewind"),
+    *("preview", "defragment", "defragment_all"),
     # The console's own check rejects these before the cluster can (test_members.py).
     *("add_member", "promote_member", "move_leader", "remove_member"),
     *("enable_auth", "disable_auth"),

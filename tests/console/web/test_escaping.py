@@ -15,7 +15,8 @@ from console.jobs import runner as work
 from console.models import Cluster
 from console.web.key_urls import query_url
 from tests.console.support.hostile import HOSTILE
-from tests.console.support.pages import hidden
+from tests.console.support.pages import select
+from tests.console.support.previews import apply, ask
 from tests.console.support.store import Store
 
 MORE = {b"large": b"0123456789abcdef" * 65536, b"/" + b"long-segment-" * 300: b"long"}
@@ -26,7 +27,7 @@ INVISIBLE = ("\u202e", "\x00", "\ufffd")
 ABOUT_A_KEY = (
     *("key", "edit_key", "delete_key", "rename_key", "duplicate_key", "key_access", "watch"),
 )
-ABOUT_A_RANGE = ("keys", "history", "delete_range", "key_search", "watch", "key_tree")
+ABOUT_A_RANGE = ("keys", "history", "delete_keys", "key_search", "watch", "key_tree")
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +51,7 @@ def assert_text(answer, where: str) -> None:
 
 def check_page(browser: Browser, view: str, *args: object, **params: object) -> None:
     address = query_url(reverse(view, args=["one", *args]), **params)
-    assert_text(browser.get(address), address)
+    assert_text(browser.get(address, follow=True), address)
 
 
 @pytest.mark.parametrize("key", [*HOSTILE, *MORE])
@@ -83,7 +84,10 @@ def test_lists_of_keys_are_escaped(as_editor: Browser, store: Store, prefix) -> 
     for words in ("<script>", "gpj", r"nul\x00", r"\xff"):
         check_page(as_editor, "key_search", q=words, prefix=show(prefix))
         check_page(as_editor, "key_search", q=words, prefix=show(prefix), **{"in": "values"})
-    check_page(as_editor, "rewind", prefix=show(prefix), to=first)
+    assert_text(
+        ask(as_editor, "restore_keys", prefix=prefix, revision=first, deletes="on"), "restore"
+    )
+    assert_text(ask(as_editor, "move_keys", prefix=prefix, target=b"/<script>\xff/"), "move")
     for revision in (first, last, gone):
         check_page(as_editor, "revision", revision)
     check_page(as_editor, "leases")
@@ -114,8 +118,8 @@ def test_responses_to_forms_are_escaped(
     for title, data in ((show(key) or "x", entry), ("\u202egpj.ndjson", "{")):
         file = SimpleUploadedFile(title.replace("/", "_"), data.encode())
         plan = send("import_keys", file=file)
-        if plan.status_code == 200:
-            send("import_keys", **hidden(plan.text), step="start")
+        if select(plan, "#apply"):
+            assert_text(apply(as_editor, plan), "the result")
     send("delete_key", at, base=base)
     assert_text(as_editor.get(reverse("keys", args=["one"])), "the toast of it")
 

@@ -34,7 +34,7 @@ MORE = {
     "key": TREE_CALLS_MAX + 2,
     "key_tree": TREE_CALLS_MAX,
     "key_search": TREE_CALLS_MAX,
-    "rewind": CALLS_MAX + 2,
+    "delete_keys": CALLS_MAX + 2,
     "leases": PAGE_LEASES + 2,
     "locks": LEASES_MAX + 2,
     **dict.fromkeys(
@@ -43,7 +43,7 @@ MORE = {
     **dict.fromkeys(("findings", "key_access", "enable_auth", "team_access"), DIRECTORY_CALLS_MAX),
     **dict.fromkeys(("permissions", "permissions_who", "grant_permission"), DIRECTORY_CALLS_MAX),
 }
-SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{file}", "{upload}"}
+SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{preview}", "{file}", "{upload}"}
 """Placeholders for jobs and snapshot files. Their pages make no calls to the cluster."""
 STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
 """Downloads, whose number of calls depends on the amount of data."""
@@ -53,9 +53,6 @@ DATA_PACKAGES = {"keys", "history", "watch", "leases"}
 """The packages whose pages show equivalent etcdctl, Python and curl commands."""
 EMPTY_FORMS = {
     "/c/local/keys/search",
-    "/c/local/keys/copy",
-    "/c/local/keys/import",
-    "/c/local/keys/rewind?prefix=/app/",
 }
 """Empty forms, which show no command until they are submitted."""
 

@@ -42,7 +42,7 @@ def test_pages_mask_a_secret_until_it_is_revealed(
         url("restore_key", key=key, rev=old),
         url("rename_key", key=key),
         url("watch", prefix=folder, rev=old),
-        url("rewind", prefix=folder, to=old),
+        url("restore_previous", start=key, end=key + "0", revision=new),
         reverse("revision", args=["one", new]),
     ):
         page = as_editor.get(address, follow=True)

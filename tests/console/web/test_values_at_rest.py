@@ -10,9 +10,9 @@ from django.urls import reverse
 from console.domain.byte_text import show
 from console.jobs import runner as job_runner
 from console.models import AuditRow, Cluster, Job
-from console.pages.transfer import views_import
+from console.pages.transfer import views_preview
 from console.web.key_urls import key_url
-from tests.console.support.keys import upload
+from tests.console.support.previews import apply, upload
 from tests.console.support.store import Store
 
 SECRET = "hunter2 & 'co'"
@@ -45,12 +45,11 @@ def test_import_preview_job_stores_no_values_in_the_console_database(
 ) -> None:
     settings.CONSOLE_DIR = tmp_path
     monkeypatch.setattr(job_runner, "launch", lambda job: job_runner.execute(job.pk))
-    monkeypatch.setattr(views_import, "AT_ONCE_BYTES_MAX", 10)
+    monkeypatch.setattr(views_preview, "AT_ONCE_KEYS_MAX", 0)
     line = json.dumps({"key": show(prefix), "value": SECRET})
-    upload(as_editor, line.encode() + b"\n")
-    job = Job.objects.get()
-    assert job.state == "done", job.detail
+    preview = upload(as_editor, line.encode() + b"\n")
+    assert "hunter2" in preview.text
+    apply(as_editor, preview)
+    assert [job.state for job in Job.objects.all()] == ["done", "done"]
     assert "hunter2" not in database()
     assert "aHVudGVyM" not in database(), "in base64"
-    plan = as_editor.get(reverse("import_keys", args=["one"]), {"plan": job.pk})
-    assert "hunter2" in plan.text

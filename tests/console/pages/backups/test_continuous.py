@@ -21,14 +21,14 @@ from console.monitoring.alerts import check_clusters
 from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
 from kvserver.backup import format, open_target, read_catalog
-from tests.console.support.comparisons import apply, values
 from tests.console.support.pages import cell, counts, errors, fact, states, text_of
+from tests.console.support.previews import apply, effect, problem, values
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, wait_until
 
 SECONDS_MAX = 120
-PAGE, SETTINGS, COPY = (
-    reverse(name, args=["one"]) for name in ("snapshots", "continuous_backup", "copy_keys")
+PAGE, SETTINGS, RESTORE = (
+    reverse(name, args=["one"]) for name in ("snapshots", "continuous_backup", "restore_keys")
 )
 
 
@@ -71,7 +71,7 @@ def restorable_time(backups, cluster: Cluster) -> datetime:
 
 def restore(browser, prefix: bytes, when: object, **more: str):
     form = {"source": "continuous", "prefix": show(prefix), "revision": str(when), **more}
-    return browser.post(COPY, form, follow=True)
+    return browser.post(RESTORE, form, follow=True)
 
 
 def running() -> set[threading.Thread]:
@@ -102,12 +102,12 @@ def test_prefix_is_restored_as_of_a_time(
     assert "continuous-on" in states(page) and fact(page, "lag")
     backups.stop()
     assert errors(restore(as_editor, prefix, before)) == {"source"}
-    assert 'value="continuous"' not in as_editor.get(COPY).text
-    assert counts(restore(as_admin, prefix, revision))["created"] == 0
-    assert counts(restore(as_admin, prefix + b"later", before, deletes="on"))["deleted"] == 1
-    assert "no keys under" in text_of(restore(as_admin, prefix + b"later", before), "#source-error")
+    assert 'value="continuous"' not in as_editor.get(RESTORE).text
+    assert "create" not in counts(restore(as_admin, prefix, revision))
+    assert counts(restore(as_admin, prefix + b"later", before, deletes="on"))["delete"] == 1
+    assert "no keys under" in problem(restore(as_admin, prefix + b"later", before))
     preview = restore(as_admin, prefix, before, deletes="on")
-    assert counts(preview) == {"created": 1, "changed": 1, "deleted": 1, "same": 0, "leased": 1}
+    assert effect(preview) == "Create 1, change 1 and delete 1 key"
     apply(as_admin, preview)
     assert values(prefix) == {b"lost": b"1", b"changed": b"1"}
     assert "backup of" in AuditRow.objects.filter(action="compare keys").first().target
@@ -117,7 +117,7 @@ def test_invalid_time_and_damaged_backup_change_nothing(
     backups, cluster, as_admin, store, prefix
 ) -> None:
     def refusal(when: object) -> str:
-        return text_of(restore(as_admin, prefix, when), "#source-error")
+        return problem(restore(as_admin, prefix, when))
 
     store.put(prefix + b"key", b"1")
     before = restorable_time(backups, cluster)
@@ -150,7 +150,7 @@ def test_connection_to_another_cluster_keeps_the_earlier_period(
         assert f"kvctl backup download {new.period.target.url} moment.db" in recovery.text
         assert old.period.target.url in text_of(recovery, "[data-state=earlier-cluster]")
         refused = restore(as_admin, prefix, gap.start + (gap.end - gap.start) / 2)
-        assert "has a gap from" in text_of(refused, "#source-error")
+        assert "has a gap from" in problem(refused)
         apply(as_admin, restore(as_admin, prefix, before))
         assert values(prefix) == {b"key": b"1"}
 

@@ -11,7 +11,6 @@ from console.models import AuditRow
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.txn import Delete, Put, Txn, txn_request
 from tests.console.support.pages import (
-    counts,
     errors,
     fact,
     revisions,
@@ -19,6 +18,7 @@ from tests.console.support.pages import (
     states,
     texts,
 )
+from tests.console.support.previews import apply, effect, follow, press
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 pytestmark = pytest.mark.also_on_etcd
@@ -40,13 +40,8 @@ def send(store: Store, *operations: Put | Delete) -> int:
     return store.client.write(lambda s: s.kv.Txn, request, CALL_SECONDS_MAX).header.revision
 
 
-def revert_links(page) -> list[str]:
-    return [str(link["href"]) for link in select(page, "a[href*='revert=']")]
-
-
-def confirm(browser, preview):
-    form = {field["name"]: field["value"] for field in select(preview, ".confirm [type=hidden]")}
-    return browser.post("/c/one/keys/rewind", form | {"step": "start"}, follow=True)
+def restore_links(page) -> list[str]:
+    return [str(link["href"]) for link in select(page, "a[href*='restore-previous']")]
 
 
 def values(store: Store, prefix: bytes, names: bytes) -> list[bytes | None]:
@@ -65,7 +60,7 @@ def test_timeline_has_one_row_for_each_request(as_viewer, store, prefix) -> None
     assert [row["data-state"] for row in rows] == ["deleted", "changed", "created", "created"]
     assert (fact(rows[0], "keys"), texts(rows[0], "a .mono")) == ("23", [f"{show(prefix)}dir/"])
     assert texts(rows[1], ".del, .add") == ["− 22", "+ 23"]
-    assert not revert_links(page)
+    assert not restore_links(page)
 
 
 @pytest.mark.parametrize(
@@ -112,46 +107,54 @@ def test_period_without_records_is_marked_as_approximate(as_viewer, store, prefi
     assert "approximate-period" in states(history(as_viewer, prefix, until="1 day ago"))
 
 
-def test_revert_undoes_one_request_and_can_be_undone(as_editor, store, prefix) -> None:
+def test_restore_previous_undoes_one_request_and_can_be_undone(as_editor, store, prefix) -> None:
     store.put_all({prefix + b"a": b"old", prefix + b"d": b""})
     send(store, Put(prefix + b"a", b"new"), Put(prefix + b"c", b"made"), Delete(prefix + b"d"))
     store.put(prefix + b"b", b"later")
-    preview = as_editor.get(revert_links(history(as_editor, prefix))[1])
-    assert [counts(preview)[name] for name in ("created", "changed", "deleted")] == [1, 1, 1]
-    done = confirm(as_editor, preview)
+    preview = as_editor.get(restore_links(history(as_editor, prefix))[1], follow=True)
+    assert effect(preview) == "Create 1, change 1 and delete 1 key"
+    done = apply(as_editor, preview)
     assert values(store, prefix, b"abcd") == [b"old", b"later", None, b""]
     assert AuditRow.objects.latest("id").outcome == "done"
     assert fact(select(history(as_editor, prefix), ".timeline > li")[0], "author") == "eddie"
     store.put(prefix + b"b", b"latest")
-    confirm(as_editor, as_editor.get(revert_links(done)[0]))
+    apply(as_editor, follow(as_editor, done, "Undo"))
     assert values(store, prefix, b"abcd") == [b"new", b"latest", b"made", None]
 
 
-def test_revert_skips_keys_that_changed_again_unless_included(as_editor, store, prefix) -> None:
+def test_restore_previous_skips_keys_that_changed_again_unless_included(
+    as_editor, store, prefix
+) -> None:
     store.put_all({prefix + b"a": b"1", prefix + b"b": b"1"})
     store.put_all({prefix + b"a": b"2", prefix + b"b": b"2"})
     store.put(prefix + b"b", b"3")
-    preview = as_editor.get(revert_links(history(as_editor, prefix))[1])
-    assert (fact(preview, "changes"), fact(preview, "skipped")) == ("1", "1")
-    confirm(as_editor, preview)
+    preview = as_editor.get(restore_links(history(as_editor, prefix))[1], follow=True)
+    assert (effect(preview), fact(preview, "changed-selected")) == ("Change 1 key", "Left alone.")
+    apply(as_editor, preview)
     assert values(store, prefix, b"ab") == [b"1", b"3"]
-    confirm(as_editor, as_editor.get(revert_links(preview)[0]))
+    again = as_editor.get(restore_links(history(as_editor, prefix))[2], follow=True)
+    apply(as_editor, press(as_editor, again, "Include"))
     assert values(store, prefix, b"ab") == [b"1", b"1"]
 
 
-def test_revert_writes_nothing_after_a_concurrent_change(as_editor, store, prefix) -> None:
+def test_restore_previous_writes_nothing_after_a_concurrent_change(
+    as_editor, store, prefix
+) -> None:
     store.put(prefix + b"a", b"1")
-    preview = as_editor.get(revert_links(history(as_editor, prefix))[0])
+    preview = as_editor.get(restore_links(history(as_editor, prefix))[0], follow=True)
     store.put(prefix + b"a", b"2")
-    assert "has-conflicts" in states(confirm(as_editor, preview))
+    assert "has-conflicts" in states(apply(as_editor, preview))
     assert values(store, prefix, b"a") == [b"2"]
 
 
-def test_revert_of_an_unavailable_revision_is_refused(as_editor, store, prefix) -> None:
+def test_restore_previous_of_an_unavailable_revision_is_refused(as_editor, store, prefix) -> None:
     newest = store.put(prefix, b"1")
     store.compact(newest)
     for revision, status in ((newest, 410), (newest + 1, 502), (1, 400), ("x", 400)):
-        response = as_editor.get("/c/one/keys/rewind", {"prefix": show(prefix), "revert": revision})
+        response = as_editor.get(
+            "/c/one/keys/restore-previous",
+            {"start": show(prefix), "end": "~", "revision": revision},
+        )
         assert response.status_code == status
 
 
@@ -167,14 +170,16 @@ def test_deleted_prefix_is_restored_in_one_step(as_editor, store, prefix, page) 
     else:
         offer = history(as_editor, prefix, show="deleted")
     assert fact(offer, "keys") == "2"
-    [link] = revert_links(offer)
-    confirm(as_editor, as_editor.get(link))
+    [link] = restore_links(offer)
+    apply(as_editor, as_editor.get(link, follow=True))
     assert values(store, prefix, b"ab") == [b"1", b"2"]
 
 
-def test_revert_of_one_half_of_a_move_warns_of_the_other_half(as_editor, store, prefix) -> None:
+def test_restore_previous_of_one_half_of_a_move_warns_of_the_other_half(
+    as_editor, store, prefix
+) -> None:
     store.put(prefix + b"old/a", b"v")
     send(store, Put(prefix + b"new/a", b"v"), Delete(prefix + b"old/a"))
-    half, whole = (revert_links(history(as_editor, prefix + name))[0] for name in (b"new/", b""))
-    assert "partial-revert" in states(as_editor.get(half))
-    assert "partial-revert" not in states(as_editor.get(whole))
+    half, whole = (restore_links(history(as_editor, prefix + name))[0] for name in (b"new/", b""))
+    assert "note" in states(as_editor.get(half, follow=True))
+    assert "note" not in states(as_editor.get(whole, follow=True))

@@ -518,12 +518,12 @@ def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
     urls += [reverse(name, args=["one"]) for name in plain_views]
     key_views = ("key", "key_raw", "edit_key", "delete_key", "rename_key", "duplicate_key")
     urls += [page_url(prefix, name) for name in key_views]
-    ranges = ("delete_range", "rewind", "key_search")
+    ranges = ("delete_keys", "restore_keys", "key_search")
     tail = f"?prefix={show(prefix)}&q=x&to={store.revision()}"
     urls += [reverse(name, args=["one"]) + tail for name in ranges]
     before = store.raft_index()
     for url in urls:
-        assert as_admin.get(url).status_code == 200
+        assert as_admin.get(url, follow=True).status_code == 200
     assert store.raft_index() == before
 
 

@@ -161,7 +161,7 @@ DATA_PAGES = (
     "leases",
     "key/edit?key=/app/a",
     "keys/delete?prefix=/app/",
-    "keys/rewind?prefix=/app/&to={revision}",
+    "keys/restore-previous?start=/app/&end=/app0&revision={revision}",
     "keys/export?prefix=/app/",
     "go?q=/app/",
 )

@@ -12,14 +12,13 @@ from hypothesis import strategies as st
 
 from console.domain.byte_text import show
 from console.domain.records import Key
-from console.jobs import runner as work
-from console.jobs.transfer import import_file
-from console.models import AuditRow, Cluster
-from console.pages.transfer import views_import
-from kvserver.admin import batches, key_files
+from console.jobs.transfer.plan import directory
+from console.models import AuditRow
+from console.pages.transfer import forms
+from kvserver.admin import key_files
 from kvserver.admin.key_files import KeyFileError, encode_entry, read_entries
-from tests.console.support.keys import apply, upload
-from tests.console.support.pages import counts, errors, fact, numbers, plain, text_of
+from tests.console.support.pages import counts, errors, fact, numbers, plain
+from tests.console.support.previews import apply, effect, press, problem, upload
 from tests.console.support.store import Store
 
 BYTES = st.one_of(
@@ -86,16 +85,6 @@ def test_import_rejects_a_line_above_the_size_limit(monkeypatch) -> None:
 # --- pages, against a real server -----------------------------------------------------------------
 
 
-@pytest.fixture(autouse=True)
-def temporary_directory(settings, tmp_path) -> None:
-    settings.CONSOLE_DIR = tmp_path
-
-
-@pytest.fixture(autouse=True)
-def synchronous_jobs(monkeypatch) -> None:
-    monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
-
-
 def export(browser, prefix: bytes, kind: str, **more: object) -> bytes:
     params = {"prefix": show(prefix), "format": kind, **more}
     response = browser.get(reverse("export_keys", args=["one"]), params)
@@ -121,20 +110,17 @@ def test_export_can_be_imported_into_another_cluster(
     before = store.revision()
     plan = upload(as_editor, data, kind)
     assert plan.status_code == 200
-    assert counts(plan) == {"created": 0, "changed": 0, "same": 0, "leased": 22}
-    assert f"{show(prefix)}00" in plan.text
-    plan = upload(as_editor, data, kind, leases="permanent")
-    assert counts(plan) == {"created": 22, "changed": 0, "same": 0}
+    assert (counts(plan), effect(plan)) == ({"create": 22}, "No key is selected")
+    plan = press(as_editor, plan, "Include")
     assert store.revision() == before  # a dry run writes nothing
     assert AuditRow.objects.get().action == "export keys"
     done = apply(as_editor, plan)
-    assert fact(done, "written") == "22"
+    assert effect(done) == "Created 22 keys"
     for key, value in values.items():
         found = store.get(key)
-        assert (found.value, found.lease) == (value, 0)
+        assert (found.value, found.lease) == (value, lease)
     row = AuditRow.objects.exclude(action="export keys").get()
     assert (row.action, row.outcome) == ("import keys", "done")
-    assert numbers(row.target)[-2:] == [1, 22]
     assert fact(upload(as_editor, data, kind), "same") == "22"
 
 
@@ -169,107 +155,34 @@ def test_failed_export_is_marked_as_incomplete(
         list(read_entries(io.BytesIO(data), "ndjson"))
 
 
-def test_import_option_keeps_or_overwrites_existing_keys(as_editor, store: Store, prefix) -> None:
+def test_import_keeps_the_lease_of_a_key_and_attaches_none_that_has_ended(
+    as_editor, store: Store, prefix
+) -> None:
     lease = store.grant_lease(3600)
     store.put(prefix + b"held", b"mine", lease)
-    lines = [f'{{"key": "{show(prefix)}{name}", "value": "file"}}' for name in ("held", "new")]
-    data = "\n".join(lines).encode()
-    kept = upload(as_editor, data, existing="keep")
-    assert counts(kept) == {"created": 1, "changed": 0, "same": 0, "skipped": 1}
-    plan = upload(as_editor, data)
-    assert counts(plan) == {"created": 1, "changed": 1, "same": 0}
-    assert "−mine" in plain(plan.text)  # the diff sample
-    apply(as_editor, plan)
+    keys = (Key(prefix + b"held", b"file", 1, 1, 1, 0), Key(prefix + b"gone", b"", 1, 1, 1, 2**62))
+    plan = upload(as_editor, b"".join(encode_entry(key, "ndjson") for key in keys))
+    assert effect(plan) == "No key is selected" and "−mine" in plain(plan.text)
+    apply(as_editor, press(as_editor, plan, "Include"))
     found = store.get(prefix + b"held")
-    assert (found.value, found.lease) == (b"file", lease)
+    assert (found.value, found.lease, store.get(prefix + b"gone")) == (b"file", lease, None)
 
 
-def test_import_attaches_leases_only_if_they_exist(as_editor, store: Store, prefix) -> None:
-    lease = store.grant_lease(3600)
-    data = b""
-    for name, number in ((b"alive", lease), (b"gone", 0x7F00_0000_0000_0001)):
-        data += encode_entry(Key(prefix + name, b"v", 1, 1, 1, number), "ndjson")
-    apply(as_editor, upload(as_editor, data, leases="attach"))
-    assert store.get(prefix + b"alive").lease == lease
-    assert store.get(prefix + b"gone") is None
+def test_rejected_import_file_is_deleted(as_editor, prefix, monkeypatch) -> None:
+    entry = encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson")
+    assert numbers(problem(upload(as_editor, entry * 2))) == [2]  # the line
+    assert errors(upload(as_editor, b"\n")) == {"form"}
+    monkeypatch.setattr(forms, "FILE_BYTES_MAX", 10)
+    assert errors(upload(as_editor, entry)) == errors(upload(as_editor, b"")) == {"file"}
+    assert list(directory().iterdir()) == []
 
 
-def test_import_of_a_key_changed_since_the_plan_is_a_conflict(
-    as_editor, store: Store, prefix, monkeypatch
-) -> None:
-    monkeypatch.setattr(batches, "OPS_MAX", 2)
-    data = b"".join(
-        encode_entry(Key(prefix + b"%d" % n, b"v", 1, 1, 1, 0), "ndjson") for n in range(4)
-    )
-    plan = upload(as_editor, data)
-    store.put(prefix + b"1", b"theirs")
-    done = apply(as_editor, plan)
-    assert "2 keys written" in plain(done.text)
-    assert f"changed: {show(prefix)}1" in plain(done.text)
-    assert store.get(prefix + b"0") is None
-    assert store.get(prefix + b"1").value == b"theirs"
-    assert store.get(prefix + b"3").value == b"v"
-
-
-def test_import_requires_typing_the_name_of_a_production_cluster(
-    as_editor, store, prefix, cluster: Cluster
-) -> None:
-    cluster.environment = Cluster.Environment.PRODUCTION
-    cluster.save()
-    plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
-    assert apply(as_editor, plan, confirm="no").status_code == 422
-    assert store.get(prefix) is None
-    assert apply(as_editor, plan, confirm="one").status_code == 200
-    assert store.get(prefix).value == b"v"
-    assert "no longer available" in apply(as_editor, plan, confirm="one").text  # file deleted
-
-
-def test_rejected_import_file_is_deleted(as_editor, prefix, tmp_path, monkeypatch) -> None:
-    key = show(prefix)
-    twice = f'{{"key": "{key}", "value": "a"}}\n{{"key": "{key}", "value": "b"}}'.encode()
-    response = upload(as_editor, twice)
-    assert response.status_code == 422
-    assert numbers(text_of(response, "#file-error")) == [2]  # the line
-    monkeypatch.setattr(import_file, "ENTRIES_MAX", 1)
-    other = f'{{"key": "{key}", "value": "a"}}\n{{"key": "{key}x", "value": "b"}}'.encode()
-    assert errors(upload(as_editor, other)) == {"file"}
-    monkeypatch.setattr(import_file, "ENTRIES_MAX", 2)
-    monkeypatch.setattr(views_import, "FILE_BYTES_MAX", 10)
-    assert errors(upload(as_editor, other)) == {"file"}
-    assert upload(as_editor, b"").status_code == 422
-    assert errors(upload(as_editor, b"\n")) == {"file"}
-    assert list((tmp_path / "imports").iterdir()) == []
-
-
-def test_session_cannot_import_a_file_that_another_session_uploaded(
-    as_editor, as_admin, store, prefix
-) -> None:
-    plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
-    assert apply(as_admin, plan).status_code == 422
-    assert store.get(prefix) is None
-
-
-@pytest.mark.parametrize("base", ["", "0", "x", "²", "9" * 30])
-def test_import_writes_nothing_when_the_forms_base_revision_is_missing_or_invalid(
-    as_editor, store, prefix, base
-) -> None:
-    plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
-    assert apply(as_editor, plan, base=base).status_code == 422
-    assert store.get(prefix) is None
-
-
-def test_old_import_files_are_deleted(as_editor, tmp_path, prefix) -> None:
-    import os
-
-    directory = import_file.spool()
-    assert directory.stat().st_mode & 0o777 == 0o700
-    old = directory / "old"
-    old.write_bytes(b"x")
-    os.utime(old, (1, 1))
-    upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
-    [waiting] = directory.iterdir()
-    assert waiting.name != "old"
-    assert waiting.stat().st_mode & 0o777 == 0o600
+def test_selected_keys_are_exported(as_viewer, store: Store, prefix) -> None:
+    store.put_all({prefix + b"a": b"1", prefix + b"b": b"2"})
+    keys = [show(prefix + name) for name in (b"b", b"gone")]
+    response = as_viewer.post(reverse("export_selected", args=["one"]), {"key": keys})
+    [entry] = read_entries(io.BytesIO(response.content), "ndjson")
+    assert (entry.key, entry.value) == (prefix + b"b", b"2")
 
 
 @pytest.mark.parametrize("params", [{"format": "xml"}, {"prefix": "\\"}, {"rev": "x"}])

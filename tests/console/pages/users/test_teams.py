@@ -34,6 +34,7 @@ from console.models import (
 from console.monitoring.recorder import record_all
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, hidden, select, states, text_of, texts
+from tests.console.support.previews import apply
 from tests.console.support.routes import ROUTES
 from tests.console.support.store import Store
 from tests.console.support.users import as_user, get, put, url
@@ -157,8 +158,10 @@ def test_limited_user_reverts_own_keys_of_a_larger_request(bea, root: Store, mon
     root.put(names[2], b"old")
     root.put_all(dict.fromkeys(names, b"new"))
     root.put(names[2], b"old")  # bea may only read this key
-    preview = bea.get(select(bea.get(url("history")), "a[href*='revert=']")[1]["href"])
-    bea.post(url("rewind"), hidden(preview.text) | {"step": "start"})
+    preview = bea.get(
+        select(bea.get(url("history")), "a[href*='restore-previous']")[1]["href"], follow=True
+    )
+    apply(bea, preview)
     assert [root.get(name) is None for name in names] == [True, False, False]
 
 
@@ -221,7 +224,7 @@ def test_stored_user_takes_samples_and_backups_that_only_root_can_open(
     assert bea.post(download).status_code == 403
     for page in ("snapshots", "sizes", "browse_snapshot", "snapshot_key"):
         assert bea.get(url(page)).status_code == 403, page
-    source = f"backup:{snapshot.pk}"
+    source = f"snapshot:{snapshot.name}"
     assert source not in bea.get(url("copy_keys")).text
     assert bea.post(url("copy_keys"), {"source": source}).status_code == 422
     directory_of(cluster).mkdir()

@@ -1,0 +1,111 @@
+"""One row of a preview: what would be written to a key, and why it isn't selected by default."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import IntFlag
+from heapq import merge
+from itertools import groupby
+
+from console.domain.records import Key
+from console.domain.transfer.prefixes import neighbour
+from kvserver.admin.batches import Change, Leased
+from kvserver.admin.key_files import KeyFileEntry
+
+
+class BadPlan(ValueError):
+    """A preview can't be computed; the text says why."""
+
+
+class Caution(IntFlag):
+    """The reasons to leave a key alone unless the user selects it."""
+
+    NEIGHBOUR = 1
+    """It matches the prefix, but is in another folder."""
+    CHANGED = 2
+    """It has changed after the change that is undone, or after an earlier preview."""
+    TAKEN = 4
+    """Its new name exists."""
+    LEASED = 8
+    """It has a lease, or had one."""
+    PERMANENT = 16
+    """It had a lease, and would be created without one."""
+
+
+NO_CAUTION = Caution(0)
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A guarded write. In a move, `origin` deletes the old name in the same transaction."""
+
+    change: Change
+    cautions: Caution = NO_CAUTION
+    origin: Change | None = None
+
+    @property
+    def key(self) -> bytes:
+        return (self.origin or self.change).key
+
+    @property
+    def kind(self) -> str:
+        return "move" if self.origin else self.change.kind
+
+    @property
+    def changes(self) -> list[Change]:
+        return [self.change, self.origin] if self.origin else [self.change]
+
+    def with_caution(self, caution: Caution, *, when: object) -> Difference:
+        return replace(self, cautions=self.cautions | caution) if when else self
+
+    def under(self, prefix: bytes) -> Difference:
+        return self.with_caution(Caution.NEIGHBOUR, when=neighbour(prefix, self.key))
+
+
+def difference(
+    wanted: Key | KeyFileEntry | None, now: Key | None, may_attach: Callable[[int], bool]
+) -> Difference | None:
+    """Return what turns the key `now` into `wanted`, or None if they are the same. None stands for
+    a key that doesn't exist. `may_attach` says whether a lease can be used."""
+    if wanted is None:
+        if now is None:
+            return None
+        deletion = Difference(Change(now.key, now.mod_revision, None))
+        return deletion.with_caution(Caution.LEASED, when=now.lease)
+    version = (wanted.key, wanted.value or b"", wanted.lease, now.mod_revision if now else 0)
+    change = Leased.ATTACH.change(*version, may_attach)
+    if change is None:
+        return Difference(Change(wanted.key, 0, wanted.value or b""), Caution.PERMANENT)
+    lease_now = now.lease if now else 0
+    if now and now.value == change.value and change.lease in (0, lease_now):
+        return None
+    change = replace(change, keeps_lease=change.keeps_lease and bool(lease_now))
+    return Difference(change).with_caution(Caution.LEASED, when=wanted.lease or lease_now)
+
+
+def move(key: Key, name: bytes, taken: Key | None) -> Difference:
+    """Return the move of a key, with its value and lease. `taken` is the key with the new name."""
+    put = Change(name, taken.mod_revision if taken else 0, key.value, key.lease)
+    moved = Difference(put, origin=Change(key.key, key.mod_revision, None))
+    is_leased = key.lease or (taken and taken.lease)
+    return moved.with_caution(Caution.TAKEN, when=taken).with_caution(
+        Caution.LEASED, when=is_leased
+    )
+
+
+def paired(old: Iterator[Key], now: Iterator[Key]) -> Iterator[tuple[bytes, bool]]:
+    """Merge two sorted listings. Yields each name, and whether both list the same version."""
+    for name, found in groupby(merge(old, now, key=lambda kv: kv.key), lambda kv: kv.key):
+        first, *second = found
+        yield name, bool(second) and first.mod_revision == second[0].mod_revision
+
+
+def effect(counts: Mapping[str, int], *, is_past: bool = False) -> str:
+    """Describe numbers of keys by kind: "Change 23 and delete 72 keys". Empty if all are 0."""
+    kinds = [kind for kind in ("create", "change", "move", "delete") if counts.get(kind)]
+    if not kinds:
+        return ""
+    *first, last = (f"{kind}{'d' * is_past} {counts[kind]:,}" for kind in kinds)
+    text = f"{', '.join(first)} and {last}" if first else last
+    return f"{text.capitalize()} key{'s' * (counts[kinds[-1]] != 1)}"

@@ -1,0 +1,300 @@
+"""A plan: the differences that a preview lists, the selection, and what has been written.
+
+Each plan is an SQLite file that only the console can read, so no value enters the console's
+database. The preview, the job and Undo use the same file: the job writes exactly what was shown.
+A preview is kept for an hour, and an applied plan for a day.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import sqlite3
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from datetime import timedelta
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.utils.timezone import now
+
+from console.domain.byte_text import show
+from console.domain.transfer.differences import BadPlan, Caution, Difference
+from console.domain.values.masking import labelled
+from console.models import Job
+from kvserver.admin.batches import Change
+
+PREVIEW_SECONDS = 3600
+APPLIED_SECONDS = 24 * 3600
+PREVIEWS_MAX = 20
+"""The number of previews that are kept for one account."""
+KEYS_MAX = 1_000_000
+BYTES_MAX = 2**30
+
+SCHEMA = """
+CREATE TABLE plan (facts TEXT, included INT, is_applied INT);
+CREATE TABLE rows (
+    number INTEGER PRIMARY KEY, kind TEXT, cautions INT, is_selected INT,
+    before INT DEFAULT 0, is_written INT DEFAULT 0, name TEXT,
+    origin BLOB, origin_base INT, key BLOB, base INT, lease INT, keeps_lease INT, value BLOB
+);
+"""
+IS_HELD = "(cautions & ~(SELECT included FROM plan) != 0)"
+"""Whether a row has a caution that the user hasn't accepted for all keys."""
+MATCHES = "instr(name, :text) AND :kind IN ('', kind) AND (cautions & :caution OR NOT :caution)"
+
+
+class Expired(Exception):
+    """The file of a plan no longer exists."""
+
+
+@dataclass(slots=True)
+class Facts:
+    """What a plan is about. `kind` is a `Job.Kind`. `comparison` names a function of comparisons.py
+    and `arguments` are its arguments. Keys are byte text."""
+
+    kind: str
+    title: str
+    comparison: str
+    arguments: dict[str, Any]
+    folder: str = ""
+    """The folder that the user returns to."""
+    form_url: str = ""
+    notes: list[str] = field(default_factory=list)
+    connection: int = 0
+    cluster_id: int = 0
+    same: int = 0
+    """The number of keys that need no change."""
+    listed_at: int = 0
+    """If nonzero, the rows delete all keys that a range had at this revision, in key order."""
+    is_ready: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """The rows whose names contain `text`, of one kind, with one caution. Empty means any."""
+
+    text: str = ""
+    kind: str = ""
+    caution: int = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.text or self.kind or self.caution)
+
+    @property
+    def parameters(self) -> dict[str, Any]:
+        return asdict(self) | {"text": self.text.casefold()}
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A stored difference. `before` is a revision just before its write was sent, or 0 if it is
+    known to be unwritten. `is_written` says whether the cluster has confirmed the write."""
+
+    number: int
+    difference: Difference
+    is_selected: bool
+    before: int
+    is_written: bool
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(change.size_bytes for change in self.difference.changes)
+
+
+def directory() -> Path:
+    return Path(settings.CONSOLE_DIR) / "plans"
+
+
+def remove_old_plans(owner: int = 0) -> None:
+    """Delete expired plans, and make room for another preview of the account `owner`."""
+    files = []
+    for path in directory().glob("*"):
+        with suppress(FileNotFoundError):
+            files.append((time.time() - path.stat().st_mtime, path))
+    if not files:
+        return
+    jobs = Job.objects.filter(started_at__gt=now() - timedelta(seconds=APPLIED_SECONDS))
+    applied = set(jobs.filter(lane=Job.Lane.KEYS).values_list("result__plan", flat=True))
+    own = 0
+    for age, path in sorted(files):
+        if path.stem not in applied:
+            is_own = path.name.startswith(f"{owner}-")
+            own += is_own
+            if age > PREVIEW_SECONDS or (is_own and own >= PREVIEWS_MAX):
+                path.unlink(missing_ok=True)
+
+
+def create_plan(owner: int, facts: Facts) -> str:
+    """Create an empty plan for an account, and return its token."""
+    directory().mkdir(mode=0o700, parents=True, exist_ok=True)
+    remove_old_plans(owner)
+    token = f"{owner}-{secrets.token_hex(12)}"
+    path = directory() / f"{token}.plan"
+    path.touch(mode=0o600)
+    with closing(sqlite3.connect(path)) as database, database:
+        database.executescript(SCHEMA)
+        database.execute("INSERT INTO plan VALUES (?, 0, 0)", [json.dumps(asdict(facts))])
+    return token
+
+
+@contextmanager
+def open_plan(token: str) -> Iterator[Plan]:
+    """Open a plan for the calling thread. Raises `Expired`."""
+    path = (directory() / f"{token}.plan").absolute()
+    try:
+        database = sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True, timeout=30)
+    except sqlite3.OperationalError:
+        raise Expired from None
+    with closing(database):
+        yield Plan(path, database)
+
+
+class Plan:
+    """An open plan. Its selection can't be changed once it is applied."""
+
+    def __init__(self, path: Path, database: sqlite3.Connection) -> None:
+        self._path, self._database = path, database
+        self.token = path.stem
+        self.source_path = path.with_suffix(".source")
+        """The file with the keys to import or copy, until they have been compared."""
+        self.facts = Facts(**json.loads(self._value("SELECT facts FROM plan")))
+
+    def _value(self, query: str, parameters: Any = ()) -> Any:
+        return self._database.execute(query, parameters).fetchall()[0][0]
+
+    def discard(self) -> None:
+        self.source_path.unlink(missing_ok=True)
+        self._path.unlink(missing_ok=True)
+
+    def fill(self, differences: Iterable[Difference | None]) -> None:
+        """Store the result of a comparison, in which None is a key that needs no change. Nothing
+        is stored if it raises. Raises `BadPlan` if it is too large."""
+        size = self.facts.same = 0
+        with self._database:
+            for count, found in enumerate(differences):
+                size += found.change.size_bytes if found else 0
+                if count >= KEYS_MAX or size > BYTES_MAX:
+                    limits = f"{KEYS_MAX:,} keys or {BYTES_MAX >> 30} GiB"
+                    raise BadPlan(f"this involves more than {limits}: choose a longer prefix")
+                if found:
+                    self._insert(found)
+                else:
+                    self.facts.same += 1
+            self._database.execute(f"UPDATE rows SET is_selected = NOT {IS_HELD}")
+            self.facts.is_ready = True
+            self._database.execute("UPDATE plan SET facts = ?", [json.dumps(asdict(self.facts))])
+        self.source_path.unlink(missing_ok=True)
+
+    def _insert(self, found: Difference) -> None:
+        change, origin = found.change, found.origin
+        self._database.execute(
+            "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (
+                *(found.kind, int(found.cautions)),
+                "\n".join(show(one.key) for one in found.changes).casefold(),
+                *((origin.key, origin.base) if origin else (None, None)),
+                *(change.key, change.base, change.lease, change.keeps_lease, change.value),
+            ),
+        )
+
+    def _rows(self, condition: str, parameters: Any = ()) -> Iterator[Row]:
+        """Read rows one by one, so that the file isn't locked in between."""
+        query = f"SELECT number FROM rows WHERE {condition}"
+        for wanted in self._database.execute(query, parameters).fetchall():
+            [row] = self._database.execute("SELECT * FROM rows WHERE number = ?", wanted).fetchall()
+            number, _, cautions, is_selected, before, is_written, _, *written = row
+            origin, origin_base, key, base, lease, keeps_lease, value = written
+            found = Difference(
+                Change(key, base, value and labelled(key, value), lease, bool(keeps_lease)),
+                Caution(cautions),
+                Change(origin, origin_base, None) if origin else None,
+            )
+            yield Row(number, found, bool(is_selected), before, bool(is_written))
+
+    def listed(self, shown: Filter, start: int, count: int) -> list[Row]:
+        """A page of the preview: deletions first, and keys that are left alone last."""
+        order = f"ORDER BY {IS_HELD}, kind != 'delete', key LIMIT {count:d} OFFSET {start:d}"
+        return list(self._rows(f"{MATCHES} {order}", shown.parameters))
+
+    def counts(self, shown: Filter | None = None, *, only_selected: bool = False) -> dict[str, int]:
+        """The number of rows by kind."""
+        condition = f"{MATCHES} AND is_selected" if only_selected else MATCHES
+        query = f"SELECT kind, count(*) FROM rows WHERE {condition} GROUP BY kind"
+        return dict(self._database.execute(query, (shown or Filter()).parameters).fetchall())
+
+    def selected(self) -> Iterator[Row]:
+        """The rows to write. Deletions come last, so that a stopped job has removed the least."""
+        return self._rows("is_selected ORDER BY kind = 'delete', number")
+
+    def unwritten(self) -> Iterator[Row]:
+        return self._rows("is_selected AND NOT is_written")
+
+    def sent(self) -> Iterator[Row]:
+        """The rows that were written, or may have been."""
+        return self._rows("before ORDER BY before, number")
+
+    def mark(self, rows: Sequence[Row], before: int, *, is_written: bool = False) -> None:
+        with self._database:
+            self._database.executemany(
+                "UPDATE rows SET before = ?, is_written = ? WHERE number = ?",
+                [(before, is_written, row.number) for row in rows],
+            )
+
+    @property
+    def is_applied(self) -> bool:
+        return bool(self._value("SELECT is_applied FROM plan"))
+
+    def _select(self, value: str, condition: str, parameters: Any = ()) -> None:
+        is_open = "NOT (SELECT is_applied FROM plan)"
+        query = f"UPDATE rows SET is_selected = {value} WHERE {condition} AND {is_open}"
+        self._database.execute(query, parameters)
+
+    def _tick(self, page: Sequence[int], ticked: Sequence[int]) -> None:
+        self._select(f"number IN ({_list(ticked)})", f"number IN ({_list(page)})")
+
+    def tick(self, page: Sequence[int], ticked: Sequence[int]) -> None:
+        """Of the rows with the numbers in `page`, select exactly those in `ticked`."""
+        with self._database:
+            self._tick(page, ticked)
+
+    def select(self, shown: Filter, how: str) -> None:
+        """Select "all" or "none" of the matching rows, or "only" them. A row with a caution isn't
+        added unless that caution is included, or is what the filter asks for."""
+        is_wanted = "(is_selected OR NOT cautions & ~(:caution | (SELECT included FROM plan)))"
+        with self._database:
+            self._select("0" if how == "none" else is_wanted, MATCHES, shown.parameters)
+            if how == "only":
+                self._select("0", f"NOT ({MATCHES})", shown.parameters)
+
+    def include(self, cautions: int, *, is_included: bool = True) -> None:
+        """Select the rows that are left alone only because of `cautions`, or deselect them."""
+        with self._database:
+            operator = "|" if is_included else "& ~"
+            self._database.execute(f"UPDATE plan SET included = included {operator} ?", [cautions])
+            value = f"is_selected OR NOT {IS_HELD}" if is_included else "0"
+            self._select(value, "cautions & ?", [cautions])
+
+    def digest(self, page: Sequence[int]) -> str:
+        """Identify the selection outside a page, which the page's form doesn't contain."""
+        others = f"SELECT number FROM rows WHERE is_selected AND number NOT IN ({_list(page)})"
+        numbers = self._value(f"SELECT group_concat(number) FROM ({others})") or ""
+        return blake2b(numbers.encode(), digest_size=12).hexdigest()
+
+    def apply(self, page: Sequence[int], ticked: Sequence[int], digest: str) -> bool:
+        """Make the selection of a page final. Returns False if the rest of the selection is not
+        the one that the page has counted, or if the plan has been applied before."""
+        with self._database:
+            self._tick(page, ticked)
+            if self.is_applied or self.digest(page) != digest:
+                return False
+            self._database.execute("UPDATE plan SET is_applied = 1")
+            return True
+
+
+def _list(numbers: Sequence[int]) -> str:
+    return ",".join(f"{number:d}" for number in numbers)

@@ -1,0 +1,173 @@
+"""The forms that say which keys to change, and the form of the preview."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django import forms
+from django.utils.timezone import localtime
+
+from console.cluster_api import continuous_backup
+from console.domain.roles import Role
+from console.domain.transfer.differences import Caution
+from console.domain.transfer.prefixes import aligned
+from console.jobs.backups.snapshot_job import archive
+from console.models import Cluster, Snapshot
+from console.web.access import ConsoleRequest
+from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField, RevisionField
+from console.web.key_urls import BadAddress
+from console.web.template_tags import bytesize
+from console.web.visibility import sees_all_results
+from kvserver.admin.batches import OPS_MAX
+
+FILE_BYTES_MAX = 256 * 1024 * 1024
+BACKUPS_SHOWN = 50
+CAUTIONS = [(caution.value, "") for caution in Caution]
+
+
+def cleaned(form: Form) -> dict[str, Any]:
+    """The values of a form that a link or a button has filled in. Raises `BadAddress`."""
+    if not form.is_valid():
+        name, errors = next(iter(form.errors.items()))
+        raise BadAddress(f"{name}: {errors[0]}".removeprefix("__all__: "))
+    return form.cleaned_data
+
+
+class ImportForm(Form):
+    file = forms.FileField(
+        widget=forms.FileInput({"accept": ".ndjson,.jsonl,.json,.yaml,.yml"}),
+        help_text='A file from Export, or NDJSON or YAML with entries like {"key": "/app/name", '
+        '"value": "text"}. Use key_base64 and value_base64 for other bytes.',
+    )
+
+    def clean_file(self) -> Any:
+        if self.cleaned_data["file"].size > FILE_BYTES_MAX:
+            raise forms.ValidationError(f"The file is larger than {FILE_BYTES_MAX >> 20} MiB.")
+        return self.cleaned_data["file"]
+
+
+class MoveForm(Form):
+    prefix = KeyField(label="Folder")
+    target = KeyField(label="New name", widget=CodeInput({"autofocus": True}))
+
+    def clean(self) -> None:
+        if not self.errors:
+            given = self.cleaned_data
+            given["prefix"], given["target"] = aligned(given["prefix"], given["target"])
+            if given["prefix"] == given["target"]:
+                self.add_error("target", "The new name is the same as the current one.")
+
+
+class RestoreForm(Form):
+    """`source` is "cluster:SLUG", "snapshot:NAME" or "continuous". It decides how `revision` is
+    read, so that stays text."""
+
+    source = forms.ChoiceField(
+        label="From", error_messages={"invalid_choice": "This source is not available."}
+    )
+    prefix = KeyField(
+        label="Keys under", required=False, widget=CodeInput({"placeholder": "All keys"})
+    )
+    revision = forms.CharField(label="As of", required=False, widget=RevisionField.widget)
+    deletes = forms.BooleanField(label="Also delete keys that were created later", required=False)
+
+    def __init__(self, request: ConsoleRequest, *args: Any, **options: Any) -> None:
+        super().__init__(request, *args, **options)
+        source: Any = self.fields["source"]
+        source.choices = self.clusters() + self._backups()
+
+    def clusters(self) -> list[tuple[str, str]]:
+        cluster = self.request.cluster
+        return [(f"cluster:{cluster.slug}", f"History of {cluster.name}")]
+
+    def _backups(self) -> list[tuple[str, str]]:
+        """Backups hold all values, so they need the operator role."""
+        request, cluster = self.request, self.request.cluster
+        if request.role < Role.OPERATOR or not sees_all_results(cluster, request.user):
+            return []
+        found = []
+        if continuous_backup.directory_of(cluster).is_dir():
+            found.append(("continuous", "Continuous backup"))
+        for row in cluster.snapshots.filter(state=Snapshot.State.VERIFIED)[:BACKUPS_SHOWN]:
+            if archive().has(row.file):
+                taken = f"{localtime(row.taken_at):%Y-%m-%d %H:%M:%S}, {bytesize(row.size_bytes)}"
+                found.append((f"snapshot:{row.name}", f"Snapshot of {taken}"))
+        linked = str(self["source"].value())  # an upload, or an older snapshot
+        if linked.startswith("snapshot:") and linked not in dict(found):
+            found.append((linked, linked.removeprefix("snapshot:")))
+        return found
+
+
+class CopyForm(RestoreForm):
+    target = KeyField(
+        label="Copy to", required=False, widget=CodeInput({"placeholder": "The same prefix"})
+    )
+    deletes = forms.BooleanField(
+        label="Also delete keys that exist only in the target", required=False
+    )
+    field_order = ("source", "prefix", "target")
+
+    def clusters(self) -> list[tuple[str, str]]:
+        own, user = self.request.cluster, self.request.user
+        others = [
+            one for one in Cluster.objects.exclude(pk=own.pk) if user.role_on(one) is not None
+        ]
+        return [(f"cluster:{one.slug}", one.name) for one in (own, *others)]
+
+
+class PreviousForm(Form):
+    """A row of the timeline."""
+
+    revision = NumberField()
+    start = KeyField()
+    end = KeyField()
+    only_deleted = forms.BooleanField(required=False)
+
+    def clean_revision(self) -> int:
+        if self.cleaned_data["revision"] < 2:
+            raise forms.ValidationError("The first change has revision 2.")
+        return int(self.cleaned_data["revision"])
+
+
+class DeleteForm(Form):
+    """A prefix, or the keys that are selected in a list."""
+
+    prefix = KeyField(required=False)
+    key = KeysField(required=False)
+
+    def clean(self) -> None:
+        if "prefix" not in self.data and not 0 < len(self.cleaned_data.get("key", ())) <= OPS_MAX:
+            raise forms.ValidationError(f"Select 1 to {OPS_MAX} keys.")
+
+
+class ExportForm(DeleteForm):
+    key = KeysField()
+    rev = NumberField(required=False)
+
+
+class _Numbers(NumberField):
+    widget = forms.MultipleHiddenInput  # type: ignore[assignment]
+
+    def clean(self, value: Any) -> list[int]:
+        return [NumberField().clean(text) for text in value or ()]
+
+
+class ViewForm(Form):
+    """The part of a plan that is displayed."""
+
+    text = forms.CharField(required=False)
+    kind = forms.CharField(required=False)
+    caution = forms.TypedChoiceField(choices=CAUTIONS, coerce=int, empty_value=0, required=False)
+    page = NumberField(required=False)
+
+
+class SelectionForm(ViewForm):
+    """The checkboxes of one page, and the button that was pressed. `others` is the `Plan.digest`
+    of the other pages."""
+
+    listed = _Numbers()
+    ticked = _Numbers()
+    others = forms.CharField()
+    select = forms.ChoiceField(choices=[(x, x) for x in ("all", "none", "only")], required=False)
+    include = forms.TypedChoiceField(choices=CAUTIONS, coerce=int, required=False)
+    exclude = forms.TypedChoiceField(choices=CAUTIONS, coerce=int, required=False)

@@ -1,0 +1,213 @@
+"""The ways to ask for a change to many keys: restore, copy, import, move and delete.
+
+None of these views writes to a cluster. Each describes a plan, and leads to its preview.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any
+
+from django import forms
+from django.http import HttpResponse
+from django.shortcuts import render
+
+from console.audit_log import note
+from console.cluster_api import ClusterError, Compacted, Reader, continuous_backup, snapshots
+from console.cluster_api.personal_credentials import recall
+from console.domain.backups.archive import ArchiveError
+from console.domain.byte_text import show
+from console.domain.records import Key
+from console.domain.roles import Role
+from console.domain.transfer.differences import BadPlan
+from console.domain.transfer.prefixes import aligned, common_folder
+from console.jobs.backups.open_backup import file_of
+from console.jobs.transfer.comparisons import walk
+from console.jobs.transfer.plan import Facts
+from console.models import Cluster, Job
+from console.monitoring.time_lookup import NoRevisionAtTime
+from console.pages.keys.context import keys_context
+from console.pages.transfer.forms import (
+    CopyForm,
+    DeleteForm,
+    ImportForm,
+    MoveForm,
+    PreviousForm,
+    RestoreForm,
+    cleaned,
+)
+from console.pages.transfer.views_preview import open_preview
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import form_again, sentence
+from console.web.forms import Form
+from console.web.key_urls import BadAddress, number_of, page_url
+from console.web.revision_field import look_up, time_of
+from kvserver.admin.key_files import KeyFileError, encode_entry
+from kvserver.backup import time_text
+from kvserver.client.key_ranges import prefix_range
+from kvserver.errors import BackupError
+
+TEMPLATE = "transfer/form.html"
+PROBLEMS = (BadPlan, KeyFileError, BadAddress, NoRevisionAtTime, BackupError, ArchiveError, OSError)
+COMPACTED = "This revision has been compacted. Choose a later one, or a backup."
+NO_REVISION = {"revision": "Enter a revision, or a time such as 10 min ago."}
+NO_TARGET = {"target": "Enter another prefix, or choose another source."}
+
+
+def _form_page(
+    request: ConsoleRequest, title: str, form: Form, submit: Callable[..., HttpResponse]
+) -> HttpResponse:
+    """Show a form, or pass the request and its cleaned values to `submit`."""
+    page = keys_context(title) | {"form": form}
+    try:
+        if form.is_valid():
+            return submit(request, **form.cleaned_data)
+    except forms.ValidationError as error:
+        form.add_error(None, error)
+    except PROBLEMS as error:
+        form.add_error(None, sentence(error))
+    except Compacted:
+        form.add_error(None, COMPACTED)
+    except ClusterError as error:
+        return form_again(request, TEMPLATE, error, page)
+    return render(request, TEMPLATE, page, status=form.status)
+
+
+@allow(Role.EDITOR, "GET", "POST")
+def import_keys(request: ConsoleRequest) -> HttpResponse:
+    return _form_page(request, "Import keys", ImportForm.posted(request), _import)
+
+
+def _import(request: ConsoleRequest, file: Any) -> HttpResponse:
+    kind = "yaml" if file.name.lower().endswith((".yaml", ".yml")) else "ndjson"
+    arguments = {"kind": kind, "prefix": "", "deletes": False, "attaches": True}
+    title = f"Import {show(file.name[:200].encode())}"
+    return open_preview(
+        request, Facts(Job.Kind.IMPORT, title, "from_file", arguments), file.chunks()
+    )
+
+
+@allow(Role.EDITOR, "GET", "POST")
+def move_keys(request: ConsoleRequest) -> HttpResponse:
+    initial = {"target": request.GET.get("prefix")} | request.GET.dict()
+    form = MoveForm.posted(request, initial=initial)
+    return _form_page(request, "Move or rename a folder", form, _move)
+
+
+def _move(request: ConsoleRequest, prefix: bytes, target: bytes) -> HttpResponse:
+    arguments = {"prefix": show(prefix), "target": show(target)}
+    title = f"Move {show(prefix)} to {show(target)}"
+    facts = Facts(Job.Kind.MOVE, title, "move_prefix", arguments, show(target))
+    facts.form_url = page_url(request.cluster, "move_keys", **arguments)
+    return open_preview(request, facts)
+
+
+@allow(Role.EDITOR, "GET", "POST")
+def delete_keys(request: ConsoleRequest) -> HttpResponse:
+    given = cleaned(DeleteForm.previewed(request))
+    if keys := given["key"]:
+        title, listed = "Delete the selected keys", {"keys": [show(key) for key in keys]}
+        facts = Facts(Job.Kind.DELETE, title, "delete_listed", listed, show(common_folder(*keys)))
+    else:
+        prefix = show(given["prefix"])
+        title = f"Delete {prefix or 'all keys'}"
+        facts = Facts(Job.Kind.DELETE, title, "delete_range", {"prefix": prefix}, prefix)
+    return open_preview(request, facts)
+
+
+@allow(Role.EDITOR)
+def restore_previous(request: ConsoleRequest) -> HttpResponse:
+    """Restore the keys that one revision has changed."""
+    given = cleaned(PreviousForm(request, request.GET))
+    title = f"Restore keys to before revision {given['revision']}"
+    arguments = given | {name: show(given[name]) for name in ("start", "end")}
+    folder = show(common_folder(given["start"], given["end"]))
+    return open_preview(
+        request, Facts(Job.Kind.RESTORE, title, "before_revision", arguments, folder)
+    )
+
+
+@allow(Role.EDITOR, "GET", "POST")
+def restore_keys(request: ConsoleRequest) -> HttpResponse:
+    initial = {"deletes": "source" not in request.GET} | request.GET.dict()
+    return _form_page(request, "Restore keys", RestoreForm.posted(request, initial=initial), _copy)
+
+
+@allow(Role.EDITOR, "GET", "POST")
+def copy_keys(request: ConsoleRequest) -> HttpResponse:
+    form = CopyForm.posted(request, initial=request.GET.dict())
+    return _form_page(request, "Copy keys", form, _copy)
+
+
+def _copy(
+    request: ConsoleRequest,
+    source: str,
+    prefix: bytes,
+    revision: str,
+    deletes: bool,
+    target: bytes | None = None,
+) -> HttpResponse:
+    """Preview a copy. Without `target` it is a restore: the keys keep their names and leases."""
+    is_restore = target is None
+    prefix, target = aligned(prefix, target or prefix)
+    fields = {"source": source, "prefix": show(prefix), "revision": revision}
+    fields |= {"deletes": "on" * deletes} | ({} if is_restore else {"target": show(target)})
+    kind = Job.Kind.RESTORE if is_restore else Job.Kind.COPY
+    arguments = {"prefix": show(target), "deletes": deletes}
+    facts = Facts(kind, "", "from_file", arguments | {"kind": "ndjson", "attaches": is_restore})
+    facts.folder, facts.form_url = show(target), page_url(request.cluster, f"{kind}_keys", **fields)
+    named, origin = show(prefix) or "all keys", request.cluster
+    place, _, name = source.partition(":")
+    keys: Iterable[Key]
+    if place == "cluster":
+        origin = _source_cluster(request, name)
+        reader, is_own = Reader(origin), origin.pk == request.cluster.pk
+        number = _revision(reader, revision, prefix, facts.notes)
+        if is_own and prefix == target and not number:
+            raise forms.ValidationError(NO_REVISION if is_restore else NO_TARGET)
+        if is_restore:
+            facts.title = f"Restore {named} to revision {number}"
+            facts.comparison, facts.arguments = "to_revision", arguments | {"revision": number}
+            return open_preview(request, facts)
+        parts = [f"on {origin.name}"] * (not is_own) + [f"as of revision {number}"] * bool(number)
+        number = number or reader.newest_revision(prefix_range(prefix))
+        keys, text = walk(reader, prefix_range(prefix), number, has_values=True), " ".join(parts)
+    elif place == "snapshot":
+        keys = snapshots.keys_under(str(file_of(origin, name)), prefix)
+        text = f"from the snapshot {name}"
+    else:
+        if not revision:
+            raise forms.ValidationError(NO_REVISION)
+        time = time_of(revision)
+        moment = continuous_backup.find(origin, time, 0 if time else number_of(revision))
+        keys, facts.notes = continuous_backup.keys_at(moment, prefix), list(moment.notes)
+        text = f"from the backup of {time_text(moment.time)} (revision {moment.revision})"
+    destination = "" if is_restore else f"to {show(target) or request.cluster.name}"
+    facts.title = " ".join(filter(None, [kind.label, named, text, destination]))
+    note(request, "compare keys", facts.title, cluster=origin)
+    renamed = (replace(key, key=target + key.key.removeprefix(prefix)) for key in keys)
+    return open_preview(request, facts, (encode_entry(key, "ndjson") for key in renamed))
+
+
+def _source_cluster(request: ConsoleRequest, slug: str) -> Cluster:
+    cluster = Cluster.objects.get(slug=slug)
+    if cluster.asks_sign_in:
+        cluster.credentials = recall(request.session, cluster)
+        if cluster.credentials is None:
+            raise forms.ValidationError({"source": f"Sign in to {cluster.name} first."})
+    return cluster
+
+
+def _revision(reader: Reader, text: str, prefix: bytes, notes: list[str]) -> int:
+    """Convert a revision or a time to a revision of the reader's cluster; 0 if it is empty."""
+    try:
+        found = look_up(reader, text)
+        number = found.revision if found else number_of(text)
+    except (BadAddress, NoRevisionAtTime) as error:
+        raise forms.ValidationError({"revision": sentence(error)}) from None
+    if found and not found.is_exact:
+        notes.append(found.description)
+    if number and number > (newest := reader.newest_revision(prefix_range(prefix))):
+        raise forms.ValidationError({"revision": f"The newest revision is {newest}."})
+    return number

@@ -1,0 +1,166 @@
+"""A job that writes many keys and ends early: what it says, Undo and Resume."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from django.urls import reverse
+
+from console.cluster_api import OutcomeUnknown, Reader, Unreachable, Writer
+from console.cluster_api.client_pool import clients
+from console.jobs import worker
+from console.models import AuditRow, Cluster, ClusterGrant, Job
+from kvserver.admin import batches
+from kvserver.client.transport import Transport
+from tests.console.support.pages import states, text_of
+from tests.console.support.previews import apply, ask, effect, follow, listed, values
+
+
+@pytest.fixture
+def page(as_editor, put, prefix, monkeypatch):
+    """The preview of three batches: the first two change `a` to `d`, the last deletes `x`."""
+    monkeypatch.setattr(batches, "OPS_MAX", 2)
+    revision = put("a b c d", b"old")
+    put("a b c d x", b"new")
+    return ask(as_editor, "restore_keys", prefix=prefix, revision=revision, deletes="on")
+
+
+def apply_with(browser, page, monkeypatch, second: Callable[[Callable], object]):
+    """Apply a preview, but pass the function that sends the second batch to `second`."""
+    real, sent = Writer.txn, []
+
+    def txn(self, request):
+        sent.append(request)
+        return second(lambda: real(self, request)) if len(sent) == 2 else real(self, request)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Writer, "txn", txn)
+        apply(browser, page)
+
+
+def abort(send):
+    Job.objects.update(abort_asked=True)
+    return send()
+
+
+def interrupt(send):
+    worker.mark_interrupted()
+    return send()
+
+
+def refuse(send):
+    raise Unreachable("UNAVAILABLE", "gone", "http://h:1")
+
+
+def lose_request(send):
+    raise OutcomeUnknown("DEADLINE_EXCEEDED", "lost", "http://h:1")
+
+
+def lose_response(send):
+    lose_request(send())
+
+
+@pytest.mark.parametrize("button", ["Undo", "Resume"])
+@pytest.mark.parametrize(
+    ("second", "written"),
+    [
+        (abort, "abcd"),
+        (interrupt, "abcd"),
+        (refuse, "ab"),
+        (lose_request, "ab"),
+        (lose_response, "abcd"),
+    ],
+)
+def test_partial_job_is_undone_or_resumed_exactly(
+    as_editor, store, put, prefix, page, monkeypatch, second, written, button
+) -> None:
+    apply_with(as_editor, page, monkeypatch, second)
+    result = as_editor.get(reverse("key_job", args=["one", Job.objects.get().pk]))
+    is_unknown = second in (interrupt, lose_request, lose_response)
+    assert ("may or may not" in text_of(result, "[data-state=ended-early]")) == is_unknown
+    put("later")
+    next_page = follow(as_editor, result, button)
+    expected = set(written) if button == "Undo" else set("abcdx") - set(written)
+    assert set(listed(next_page, prefix)) == expected
+    apply(as_editor, next_page)
+    names, value = ("abcdx", b"new") if button == "Undo" else ("abcd", b"old")
+    assert values(prefix) == {name.encode(): value for name in names} | {b"later": b"v"}
+
+
+def test_undo_ignores_what_others_did_to_unwritten_keys(
+    as_editor, store, prefix, page, monkeypatch
+) -> None:
+    apply_with(as_editor, page, monkeypatch, refuse)
+    store.delete(prefix + b"x")
+    undo = as_editor.get(reverse("undo_key_job", args=["one", Job.objects.get().pk]), follow=True)
+    assert listed(undo, prefix) == ["a", "b"]
+    assert [row.outcome for row in AuditRow.objects.order_by("id")] == ["done", "failed"]
+
+
+@pytest.mark.parametrize("loss", ["no longer editor", "become read-only"])
+def test_job_stops_when_its_account_loses_permission(
+    as_editor, prefix, page, monkeypatch, loss: str
+) -> None:
+    def lose(send):
+        if "editor" in loss:
+            ClusterGrant.objects.all().delete()
+        Cluster.objects.update(is_read_only=True)
+        return send()
+
+    apply_with(as_editor, page, monkeypatch, lose)
+    assert loss in Job.objects.get().detail and b"x" in values(prefix)
+
+
+def test_only_its_account_resumes_a_job(as_editor, as_admin, page, monkeypatch) -> None:
+    apply_with(as_editor, page, monkeypatch, refuse)
+    job = Job.objects.get()
+    assert as_admin.get(reverse("resume_key_job", args=["one", job.pk])).status_code == 403
+    assert f"Restore {job.pk}" in as_admin.get(reverse("maintenance", args=["one"])).text
+    result = as_admin.get(reverse("job", args=["one", job.pk]), follow=True)
+    assert effect(follow(as_admin, result, "Undo")) == "Change 2 keys"
+
+
+def test_plan_is_not_used_on_another_cluster(as_editor, put, prefix, page, monkeypatch) -> None:
+    put("other")
+    result = apply(as_editor, ask(as_editor, "delete_keys", prefix=prefix + b"other"))
+    monkeypatch.setattr(Reader, "cluster_id", lambda reader, key: 7)
+    assert effect(apply(as_editor, page)) == "Nothing was changed"
+    assert follow(as_editor, result, "Undo").status_code == 422
+
+
+def test_job_retries_a_failed_read(as_editor, page, monkeypatch) -> None:
+    real, failures = Reader._read, [Unreachable("DEADLINE_EXCEEDED", "busy", "http://h:1")]
+
+    def fails_at_first(self, request):
+        if failures:
+            raise failures.pop()
+        return real(self, request)
+
+    monkeypatch.setattr(Reader, "_read", fails_at_first)
+    assert states(apply(as_editor, page)) == ["done"]
+
+
+def test_running_job_does_not_block_another_change(as_editor, cluster, page) -> None:
+    worker.create_for(cluster, None, Job.Kind.IMPORT, [])
+    assert states(apply(as_editor, page)) == ["done"]
+
+
+def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
+    as_editor, cluster: Cluster, page, monkeypatch
+) -> None:
+    real = Transport.stubs
+
+    def change_connection(client, *arguments):
+        stubs = real(client, *arguments)
+        cluster.save()
+        clients.of(cluster)  # as the next page does
+        return stubs
+
+    monkeypatch.setattr(Transport, "stubs", change_connection)
+    assert states(apply(as_editor, page)) == ["done"]
+
+
+def test_job_page_is_not_found_for_other_kinds_of_jobs(as_editor, cluster: Cluster) -> None:
+    job = worker.create_for(cluster, None, Job.Kind.SIZES, [])
+    assert as_editor.get(reverse("key_job", args=["one", job.pk])).status_code == 404

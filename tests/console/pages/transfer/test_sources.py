@@ -1,0 +1,209 @@
+"""What Restore, Copy, Move and Delete each put into a preview."""
+
+from __future__ import annotations
+
+import pytest
+from django.urls import reverse
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from console.domain.byte_text import show
+from console.domain.records import Key
+from console.domain.transfer.differences import Caution, paired
+from console.jobs.transfer import write_job
+from console.models import AuditRow, Cluster, Snapshot
+from kvserver.admin import batches
+from tests.console.support.pages import counts, errors, select, states
+from tests.console.support.previews import (
+    apply,
+    ask,
+    effect,
+    follow,
+    listed,
+    press,
+    problem,
+    values,
+)
+
+
+@pytest.mark.also_on_etcd
+@pytest.mark.parametrize("deletes", ["on", ""])
+def test_folder_is_restored_to_a_revision(as_editor, store, put, prefix, deletes) -> None:
+    revision = put("same changed gone reset", b"\xff old")
+    before = values(prefix)
+    put("changed added reset")
+    put("reset", b"\xff old")
+    store.delete(prefix + b"gone")
+    page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision, deletes=deletes)
+    assert listed(page, prefix) == ["added"] * bool(deletes) + ["changed", "gone"]
+    apply(as_editor, page)
+    assert values(prefix) == before | ({} if deletes else {b"added": b"v"})
+
+
+@pytest.mark.also_on_etcd
+@pytest.mark.parametrize("is_included", [False, True])
+def test_restore_changes_locks_only_on_request(as_editor, store, put, prefix, is_included) -> None:
+    alive, ended = store.grant_lease(3600), store.grant_lease(3600)
+    for name, lease in ((b"released", alive), (b"ended", ended), (b"held", alive)):
+        store.put(prefix + name, b"old", lease)
+    revision = put("setting", b"good")
+    store.delete(prefix + b"released")
+    store.client.revoke_lease(ended)
+    for name in (b"held", b"taken"):
+        store.put(prefix + name, b"new", alive)
+    put("setting", b"bad")
+    page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision, deletes="on")
+    assert effect(page) == "Change 1 key"
+    assert listed(page, prefix) == ["setting", "taken", "ended", "held", "released"]
+    for _ in range(2 * is_included):
+        page = press(as_editor, page, "Include")
+    apply(as_editor, page)
+    found = {
+        name: (value, store.get(prefix + name).lease) for name, value in values(prefix).items()
+    }
+    assert found.pop(b"setting") == (b"good", 0)
+    assert found == (
+        {b"ended": (b"old", 0), b"held": (b"old", alive), b"released": (b"old", alive)}
+        if is_included
+        else {b"held": (b"new", alive), b"taken": (b"new", alive)}
+    )
+
+
+def test_key_whose_lease_ends_after_the_preview_is_not_restored(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(3600)
+    revision = store.put(prefix + b"lock", b"", lease)
+    store.delete(prefix + b"lock")
+    page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)
+    store.client.revoke_lease(lease)
+    result = apply(as_editor, press(as_editor, page, "Include"))
+    again = follow(as_editor, result, "Preview again")
+    assert (values(prefix), effect(again)) == ({}, "No key is selected")
+    assert "permanent" in states(again)
+
+
+@pytest.mark.also_on_etcd
+def test_unavailable_revision_is_explained(as_editor, store, put, prefix) -> None:
+    old = put("a")
+    store.compact(newest := put("a", b"w"))
+    for revision, words in ((old, "compacted"), (newest + 1, "newest"), ("", "Enter"), ("x", "x")):
+        page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)
+        assert page.status_code == 422 and words in problem(page)
+
+
+def test_prefix_is_restored_from_a_snapshot_by_entering_it_once(
+    as_admin, as_editor, store, put, prefix
+) -> None:
+    put("lost changed", b"1")
+    as_admin.post(reverse("save_snapshot", args=["one"]))
+    store.delete(prefix + b"lost")
+    put("changed later", b"2")
+    form = follow(as_admin, as_admin.get(reverse("snapshots", args=["one"])), "Restore keys")
+    source = f"snapshot:{Snapshot.objects.get().name}"
+    assert select(form, "option[selected]")[0]["value"] == source
+    assert not select(form, "[name=target], [name=deletes][checked]")
+    assert errors(ask(as_editor, "restore_keys", source=source)) == {"source"}
+    assert errors(ask(as_admin, "restore_keys", source="snapshot:../x")) == {"form"}
+    apply(as_admin, ask(as_admin, "restore_keys", source=source, prefix=prefix))
+    assert values(prefix) == {b"lost": b"1", b"changed": b"1", b"later": b"2"}
+
+
+def test_earlier_revision_is_copied_elsewhere(as_editor, put, prefix) -> None:
+    revision = put("a/key", b"old")
+    put("a/key", b"new")
+    fields = {"prefix": prefix + b"a", "target": prefix + b"b/", "revision": revision}
+    apply(as_editor, ask(as_editor, "copy_keys", **fields))
+    assert values(prefix + b"b") == {b"/key": b"old"}
+
+
+def test_copy_from_an_invalid_source_is_rejected(as_editor, put, prefix) -> None:
+    put("a")
+    for fields, field in (
+        ({}, "target"),
+        ({"source": "cluster:none"}, "source"),
+        ({"source": "continuous"}, "source"),
+        ({"revision": "x"}, "revision"),
+        ({"prefix": prefix + b"nothing/", "target": prefix}, "form"),
+    ):
+        assert errors(ask(as_editor, "copy_keys", **{"prefix": prefix} | fields)) == {field}
+
+
+def test_copy_is_audited_as_a_read_of_its_source(as_admin, put, cluster, prefix) -> None:
+    Cluster.objects.create(slug="two", name="two", endpoints=cluster.endpoints)
+    put("a")
+    assert counts(ask(as_admin, "copy_keys", prefix=prefix, source="cluster:two")) == {"same": 1}
+    assert AuditRow.objects.get(action="compare keys").cluster_name == "two"
+
+
+@pytest.mark.also_on_etcd
+def test_move_replaces_keys_and_takes_leases_along_on_request(
+    as_editor, store, put, prefix
+) -> None:
+    put("a/ a/taken", b"new")
+    put("b/taken", b"old")
+    lease = store.grant_lease(600)
+    before = store.put(prefix + b"a/taken", b"new", lease)
+    page = ask(as_editor, "move_keys", prefix=prefix + b"a/", target=prefix + b"b")
+    for caution in (Caution.TAKEN, Caution.LEASED):  # one key has both
+        assert effect(page) == "Move 1 key"
+        page = press(as_editor, page, include=caution.value)
+    result = apply(as_editor, page)
+    assert values(prefix) == {b"b/": b"new", b"b/taken": b"new"}
+    assert (store.get(prefix + b"b/taken").lease, store.revision()) == (lease, before + 1)
+    apply(as_editor, press(as_editor, follow(as_editor, result, "Undo"), "Include"))
+    assert values(prefix) == {b"a/": b"new", b"a/taken": b"new", b"b/taken": b"old"}
+    assert [store.get(prefix + name).lease for name in (b"a/taken", b"b/taken")] == [lease, 0]
+
+
+def test_undo_keeps_a_moved_key_whose_old_name_is_taken(as_editor, put, prefix) -> None:
+    put("a/key")
+    page = ask(as_editor, "move_keys", prefix=prefix + b"a/", target=prefix + b"b/")
+    result = apply(as_editor, page)
+    put("a/key", b"theirs")
+    assert effect(follow(as_editor, result, "Undo")) == "No key is selected"
+
+
+def test_large_folder_moves_into_itself_and_back(as_editor, put, prefix) -> None:
+    put(" ".join(f"a/{number}" for number in range(100)))
+    before = values(prefix)
+    for source, target in ((b"a/", b"a/old/"), (b"a/old/", b"a/")):
+        page = ask(as_editor, "move_keys", prefix=prefix + source, target=prefix + target)
+        assert effect(apply(as_editor, page)) == "Moved 100 keys"
+    assert values(prefix) == before
+
+
+def test_impossible_move_is_refused(as_editor, put, prefix) -> None:
+    put("a/x a/old/x")
+    for target, field in (("a/old/", "form"), ("a/", "target"), ("a", "target"), ("\\", "target")):
+        page = ask(as_editor, "move_keys", prefix=prefix + b"a/", target=show(prefix) + target)
+        assert errors(page) == {field}
+
+
+@pytest.mark.also_on_etcd
+def test_large_folder_is_deleted_by_ranges_around_unselected_keys(
+    as_editor, store, put, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr(batches, "OPS_MAX", 2)
+    monkeypatch.setattr(write_job, "RANGE_KEYS_MAX", 5)
+    put("a b c e f g")
+    before = store.put(prefix + b"d", b"", store.grant_lease(600))
+    result = apply(as_editor, ask(as_editor, "delete_keys", prefix=prefix))
+    assert (values(prefix), store.revision()) == ({b"d": b""}, before + 2)
+    assert effect(follow(as_editor, result, "Undo")) == "Create 6 keys"
+
+
+def test_keys_selected_in_a_list_are_deleted(as_editor, put, prefix) -> None:
+    put("a b c")
+    page = ask(as_editor, "delete_keys", key=[show(prefix) + name for name in ("a", "c", "gone")])
+    assert effect(apply(as_editor, page)) == "Deleted 2 keys"
+    assert values(prefix) == {b"b": b"v"}
+
+
+LISTINGS = st.dictionaries(st.binary(min_size=1, max_size=1), st.integers(1, 2), max_size=30)
+
+
+@settings(deadline=None, derandomize=True)
+@given(LISTINGS, LISTINGS)
+def test_paired_listings_name_every_key_once(old, now) -> None:
+    listings = (iter([Key(k, None, 1, one[k], 1, 0) for k in sorted(one)]) for one in (old, now))
+    expected = [(key, old.get(key) == now.get(key)) for key in sorted(old | now)]
+    assert list(paired(*listings)) == expected
