@@ -65,6 +65,15 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     ),
 }
 
+REJECTIONS = {
+    "space exceeded": (
+        "The database is full",
+        507,
+        "Until space is freed, keys can only be read and deleted.",
+    ),
+    "is a future revision": ("This revision doesn't exist yet", 404, "Enter an earlier one."),
+}
+"""The states for some rejections, by the end of etcd's message."""
 
 OUTCOMES = {
     "applied": "The change was applied before this error occurred.",
@@ -90,7 +99,8 @@ def _outcome(request: HttpRequest) -> str:
 
 def _state(request: HttpRequest, error: ClusterError) -> tuple[dict[str, str], int]:
     """The texts and the status of an error page."""
-    headline, status, explanation = STATES[type(error)]
+    known = (state for end, state in REJECTIONS.items() if error.message.endswith(end))
+    headline, status, explanation = next(known, STATES[type(error)])
     if error.is_database_full:
         headline, status = "The database is full", 507
         explanation = "The cluster accepts no new data until you free up space."
@@ -133,7 +143,7 @@ def cluster_error(
             "tried": tried,
             # Only a GET gets a retry link, so that no write is repeated.
             "retry": request.get_full_path() if request.method in {"GET", "HEAD"} else None,
-            "is_compacted": isinstance(error, Compacted),
+            "is_revision_absent": isinstance(error, Compacted) or status == 404,
             "is_denied": isinstance(error, Denied),
             "is_without_quorum": isinstance(error, NoLeader | Unreachable),
             "stale_url": _stale_url(request) if isinstance(error, NoLeader) else "",

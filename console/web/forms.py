@@ -64,6 +64,12 @@ class Form(forms.Form):
         options["initial"] = options.get("initial", {}) | request.GET.dict()
         return cls(request, **options)
 
+    def checked(self) -> dict[str, Any]:
+        """The cleaned values of a form without visible fields. Raises BadAddress."""
+        if not self.is_valid():
+            raise BadAddress("the form is incomplete. Reload the page and try again")
+        return self.cleaned_data
+
     @property
     def status(self) -> int:
         """The HTTP status of a page that shows this form."""
@@ -90,6 +96,15 @@ class CodeInput(forms.TextInput):
     def __init__(self, attrs: dict[str, Any] | None = None) -> None:
         plain = {"autocomplete": "off", "autocapitalize": "off", "spellcheck": "false"}
         super().__init__({"class": "mono", **plain, **(attrs or {})})
+
+
+class PasswordField(forms.CharField):
+    """A password, with its spaces. It is never sent back to the browser."""
+
+    widget = forms.PasswordInput
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(strip=False, **options)
 
 
 class ParsedField(forms.Field):

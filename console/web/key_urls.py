@@ -77,7 +77,7 @@ def _path(script_prefix: str, route: str, slug: str) -> str:
     return reverse(route, args=[slug])
 
 
-def query_url(path: str, **params: object) -> str:
+def query_url(path: str, /, **params: object) -> str:
     # Slashes are allowed in a query and common in keys, so they aren't escaped.
     query = urlencode(params, safe="/:", quote_via=quote)
     return f"{path}?{query}" if query else path

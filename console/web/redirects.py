@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from django import forms
 from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.http import url_has_allowed_host_and_scheme
 
+from console.web.forms import Form
+
 PATH_CHARACTERS_MAX = 4000
+
+
+class _NextForm(Form):
+    next = forms.CharField()
 
 
 def next_path(request: HttpRequest) -> str:
     """Return the request's `next` parameter if it is an absolute path on this site, else ""."""
-    path = request.POST.get("next") or request.GET.get("next", "")
+    path = _NextForm.posted(request)["next"].value() or request.GET.get("next", "")
     is_ours = path.startswith(reverse("home")) and url_has_allowed_host_and_scheme(
         path, allowed_hosts=None
     )

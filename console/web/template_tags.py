@@ -283,6 +283,17 @@ def prefix_url(context: Context, cluster: Cluster, prefix: bytes) -> str:
 
 
 @register.simple_tag(takes_context=True)
+def same_place(context: Context, other: Cluster) -> str:
+    """The URL of the open key or folder in another cluster, or else of its overview."""
+    if context.get("section") != "keys" or other == context["cluster"]:
+        return key_urls.page_url(other, "overview")
+    if context.get("key"):
+        return key_urls.key_url(other, context["key"])
+    prefix = context.get("prefix")
+    return key_urls.list_url(other, prefix if isinstance(prefix, bytes) else b"")
+
+
+@register.simple_tag(takes_context=True)
 def export_url(context: Context, kind: str) -> str:
     """The URL that exports the listed keys in the format `kind`."""
     path = reverse("export_keys", args=[context["cluster"].slug])

@@ -107,6 +107,13 @@
     return true;
   }
 
+  const commandOf = (key) => defaultKeymap.find((binding) => binding.key === key).run;
+  function indentOrInsert(view) {
+    if (!view.state.selection.main.empty) return commandOf("Mod-]")(view);
+    view.dispatch(view.state.replaceSelection(/^\t/m.test(field.value) ? "\t" : "  "));
+    return true;
+  }
+
   const language = LANGUAGES[format()] ?? (/^\s*[[{]/.test(field.value) ? json : null);
   const host = document.createElement("div");
   host.className = "code";
@@ -139,6 +146,8 @@
         EditorView.contentAttributes.of({ "aria-label": "Value", spellcheck: "false" }),
         keymap.of([
           { key: "Mod-Enter", run: submit },
+          // After Escape, CodeMirror lets the next Tab move the focus.
+          { key: "Tab", run: indentOrInsert, shift: commandOf("Mod-[") },
           ...defaultKeymap,
           ...historyKeymap,
           ...searchKeymap,

@@ -1,72 +1,55 @@
-// Keeps an unsaved value as a draft in sessionStorage, so that it survives leaving the page and an
-// expired session. The form also works without this script.
+// Keeps the input of the key editor as a draft in sessionStorage, so that it survives leaving the
+// page and an expired session. A draft ends when it is saved or discarded, on whichever page of the
+// edit that happens. The forms also work without this script.
 "use strict";
 
 (() => {
-  const storageKey = (name) => `keydeck-draft:${name}`;
-  const read = (name) => JSON.parse(sessionStorage.getItem(storageKey(name)) ?? "null");
-  const write = (name, draft) => {
+  const SENT = "keydeck-draft-sent";
+  const FIELDS = ["key", "value", "choice", "lasts", "lease", "line_endings"];
+
+  // A write that succeeds leads to the key's page with a message.
+  const sent = sessionStorage.getItem(SENT);
+  sessionStorage.removeItem(SENT);
+  if (sent && document.querySelector("#pane") && document.querySelector(".toast.success"))
+    sessionStorage.removeItem(sent);
+
+  const area = document.querySelector("[data-draft]");
+  if (!area) return;
+  const name = `keydeck-draft:${area.dataset.draft}`;
+  let isAtRisk = false;
+  function store(key, text) {
     try {
-      sessionStorage.setItem(storageKey(name), JSON.stringify(draft));
+      sessionStorage.setItem(key, text);
       return true;
     } catch {
       return false; // the storage quota is exceeded
     }
-  };
-
-  // Delete a submitted draft once the key has a newer revision: the draft has been saved.
-  const shown = document.querySelector("[data-saved]");
-  for (const name of shown ? [shown.dataset.saved, `${shown.dataset.cluster}:new`] : []) {
-    const draft = read(name);
-    if (draft?.isSent && Number(draft.base) < Number(shown.dataset.revision)) {
-      sessionStorage.removeItem(storageKey(name));
-    }
   }
-
-  const review = document.querySelector("form[data-sends]");
-  review?.addEventListener("submit", (event) => {
-    const draft = read(review.dataset.sends);
-    if (draft && event.submitter?.value === "put")
-      write(review.dataset.sends, { ...draft, isSent: true });
+  area.addEventListener("click", (event) => {
+    if (!event.target.closest("[data-discard]")) return;
+    sessionStorage.removeItem(name);
+    isAtRisk = false;
   });
-
-  const form = document.querySelector("form[data-draft]");
-  if (!form) return;
-  const name = form.dataset.draft;
-  const { value, base } = form.elements;
-  const original = value.value;
-  const isNew = !base;
-  let isStored = true;
-  let isLeaving = false;
-
-  const draft = read(name);
-  if (draft && draft.value !== original && "fresh" in form.dataset) {
-    value.value = draft.value;
-    // Restore the revision that the edit started from, so that saving can't overwrite a newer
-    // value.
-    if (base) base.value = draft.base;
-    const note = form.querySelector("[data-restored]");
-    note.hidden = false;
-    note.querySelector("button").addEventListener("click", () => {
-      discardDraft();
-      location.reload();
-    });
-  }
-
-  function discardDraft() {
-    sessionStorage.removeItem(storageKey(name));
-    isLeaving = true;
-  }
-  value.addEventListener("input", () => {
-    isStored = write(name, { value: value.value, base: base?.value ?? 0 });
-  });
-  form.querySelector("[data-discard]")?.addEventListener("click", discardDraft);
-  form.addEventListener("submit", () => {
-    isLeaving = true;
-    const current = read(name);
-    if (isNew && current) write(name, { ...current, isSent: true });
+  area.addEventListener("submit", () => {
+    store(SENT, name);
+    isAtRisk = false;
   });
   addEventListener("beforeunload", (event) => {
-    if (!isLeaving && !isStored) event.preventDefault();
+    if (isAtRisk) event.preventDefault();
+  });
+
+  if (!area.querySelector("[data-code]")) return;
+  const { elements } = area;
+  const fields = FIELDS.filter((field) => elements[field]);
+  const draft = JSON.parse(sessionStorage.getItem(name));
+  const differs = (field) => field in draft && draft[field] !== elements[field].value;
+  if (draft && "fresh" in area.dataset && fields.some(differs)) {
+    // `base` is the revision that the edit started from, so saving can't overwrite a newer value.
+    for (const field of [...fields.filter(differs), "base"]) elements[field].value = draft[field];
+    area.querySelector("[data-restored]").hidden = false;
+  }
+  area.addEventListener("input", () => {
+    const values = [...fields, "base"].map((field) => [field, elements[field].value]);
+    isAtRisk = !store(name, JSON.stringify(Object.fromEntries(values)));
   });
 })();

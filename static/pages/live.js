@@ -8,8 +8,8 @@
   const PAUSE_MS_MAX = 15000;
   const PAUSE_FACTOR = 5; // a slow cluster is asked less often
 
-  async function get(url) {
-    const headers = { "HX-Request": "true", "X-Without-Tree": "1", "X-Refresh": "1" };
+  async function get(url, more) {
+    const headers = { "HX-Request": "true", "X-Without-Tree": "1", "X-Refresh": "1", ...more };
     const signal = AbortSignal.timeout(TIMEOUT_MS);
     const response = await fetch(url, { headers, signal }).catch(() => null);
     if (response?.status === 401) throw new Error("Your session has ended. Sign in again.");
@@ -24,11 +24,15 @@
     const fresh = page.getElementById("pane");
     if (!chip.isConnected || url !== location.href || !fresh) return; // the user has opened something else
     const pane = document.getElementById("pane");
+    const deletions = document.getElementById("last-deletions");
     Idiomorph.morph(pane, fresh);
     const [bar, freshBar] = [document, page].map((root) => root.getElementById("reveal"));
     if (bar && freshBar && bar.hidden !== freshBar.hidden) bar.replaceWith(freshBar);
     htmx.process(pane);
     htmx.trigger(pane, "htmx:load");
+    if (!deletions?.isConnected) return;
+    const response = await get(deletions.getAttribute("hx-get"), { "HX-Target": deletions.id });
+    Idiomorph.morph(deletions, await response.text(), { morphStyle: "innerHTML" });
   }
   function warnEditor(notice, revision) {
     const base = notice.closest("form").elements.base.value;

@@ -6,6 +6,7 @@ key count is the difference of two counts. All reads use the same revision."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -142,6 +143,11 @@ class _Level:
         last = self.nodes[-1]
         self.nodes[-1] = Node(last.path, last.name, True, last.key, self._open_count - left)
         self._open_count = None
+
+
+def natural_order(name: bytes) -> tuple[bytes, bytes]:
+    """A sort key with which `n2` comes before `n10`. Pages are still cut in byte order."""
+    return re.sub(rb"0*([0-9]+)", lambda found: b"%09d" % len(found[1]) + found[1], name), name
 
 
 def folder_of(key: bytes, prefix: bytes, separator: bytes) -> bytes | None:

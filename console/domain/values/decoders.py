@@ -117,7 +117,7 @@ def is_json(value: bytes) -> bool:
     if value.lstrip()[:1] not in (b"{", b"["):
         return False
     try:
-        json.loads(value)
+        json.loads(value, parse_int=str)
     except (ValueError, RecursionError):
         return False
     return True

@@ -5,17 +5,20 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import cycle, repeat
 
 import yaml
 
 from console.domain.values.decoders import YAML_BYTES_MAX, is_json
 
+JSON_TOKEN = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*:)?|[{}]|NaN|Infinity')
+
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A syntax error in a value. `line` and `column` start at 1."""
+    """A syntax error or a repeated name in a value. `line` and `column` start at 1."""
 
     format: str
     message: str
@@ -32,7 +35,12 @@ def problem_of(key: bytes, before: bytes | None, after: str) -> Problem | None:
 def check(format: str, text: str) -> Problem | None:
     """Return the syntax error in a text of the given format, or None."""
     check = CHECKS.get(format.encode())
-    return check(text) if check and text.strip() else None
+    try:
+        return check(text) if check and text.strip() else None
+    except RecursionError:
+        return Problem(format.upper(), "Nested too deeply", 1, 1)
+    except (ValueError, OverflowError):  # from `int` or `chr` in a parser
+        return Problem(format.upper(), "A number is too large", 1, 1)
 
 
 def format_of(key: bytes, before: bytes | None) -> str:
@@ -45,20 +53,59 @@ def format_of(key: bytes, before: bytes | None) -> str:
 
 def _json(text: str) -> Problem | None:
     try:
-        json.loads(text)
+        json.loads(text, parse_int=str)
+        _check_json_tokens(text)
     except json.JSONDecodeError as error:
         return Problem("JSON", error.msg, error.lineno, error.colno)
-    except RecursionError:
-        return Problem("JSON", "Nested too deeply", 1, 1)
     return None
+
+
+def _check_json_tokens(text: str) -> None:
+    """Raise for what Python's parser accepts and others don't."""
+    names: list[set[str]] = []
+    for token in JSON_TOKEN.finditer(text):
+        if token[0] == "{":
+            names.append(set())
+        elif token[0] == "}":
+            names.pop()
+        elif not token[1]:
+            raise json.JSONDecodeError(f"{token[0]} is not a JSON number", text, token.start())
+        elif token[2]:
+            if (name := json.loads(token[1])) in names[-1]:
+                raise json.JSONDecodeError("This name is used twice", text, token.start())
+            names[-1].add(name)
+
+
+def _check_yaml_events(events: Iterable[yaml.Event]) -> None:
+    """Raise for an alias without an anchor, and for a name that a mapping has twice."""
+    anchors: set[str | None] = set()
+    # For each open collection: the names of a mapping, and whether each next node is a name.
+    levels: list[tuple[set[str], Iterator[bool]]] = [(set(), repeat(False))]
+    for event in events:
+        problem = ""
+        if isinstance(event, yaml.DocumentStartEvent):
+            anchors.clear()
+        elif isinstance(event, yaml.CollectionEndEvent):
+            levels.pop()
+        elif isinstance(event, yaml.NodeEvent):
+            names, is_name = levels[-1]
+            if next(is_name) and isinstance(event, yaml.ScalarEvent) and event.value != "<<":
+                problem = "this name is used twice" if event.value in names else ""
+                names.add(event.value)
+            if isinstance(event, yaml.AliasEvent) and event.anchor not in anchors:
+                problem = "this alias has no anchor"
+            anchors.add(event.anchor)
+            if isinstance(event, yaml.CollectionStartEvent):
+                levels.append((set(), cycle((isinstance(event, yaml.MappingStartEvent), False))))
+        if problem:
+            raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
 
 
 def _yaml(text: str) -> Problem | None:
     if len(text) > YAML_BYTES_MAX:
         return None
     try:
-        for _ in yaml.parse(text, Loader=yaml.SafeLoader):
-            pass
+        _check_yaml_events(yaml.parse(text, Loader=yaml.SafeLoader))
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         position = (mark.line + 1, mark.column + 1) if mark else (1, 1)

@@ -23,6 +23,7 @@ from console.audit_log import Outcome, note
 from console.domain.accounts.group_roles import Access, access_of
 from console.domain.byte_text import is_plain
 from console.models import Account, Cluster, ClusterGrant
+from console.pages.accounts.forms import SignInForm
 from console.web.access import Who, allow
 from console.web.redirects import next_path
 
@@ -77,7 +78,7 @@ def sso_end(request: HttpRequest) -> HttpResponse:
 
 def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) -> HttpResponse:
     note(request, "sign in", username, outcome=Outcome.REFUSED)
-    context = {"title": "Sign in", "next": "/", "error": text}
+    context = {"title": "Sign in", "next": "/", "error": text, "form": SignInForm(request)}
     return render(request, "accounts/login.html", context, status=status)
 
 

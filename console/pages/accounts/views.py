@@ -10,8 +10,6 @@ from typing import cast
 from django.conf import settings
 from django.contrib import messages
 from django.contrib.auth import authenticate, login, logout, update_session_auth_hash
-from django.contrib.auth.password_validation import validate_password
-from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
@@ -21,9 +19,10 @@ from console.audit_log import Outcome, client_address, note
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import recall, remember_attached
 from console.models import Account, Cluster
+from console.pages.accounts.forms import PasswordForm, SignInForm, ThemeForm
 from console.web import sign_in_attempts
 from console.web.access import Who, allow
-from console.web.layout import THEME_COOKIE, THEMES
+from console.web.layout import THEME_COOKIE
 from console.web.redirects import next_path
 
 KNOWN_BROWSER_SECONDS = 365 * 24 * 3600
@@ -32,22 +31,23 @@ KNOWN_BROWSER_SECONDS = 365 * 24 * 3600
 @allow(Who.ANYONE, "GET", "POST")
 def sign_in(request: HttpRequest) -> HttpResponse:
     next_url = next_path(request) or reverse("home")
-    if request.method != "POST":
-        if request.user.is_authenticated:
-            return redirect(next_url)
-        return render(request, "accounts/login.html", {"title": "Sign in", "next": next_url})
-    username = request.POST.get("username", "")[:150]
+    form = SignInForm.posted(request)
+    if not form.is_bound and request.user.is_authenticated:
+        return redirect(next_url)
+    if not form.is_valid():
+        return _sign_in_page(form, next_url, "", form.status)
+    username = form.cleaned_data["username"]
     browser = _known_browser(request, username)
     try:
         attempt = sign_in_attempts.begin(
             username, browser or client_address(request), is_known=bool(browser)
         )
     except sign_in_attempts.TooManyAttempts as error:
-        return _sign_in_error(request, username, next_url, str(error), 429)
-    account = authenticate(request, username=username, password=request.POST.get("password", ""))
+        return _sign_in_page(form, next_url, str(error), 429)
+    account = authenticate(request, **form.cleaned_data)
     if account is None:
         note(request, "sign in", username, outcome=Outcome.REFUSED)
-        return _sign_in_error(request, username, next_url, "Incorrect username or password.", 401)
+        return _sign_in_page(form, next_url, "Incorrect username or password.", 401)
     attempt.succeeded()
     login(request, account)
     remember_attached(request.session, account)
@@ -59,11 +59,10 @@ def sign_in(request: HttpRequest) -> HttpResponse:
     return response
 
 
-def _sign_in_error(
-    request: HttpRequest, username: str, next_url: str, text: str, status: int
-) -> HttpResponse:
-    context = {"title": "Sign in", "username": username, "next": next_url, "error": text}
-    return render(request, "accounts/login.html", context, status=status)
+def _sign_in_page(form: SignInForm, next_url: str, error: str, status: int) -> HttpResponse:
+    context = {"title": "Sign in", "form": form, "next": next_url, "error": error}
+    context["is_first"] = not form.is_bound
+    return render(form.request, "accounts/login.html", context, status=status)
 
 
 @allow(Who.SIGNED_IN, "POST", before_password_change=True)
@@ -79,52 +78,26 @@ def sign_out(request: HttpRequest) -> HttpResponse:
 
 @allow(Who.SIGNED_IN, "GET", "POST", before_password_change=True)
 def password(request: HttpRequest) -> HttpResponse:
-    errors: dict[str, list[str]] = {}
-    if request.method == "POST":
-        errors = _change_password(request)
-        if not errors:
-            messages.success(request, "Password changed.")
-            return redirect("home")
-    context = {
-        "title": "Change password",
-        "crumbs": [("Account", None), ("Password", None)],
-        "errors": errors,
-    }
-    return render(request, "accounts/password.html", context, status=422 if errors else 200)
-
-
-def _change_password(request: HttpRequest) -> dict[str, list[str]]:
-    """Change the password, or return the errors by field."""
+    form = PasswordForm.posted(request)
+    if not form.is_valid():
+        crumbs = [("Account", None), ("Password", None)]
+        context = {"title": "Change password", "crumbs": crumbs, "form": form}
+        return render(request, "accounts/password.html", context, status=form.status)
     account = cast(Account, request.user)  # `allow` requires a signed-in user
-    new_password = request.POST.get("new", "")
-    try:
-        attempt = sign_in_attempts.begin(account.username, f"account:{account.pk}", is_known=True)
-    except sign_in_attempts.TooManyAttempts as error:
-        return {"current": [str(error)]}
-    if not account.check_password(request.POST.get("current", "")):
-        return {"current": ["Your current password is incorrect."]}
-    attempt.succeeded()
-    if new_password != request.POST.get("again", ""):
-        return {"again": ["The new passwords don't match."]}
-    if new_password == request.POST.get("current"):
-        return {"new": ["Choose a password that is different from your current one."]}
-    try:
-        validate_password(new_password, account)
-    except ValidationError as error:
-        return {"new": list(error.messages)}
-    account.set_password(new_password)
+    account.set_password(form.cleaned_data["new"])
     account.must_change_password = False
     account.save()
     update_session_auth_hash(request, account)
     note(request, "change password", account.username)
-    return {}
+    messages.success(request, "Password changed.")
+    return redirect("home")
 
 
 @allow(Who.ANYONE, "POST")
 def theme(request: HttpRequest) -> HttpResponse:
     response = redirect(next_path(request) or reverse("home"))
-    chosen = request.POST.get("theme", "")
-    if chosen in THEMES:
+    if (form := ThemeForm.posted(request)).is_valid():
+        chosen = form.cleaned_data["theme"]
         response.set_cookie(THEME_COOKIE, chosen, max_age=31_536_000, samesite="Lax", httponly=True)
     return response
 

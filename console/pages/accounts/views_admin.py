@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied, ValidationError
-from django.db import transaction
+from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 
 from console.audit_log import note
 from console.domain.roles import Role
-from console.models import Account, Cluster, ClusterGrant
+from console.models import Account
+from console.pages.accounts.forms import AccountForm
 from console.web.access import Who, allow
 from console.web.layout import page_context
 
@@ -26,29 +26,24 @@ def accounts(request: HttpRequest) -> HttpResponse:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def new_account(request: HttpRequest) -> HttpResponse:
-    errors: dict[str, str] = {}
-    if request.method == "POST":
-        username = request.POST.get("username", "").strip()
-        errors = _name_errors(username)
-        if not errors:
-            account = Account(username=username)
-            password = account.reset_password()
-            _save_roles(request, account)
-            note(request, "create account", username, detail=_roles_text(account))
-            return _show_password(request, account, password)
-    return _form(request, None, errors)
+    account = Account()
+    form = AccountForm.posted(request, account=account)
+    if not form.is_valid():
+        return _form(form)
+    account.username = form.cleaned_data["username"]
+    password = account.reset_password()
+    form.save()
+    note(request, "create account", account.username, detail=_roles_text(account))
+    return _show_password(request, account, password)
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def account(request: HttpRequest, pk: int) -> HttpResponse:
     found = get_object_or_404(Account, pk=pk)
-    if request.method != "POST":
-        return _form(request, found, {})
-    if found == request.user and not (request.POST.get("is_admin") and _active(request)):
-        text = "You can't remove your own admin access. Ask another admin."
-        return _form(request, found, {"is_admin": text})
-    found.is_active = _active(request)
-    _save_roles(request, found)
+    form = AccountForm.posted(request, account=found)
+    if not form.is_valid():
+        return _form(form)
+    form.save()
     note(request, "change account", found.username, detail=_roles_text(found))
     messages.success(request, f"Account {found.username} was saved.")
     return redirect("accounts")
@@ -64,34 +59,6 @@ def reset_password(request: HttpRequest, pk: int) -> HttpResponse:
     return _show_password(request, found, password)
 
 
-def _active(request: HttpRequest) -> bool:
-    return bool(request.POST.get("is_active"))
-
-
-def _name_errors(username: str) -> dict[str, str]:
-    try:
-        Account._meta.get_field("username").clean(username, None)
-    except ValidationError as error:
-        return {"username": error.messages[0]}
-    if Account.objects.filter(username=username).exists():
-        return {"username": "An account with this name already exists."}
-    return {}
-
-
-@transaction.atomic
-def _save_roles(request: HttpRequest, account: Account) -> None:
-    account.is_admin = bool(request.POST.get("is_admin"))
-    account.save()
-    for cluster in Cluster.objects.all():
-        role = request.POST.get(f"role-{cluster.pk}", "")
-        if role.isdecimal() and int(role) in set(Role):
-            ClusterGrant.objects.update_or_create(
-                account=account, cluster=cluster, defaults={"role": int(role)}
-            )
-        else:
-            ClusterGrant.objects.filter(account=account, cluster=cluster).delete()
-
-
 def _roles_text(account: Account) -> str:
     if not account.is_active:
         return "may not sign in"
@@ -101,18 +68,10 @@ def _roles_text(account: Account) -> str:
     return ", ".join(f"{Role(g.role).label} on {g.cluster}" for g in grants) or "no role"
 
 
-def _form(request: HttpRequest, account: Account | None, errors: dict[str, str]) -> HttpResponse:
-    role_by_cluster = {g.cluster_id: g.role for g in account.grants.all()} if account else {}
-    title = account.username if account else "New account"
-    context = {
-        **page_context("accounts", title),
-        "account": account,
-        "errors": errors,
-        "grants": [(cluster, role_by_cluster.get(cluster.pk)) for cluster in Cluster.objects.all()],
-        "roles": list(Role),
-        "username": request.POST.get("username", ""),
-    }
-    return render(request, "accounts/form.html", context, status=422 if errors else 200)
+def _form(form: AccountForm) -> HttpResponse:
+    context = page_context("accounts", form.account.username or "New account")
+    context |= {"form": form, "account": form.account if form.account.pk else None}
+    return render(form.request, "accounts/form.html", context, status=form.status)
 
 
 def _show_password(request: HttpRequest, account: Account, password: str) -> HttpResponse:

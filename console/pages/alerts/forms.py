@@ -11,13 +11,14 @@ from django.http import Http404, HttpRequest
 
 from console.models import NotificationTarget
 from console.monitoring.senders import SendError, describe
+from console.web.forms import Form, NumberField
 
 M = TypeVar("M", bound=Model)
 
 DURATIONS = {1: "1 hour", 4: "4 hours", 24: "1 day", 7 * 24: "1 week", 30 * 24: "30 days"}
 
 
-class RecipientForm(forms.Form):
+class RecipientForm(Form):
     name = forms.CharField(
         max_length=80, widget=forms.TextInput(attrs={"placeholder": "On-call team"})
     )
@@ -49,7 +50,7 @@ class RecipientForm(forms.Form):
         return address
 
 
-class SilenceForm(forms.Form):
+class SilenceForm(Form):
     target = forms.ChoiceField(error_messages={"invalid_choice": "Choose what to silence."})
     hours = forms.TypedChoiceField(choices=list(DURATIONS.items()), coerce=int)
     reason = forms.CharField(
@@ -58,15 +59,19 @@ class SilenceForm(forms.Form):
         widget=forms.TextInput(attrs={"placeholder": "Planned maintenance"}),
     )
 
-    def __init__(self, targets: Sequence[tuple[str, str]], *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, targets: Sequence[tuple[str, str]], **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.fields["target"].choices = targets  # type: ignore[attr-defined]
 
 
+class _RowForm(Form):
+    id = NumberField()
+
+
 def posted_row(request: HttpRequest, rows: QuerySet[M]) -> M:
     """Return the row with the posted ID, or raise `Http404`."""
-    pk = request.POST.get("id", "")
-    row = rows.filter(pk=pk).first() if pk.isascii() and pk.isdigit() and len(pk) < 18 else None
+    form = _RowForm.posted(request)
+    row = rows.filter(pk=form.cleaned_data["id"]).first() if form.is_valid() else None
     if row is None:
         raise Http404("This item no longer exists.")
     return row

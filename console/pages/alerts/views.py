@@ -64,11 +64,12 @@ def silence(request: ConsoleRequest) -> HttpResponse:
     """Silence one alert, or all alerts of a cluster."""
     targets = _targets(request.user)
     choices = [(value, str(target)) for value, target in targets.items()]
-    data = request.POST if request.method == "POST" else None
-    form = SilenceForm(choices, data, initial={"target": request.GET.get("target")})
+    form = SilenceForm.posted(
+        request, targets=choices, initial={"target": request.GET.get("target")}
+    )
     if not form.is_valid():
         context = {**page_context("alerts", "Silence alerts"), "form": form, "targets": targets}
-        return render(request, "alerts/silence.html", context, status=422 if form.errors else 200)
+        return render(request, "alerts/silence.html", context, status=form.status)
     new, hours = targets[form.cleaned_data["target"]], form.cleaned_data["hours"]
     new.ends_at = now() + timedelta(hours=hours)
     new.reason, new.account_name = form.cleaned_data["reason"], request.user.username

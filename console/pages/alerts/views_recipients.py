@@ -20,7 +20,7 @@ PAGE_ROWS = 50
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def recipients(request: HttpRequest) -> HttpResponse:
-    form = RecipientForm(request.POST if request.method == "POST" else None)
+    form = RecipientForm.posted(request)
     if form.is_valid():
         fields = form.cleaned_data
         NotificationTarget.objects.create(
@@ -38,7 +38,7 @@ def recipients(request: HttpRequest) -> HttpResponse:
         for recipient in NotificationTarget.objects.all()
     ]
     context = {**page_context("alerts", "Recipients"), "rows": rows, "form": form}
-    return render(request, "alerts/recipients.html", context, status=422 if form.errors else 200)
+    return render(request, "alerts/recipients.html", context, status=form.status)
 
 
 @allow(Who.CONSOLE_ADMIN, "POST")

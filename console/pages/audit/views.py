@@ -14,6 +14,7 @@ from django.utils.timezone import get_current_timezone
 
 from console.models import AuditRow
 from console.web.access import Who, allow
+from console.web.key_urls import number_of
 from console.web.layout import page_context
 
 PAGE_ROWS = 50
@@ -157,9 +158,8 @@ def _line(row: AuditRow) -> str:
 def audit(request: HttpRequest) -> HttpResponse:
     row_filter = Filter.of(request)
     rows = row_filter.rows()
-    before = request.GET.get("before", "")
-    if before.isdecimal():
-        rows = rows.filter(id__lt=int(before))
+    if before := number_of(request.GET.get("before", "")):
+        rows = rows.filter(id__lt=before)
     page = list(rows[: PAGE_ROWS + 1])
     return render(
         request,

@@ -23,6 +23,8 @@ from console.jobs import runner, worker
 from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.models import Job
+from console.pages.backups.forms import file_name_of
+from console.pages.keys.key_forms import SeenForm
 from console.pages.keys.writes import put_key, restore_command, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, plain
@@ -45,7 +47,7 @@ CANNOT_OPEN = "This snapshot can't be opened"
 @allow(Role.OPERATOR, "GET", "POST", all_keys=True)
 def browse(request: ConsoleRequest) -> HttpResponse:
     """List the keys of the snapshot in the query parameter `file`. POST starts indexing it."""
-    name = request.POST.get("file") or request.GET.get("file", "")
+    name = file_name_of(request)
     try:
         path = file_of(request.cluster, name)
         if request.method == "POST":
@@ -111,7 +113,6 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     name = request.GET.get("file", "")
     try:
         path, key = file_of(request.cluster, name), key_of(request)
-        base = number_of(request.POST.get("base", ""))
         saved = _read_saved_key(path, key)
     except (ArchiveError, BadAddress, BackupError, OSError) as error:
         return plain(request, CANNOT_OPEN, f"{error}.", 404)
@@ -122,7 +123,7 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     operation = f"Reading the key {show(key)}"
     with attempt(operation, **page_context("snapshots")):
         if request.method == "POST":
-            return _put(request, saved, base, name, context)
+            return _put(request, saved, SeenForm.posted(request).checked()["base"], name, context)
         return _render_preview(request, saved, context)
 
 

@@ -25,26 +25,26 @@ from console.jobs.scheduler import start_snapshot
 from console.models import ContinuousBackup, Job, Snapshot, SnapshotSchedule
 from console.monitoring.continuous_backup import backup_state
 from console.monitoring.sampler import sampler
+from console.pages.backups.forms import UNITS, ContinuousForm, DownloadForm, ScheduleForm
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
 from console.web.file_download import FileDownload
+from console.web.forms import Form
 from console.web.layout import page_context
 
 SNAPSHOTS_SHOWN = 50
 LEVELS = {"verified": "ok", "failed": "danger", "writing": "info", "removed": ""}
-UNITS = {"minutes": 1, "hours": 60, "days": 24 * 60}
-EVERY_MINUTES_MAX = 366 * 24 * 60
-COUNT_MAX = 10_000
 
 
 @allow(Role.OPERATOR, all_keys=True)
 def snapshots(request: ConsoleRequest) -> HttpResponse:
-    return _page(request, {}, {})
+    return _page(request)
 
 
-def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str]) -> HttpResponse:
-    """Render the page. `fields` are the values of a rejected form."""
+def _page(request: ConsoleRequest, **rejected: Form) -> HttpResponse:
+    """Render the page, with a `rejected` form instead of the unbound one of that name."""
     continuous, schedule = backup_state(request.cluster), _schedule(request)
+    initial = _fields(schedule, continuous.setting)
     health = sampler.poll(request.cluster).health
     rows = request.cluster.snapshots.all()[:SNAPSHOTS_SHOWN]
     running = Job.objects.filter(
@@ -58,9 +58,8 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
         "running": running,
         "schedule": schedule,
         "continuous": continuous,
-        "fields": _fields(schedule, continuous.setting) | fields,
-        "errors": errors,
-        "units": list(UNITS),
+        "schedule_form": ScheduleForm(request, initial=initial),
+        "continuous_form": ContinuousForm(request, initial=initial),
         "found": _other_files(request, {row.file.rpartition("/")[2] for row in rows}),
         "directory": settings.SNAPSHOT_DIR / request.cluster.snapshot_directory,
         "free_bytes": archive.free_bytes(),
@@ -73,7 +72,9 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
         if member
         else "",
     }
-    return render(request, "backups/snapshots.html", context, status=422 if errors else 200)
+    return render(
+        request, "backups/snapshots.html", context | rejected, status=422 if rejected else 200
+    )
 
 
 def _verified(request: ConsoleRequest) -> QuerySet[Snapshot]:
@@ -129,27 +130,19 @@ def _fields(schedule: SnapshotSchedule, continuous: ContinuousBackup) -> dict[st
 @allow(Role.OPERATOR, "POST", all_keys=True)
 def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     """Save the snapshot schedule. This changes only the console's settings."""
-    post = request.POST
-    fields = {name: post.get(name, "") for name in ("every", "unit", "keep_count", "keep_days")}
-    is_on = "is_on" in post
-    errors: dict[str, str] = {}
-    unit = UNITS.get(fields["unit"], 0)
-    every = _number(fields["every"], "every", 1, EVERY_MINUTES_MAX // (unit or 1), errors) * unit
-    if not unit:
-        errors["every"] = "Choose minutes, hours or days."
-    count = _number(fields["keep_count"], "keep_count", 1, COUNT_MAX, errors)
-    days = _number(fields["keep_days"] or "0", "keep_days", 0, COUNT_MAX, errors)
-    if is_on and not request.cluster.is_monitored:
-        errors["is_on"] = "Scheduled backups need a stored etcd user. Add one to this connection."
-    if errors:
-        return _page(request, fields | {"is_on": is_on}, errors)
+    form = ScheduleForm.posted(request)
+    if not form.is_valid():
+        return _page(request, schedule_form=form)
+    fields = form.cleaned_data
+    every, count, days = fields["every_minutes"], fields["keep_count"], fields["keep_days"] or 0
     schedule = _schedule(request)
-    schedule.is_on = is_on
+    schedule.is_on = fields["is_on"]
     schedule.every_minutes, schedule.keep_count, schedule.keep_days = every, count, days
     schedule.next_at = _next_due(request, every) if schedule.is_on else None
     schedule.account, schedule.account_name = request.user, request.user.username
     schedule.save()
-    detail = f"every {fields['every']} {fields['unit']}, keep {count}"
+    period = f"{fields['every']} {fields['unit']}" if fields["every"] > 1 else fields["unit"][:-1]
+    detail = f"every {period}, keep {count}"
     detail += f", {days} days" if days else ""
     action = "schedule snapshots" if schedule.is_on else "stop scheduled snapshots"
     note(request, action, request.cluster.name, detail=detail, cluster=request.cluster)
@@ -163,13 +156,10 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.OPERATOR, "POST", all_keys=True)
 def continuous_backup(request: ConsoleRequest) -> HttpResponse:
     """Save the settings of the continuous backup; jobs/backups/continuous.py follows them."""
-    is_on, text = "is_continuous" in request.POST, request.POST.get("days", "")
-    errors: dict[str, str] = {}
-    days = _number(text, "days", 1, COUNT_MAX, errors)
-    if is_on and not request.cluster.is_monitored:
-        errors["is_continuous"] = "This needs a stored etcd user. Add one to this connection."
-    if errors:
-        return _page(request, {"is_continuous": is_on, "days": text}, errors)
+    form = ContinuousForm.posted(request)
+    if not form.is_valid():
+        return _page(request, continuous_form=form)
+    is_on, days = form.cleaned_data["is_continuous"], form.cleaned_data["days"]
     values = {"is_on": is_on, "keep_days": days, "error": ""}
     ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
     action = "start continuous backup" if is_on else "stop continuous backup"
@@ -184,13 +174,6 @@ def _next_due(request: ConsoleRequest, every_minutes: int) -> datetime:
     last = _verified(request).first()
     due = last.taken_at + timedelta(minutes=every_minutes) if last else now()
     return max(due, now())
-
-
-def _number(text: str, name: str, minimum: int, maximum: int, errors: dict[str, str]) -> int:
-    if text.isascii() and text.isdigit() and len(text) < 9 and minimum <= int(text) <= maximum:
-        return int(text)
-    errors[name] = f"Enter a whole number from {minimum} to {maximum}."
-    return 0
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
@@ -209,7 +192,7 @@ def save_snapshot(request: ConsoleRequest) -> HttpResponse:
 def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     """Stream a member's snapshot to the browser without storing it."""
     health = sampler.poll(request.cluster).health
-    member = snapshot_job.source(health, request.POST.get("member", ""))
+    member = snapshot_job.source(health, DownloadForm.posted(request).checked()["member"])
     if member is None:
         return plain(
             request, "Member not available", "The member isn't responding or doesn't exist.", 409

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import BinaryIO, cast
-
 from django.conf import settings
 from django.contrib import messages
 from django.http import HttpResponse
@@ -19,6 +17,7 @@ from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.jobs.backups.snapshot_job import archive
 from console.models import Job
+from console.pages.backups.forms import UploadForm, file_name_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import page_url
@@ -35,10 +34,11 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
 
     The job deletes the file if it is not a valid snapshot. The cluster is not changed.
     """
-    upload = request.FILES.get("file")
-    size_bytes = upload.size if upload else None
-    if upload is None or not size_bytes:
+    form = UploadForm.posted(request)
+    if not form.is_valid():
         return plain(request, NO_FILE, "Choose a file that is not empty.", 422)
+    upload = form.cleaned_data["file"]
+    size_bytes = upload.size
     if size_bytes > settings.UPLOAD_BYTES_MAX:
         limit_mib = settings.UPLOAD_BYTES_MAX // 2**20
         return plain(request, NO_FILE, f"The file is larger than {limit_mib} MiB.", 413)
@@ -46,7 +46,7 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
     try:
         archive().check_space(size_bytes)
         directory = archive().path(request.cluster.snapshot_directory)
-        open_target(str(directory)).write(name, cast(BinaryIO, upload))
+        open_target(str(directory)).write(name, upload)
     except (ArchiveError, TargetError) as error:
         return plain(request, NOT_STORED, f"{error}.", 507)
     detail = f"{size_bytes} bytes, kept until {uploads.ends_at(name):%Y-%m-%d}"
@@ -73,7 +73,7 @@ def _browse_url(request: ConsoleRequest, name: str) -> str:
 @allow(Role.OPERATOR, "GET", "POST", all_keys=True)
 def remove_upload(request: ConsoleRequest) -> HttpResponse:
     """Delete the uploaded snapshot `file`, after a confirmation."""
-    name = request.POST.get("file") or request.GET.get("file", "")
+    name = file_name_of(request)
     try:
         path = file_of(request.cluster, name)
     except ArchiveError as error:

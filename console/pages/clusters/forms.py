@@ -12,21 +12,23 @@ from console.cluster_api import check_endpoint
 from console.domain.byte_text import show
 from console.encryption import encrypt
 from console.models import Cluster
+from console.web.forms import CodeInput, Form, PasswordField
 
 COLOURS = ("teal", "blue", "violet", "pink", "red", "orange", "green", "grey")
 RESERVED_SLUGS = {"new"}
 
 
-class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at run time
+class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not generic at run time
     """The settings of a cluster connection.
 
     Stored secrets are never rendered, and an empty secret field keeps the stored value.
     """
 
     colour = forms.ChoiceField(choices=[(name, name.capitalize()) for name in COLOURS])
-    etcd_password = forms.CharField(required=False, strip=False, label="Password")
+    etcd_password = PasswordField(required=False, label="Password")
     tls_key = forms.CharField(required=False, label="Client key (PEM)")
     forget_secrets = forms.BooleanField(required=False)
+    test = forms.BooleanField(required=False)
 
     class Meta:
         model = Cluster
@@ -133,6 +135,11 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
         if self.cleaned_data["tls_key"]:
             cluster.tls_key_encrypted = encrypt(self.cleaned_data["tls_key"])
         return cluster
+
+
+class EtcdSignInForm(Form):
+    user = forms.CharField(label="etcd user", max_length=200, strip=False, widget=CodeInput)
+    password = PasswordField(required=False)
 
 
 def free_slug(name: str) -> str:

@@ -59,10 +59,10 @@ def _summaries(request: HttpRequest) -> list[Summary]:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def new_cluster(request: HttpRequest) -> HttpResponse:
-    form = ClusterForm(request.POST or None)
-    if "test" in request.POST:
+    form = ClusterForm.posted(request)
+    if form["test"].value():
         return _test_connection(request, form, None)
-    if request.method == "POST" and form.is_valid():
+    if form.is_valid():
         cluster = form.save()
         note(
             request, "add connection", cluster.name, cluster=cluster, detail=_audit_detail(cluster)
@@ -75,10 +75,10 @@ def new_cluster(request: HttpRequest) -> HttpResponse:
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     existing = get_object_or_404(Cluster, slug=slug)
-    form = ClusterForm(request.POST or None, instance=existing)
-    if "test" in request.POST:
+    form = ClusterForm.posted(request, instance=existing)
+    if form["test"].value():
         return _test_connection(request, form, Cluster.objects.get(pk=existing.pk))
-    if request.method == "POST" and form.is_valid():
+    if form.is_valid():
         cluster = form.save()
         note(
             request,
@@ -150,7 +150,7 @@ def _form(
         "colours": COLOURS,
         **(extra or {}),
     }
-    return render(request, "clusters/form.html", context, status=422 if form.errors else 200)
+    return render(request, "clusters/form.html", context, status=form.status)
 
 
 def _audit_detail(cluster: Cluster) -> str:

@@ -12,6 +12,7 @@ from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import forget, remember
 from console.domain.roles import Role
 from console.models import PersonalCredentials
+from console.pages.clusters.forms import EtcdSignInForm
 from console.web import sign_in_attempts
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
@@ -24,11 +25,10 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     next_url = next_path(request)
     if not cluster.asks_sign_in:
         return redirect("overview", cluster.slug)
-    name = request.POST.get("user", "")[:200]
-    if request.method != "POST":
-        return _form(request, name, next_url)
-    if not name:
-        return _form(request, name, next_url, "Enter a name.", 422)
+    form = EtcdSignInForm.posted(request)
+    if not form.is_valid():
+        return _form(form, next_url, "", form.status)
+    name = form.cleaned_data["user"]
     # Throttle attempts, so that the console can't be used to guess passwords. They are counted per
     # console account, so that one account can't lock out the others.
     try:
@@ -36,8 +36,8 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
             f"etcd:{cluster.pk}:{name}"[:150], f"account:{request.user.pk}", is_known=True
         )
     except sign_in_attempts.TooManyAttempts as error:
-        return _form(request, name, next_url, str(error), 429)
-    cluster.credentials = credentials = PersonalCredentials(name, request.POST.get("password", ""))
+        return _form(form, next_url, str(error), 429)
+    cluster.credentials = credentials = PersonalCredentials(name, form.cleaned_data["password"])
     try:
         auth.try_sign_in(cluster)
     except Unreachable as error:
@@ -46,7 +46,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     except ClusterError as error:
         note(request, "sign in to etcd", name, outcome=Outcome.REFUSED, cluster=cluster)
         text = f"{cluster.name} rejected the sign-in: {error.message.removeprefix('etcdserver: ')}."
-        return _form(request, name, next_url, text, 401)
+        return _form(form, next_url, text, 401)
     attempt.succeeded()
     remember(request.session, cluster, credentials)
     request.user.grants.filter(cluster=cluster).update(sign_in_encrypted="")  # they are replaced
@@ -54,13 +54,12 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     return redirect(next_url) if next_url else redirect("keys", cluster.slug)
 
 
-def _form(
-    request: ConsoleRequest, name: str, next_url: str, error: str = "", status: int = 200
-) -> HttpResponse:
+def _form(form: EtcdSignInForm, next_url: str, error: str, status: int) -> HttpResponse:
+    request = form.request
     context = {
         "title": f"Sign in to {request.cluster.name}",
         "crumbs": [("Sign in", None)],
-        "name": name,
+        "form": form,
         "next": next_url,
         "error": error,
     }

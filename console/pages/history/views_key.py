@@ -13,11 +13,13 @@ from console.domain.history.versions import Version, versions, window
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
+from console.domain.values.value_summary import version_summaries
 from console.monitoring.authors import changes_of
 from console.pages.keys.context import key_tab_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
 from console.web.key_urls import key_of, key_url, number_of
+from console.web.template_tags import summary_html
 from kvserver.client.key_ranges import one_key
 
 
@@ -25,7 +27,7 @@ from kvserver.client.key_ranges import one_key
 def key_history(request: ConsoleRequest) -> HttpResponse:
     name = key_of(request)
     revisions = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
-    page = key_tab_context(request.cluster, name, "history")
+    page = key_tab_context(request, name, "history")
     operation = f"Reading the history of the key {show(name)}"
     with attempt(operation, **page):
         context = _history(request, name)
@@ -44,11 +46,13 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     if history.compacted:
         baseline, _ = request.reader.key(name, history.compacted)
     rows = versions(history, baseline, is_newest_known=history.is_complete)
+    values = [row.kv.value or b"" if row.kv else b"" for row in rows]
     return {
         "found": current,
         "newest": newest,
         "history": history,
         "rows": rows,
+        "rows_with_text": zip(rows, map(summary_html, version_summaries(values)), strict=True),
         "changes": changes_of(request.cluster, [*history.events, *filter(None, [baseline])]),
         "window": window(history.compacted, newest, ()),
         "command": etcdctl_for(request.cluster).watch(one_key(name), history.first),

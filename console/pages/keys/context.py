@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.http import HttpResponse
+from django.shortcuts import redirect
+
 from console.cluster_api import ClusterError
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import PLAIN, ViewOptions
 from console.domain.records import Key, LeaseTime
-from console.models import Cluster
 from console.pages.keys.tree_pane import tree_url
 from console.web.access import ConsoleRequest
-from console.web.key_urls import path_parts
+from console.web.key_urls import path_parts, query_url
 from console.web.layout import page_context
 
 SEPARATORS = ("/", ":", ".", "none")
@@ -25,6 +27,23 @@ def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
     if view_options.separator_text not in offered:
         offered = (view_options.separator_text, *offered)
     return {"view_options": view_options, "separators": offered}
+
+
+def usual_options(request: ConsoleRequest) -> ViewOptions:
+    """The default options, with the separator that this session chose last for the cluster."""
+    return ViewOptions.from_query({"sep": request.session.get(f"sep:{request.cluster.pk}", "")})
+
+
+def keep_separator(request: ConsoleRequest, view_options: ViewOptions) -> HttpResponse | None:
+    """Remember the separator in the URL of a page. If there is none, redirect to the remembered
+    one, so that the requests of an open page don't depend on other tabs."""
+    usual = usual_options(request)
+    if request.htmx or usual.separator == view_options.separator:
+        return None
+    if "sep" in request.GET:
+        request.session[f"sep:{request.cluster.pk}"] = view_options.separator_text
+        return None
+    return redirect(query_url(request.path, **request.GET.dict() | usual.params()))
 
 
 def keys_context(title: str, *crumbs: str) -> dict[str, Any]:
@@ -41,10 +60,11 @@ def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any
     }
 
 
-def key_tab_context(cluster: Cluster, name: bytes, tab: str) -> dict[str, Any]:
+def key_tab_context(request: ConsoleRequest, name: bytes, tab: str) -> dict[str, Any]:
     """Return the template context of a key's tab that is shown next to the tree."""
-    page = key_context(name)
-    return page | {"tab": tab, "tree_url": tree_url(cluster, PLAIN, page["folder"], name)}
+    options = usual_options(request)
+    page = key_context(name, options)
+    return page | {"tab": tab, "tree_url": tree_url(request.cluster, options, page["folder"], name)}
 
 
 def lease_of(request: ConsoleRequest, key: Key) -> LeaseTime | None:

@@ -6,7 +6,7 @@ The browser then requests the other open levels one by one (static/pages/keys.js
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from console.cluster_api import ClusterError, Reader
 from console.domain.byte_text import show
@@ -17,6 +17,7 @@ from console.domain.keys.tree import (
     Node,
     base_of,
     folders_of,
+    natural_order,
     read_branch,
 )
 from console.domain.keys.view_options import ViewOptions
@@ -98,7 +99,8 @@ def read_tree(
             view_options=view_options,
             start=show(branch.rest),
         )
-    return Tree(above, len(parents) - len(shown), branch, rest_url)
+    nodes = tuple(sorted(branch.nodes, key=lambda node: natural_order(node.path)))
+    return Tree(above, len(parents) - len(shown), replace(branch, nodes=nodes), rest_url)
 
 
 def _count(

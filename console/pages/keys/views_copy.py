@@ -11,14 +11,14 @@ from django.shortcuts import redirect, render
 from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError
 from console.domain.byte_text import show
-from console.domain.keys.draft import lease_error
 from console.domain.records import Key
 from console.domain.roles import Role
-from console.pages.keys.context import key_context, lease_of
-from console.pages.keys.writes import note_result, toast
+from console.pages.keys.context import key_context, lease_of, usual_options
+from console.pages.keys.key_forms import NO_SUCH_LEASE, CopyForm
+from console.pages.keys.writes import new_lease, note_result, toast
 from console.web.access import WriteRequest, allow
-from console.web.errors import cluster_error, form_again, plain, sentence
-from console.web.key_urls import BadAddress, bytes_of, key_of, key_url, number_of
+from console.web.errors import cluster_error, form_again, plain
+from console.web.key_urls import key_of, key_url
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
 
@@ -33,16 +33,10 @@ def duplicate_key(request: WriteRequest) -> HttpResponse:
 
 
 def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
-    name, base = key_of(request), number_of(request.POST.get("base", ""))
-    verb = "Rename" if is_rename else "Duplicate"
-    page: dict[str, Any] = key_context(name) | {
-        "is_rename": is_rename,
-        "verb": verb,
-        "new_text": request.POST.get("new", show(name)),
-        "lease_choice": request.POST.get("choice", "keep"),
-        "lease_text": request.POST.get("lease", "").strip(),
-        "errors": {},
-    }
+    name, verb = key_of(request), "Rename" if is_rename else "Duplicate"
+    form = CopyForm.posted(request, initial={"new": name})
+    page = key_context(name, usual_options(request))
+    page |= {"is_rename": is_rename, "verb": verb, "form": form}
     try:
         found, _ = request.reader.key(name)
         if found is None:
@@ -50,30 +44,31 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
         example_txn = copy_txn(found, b"NEW-NAME", found.mod_revision, 0, is_rename=is_rename)
         page |= {
             "found": found,
+            "held": found.lease_hex if found.lease else "",
             "lease": lease_of(request, found),
             "command": etcdctl_for(request.cluster).txn(example_txn),
         }
-        if request.method != "POST":
-            return render(request, "keys/copy.html", page)
-        if not base:
+        if not form.is_valid():
+            return render(request, "keys/copy.html", page, status=form.status)
+        if not form.cleaned_data["base"]:
             return plain(request, "This form is incomplete", "The revision is missing.", 400)
-        return _apply(request, found, base, page)
+        return _apply(request, found, form.cleaned_data, page)
     except ClusterError as error:
-        if error.code == "NOT_FOUND":  # spec/kv.md P2: nothing was written
-            page["errors"] = {"lease": "No lease with this ID exists on the cluster."}
+        if error.code == "NOT_FOUND" and form["choice"].value() == "attach":  # spec/kv.md P2
+            form.add_error("lease", NO_SUCH_LEASE)
             return render(request, "keys/copy.html", page, status=422)
         if request.method == "POST" and "found" in page:
             return form_again(request, "keys/copy.html", error, page)
         return cluster_error(request, error, f"{verb} {show(name)}", **page)
 
 
-def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -> HttpResponse:
-    new, errors = _new_name(page["new_text"], found.key)
-    if page["lease_choice"] == "attach" and (problem := lease_error(page["lease_text"])):
-        errors["lease"] = problem
-    if errors:
-        return render(request, "keys/copy.html", page | {"errors": errors}, status=422)
-    txn = copy_txn(found, new, base, _lease(found, page), is_rename=page["is_rename"])
+def _apply(
+    request: WriteRequest, found: Key, data: dict[str, Any], page: dict[str, Any]
+) -> HttpResponse:
+    new, base = data["new"], data["base"]
+    lease = found.lease if data["choice"] == "keep" else data["lease"]
+    lease = new_lease(request, data["lasts"]) if data["lasts"] else lease
+    txn = copy_txn(found, new, base, lease, is_rename=page["is_rename"])
     action = "rename key" if page["is_rename"] else "duplicate key"
     with recorded(
         request,
@@ -94,7 +89,7 @@ def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -
         text = f"Renamed {show(found.key)} to {show(new)} at revision {result.revision}."
         messages.success(request, text)
     else:
-        toast(request, "Put", new, mod=result.revision, to=0)
+        toast(request, "Created", new, mod=result.revision, to=0)
     return redirect(key_url(request.cluster, new))
 
 
@@ -107,19 +102,3 @@ def copy_txn(source: Key, new: bytes, base: int, lease: int, *, is_rename: bool)
         then.append(Delete(source.key))
     reads = (Get(source.key, keys_only=True), Get(new, keys_only=True))
     return Txn((unchanged(source.key, base), unchanged(new, 0)), tuple(then), reads)
-
-
-def _lease(source: Key, page: dict[str, Any]) -> int:
-    if page["lease_choice"] == "attach":
-        return int(page["lease_text"], 16)
-    return source.lease if page["lease_choice"] == "keep" else 0
-
-
-def _new_name(text: str, old: bytes) -> tuple[bytes, dict[str, str]]:
-    try:
-        new = bytes_of(text)
-    except BadAddress as error:
-        return b"", {"new": sentence(error)}
-    if not new:
-        return new, {"new": "Enter a key."}
-    return new, {"new": "Enter a different name."} if new == old else {}

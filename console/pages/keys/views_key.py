@@ -20,7 +20,7 @@ from console.domain.values.decoders import Decoder, editable_text, fitting, why_
 from console.models import VisitedKey
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.pages.keys.context import key_context, lease_of
+from console.pages.keys.context import keep_separator, key_context, lease_of
 from console.pages.keys.tree_pane import tree_url
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
@@ -32,6 +32,8 @@ from console.web.visits import FAVOURITES_MAX, can_store, is_favourite, remember
 @allow(Role.VIEWER)
 def key(request: ConsoleRequest) -> HttpResponse:
     name, view_options = key_of(request), ViewOptions.from_query(request.GET)
+    if moved := keep_separator(request, view_options):
+        return moved
     page = key_context(name, view_options)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     error_context = {**page, "newest_url": key_url(request.cluster, name)}

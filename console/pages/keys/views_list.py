@@ -16,6 +16,7 @@ from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.own_access import roots_within, write_limits
 from console.domain.byte_text import show
+from console.domain.keys.tree import natural_order
 from console.domain.keys.view_options import PLAIN, ViewOptions
 from console.domain.paging import EVERYTHING, PAGE_KEYS, Page
 from console.domain.records import Listing
@@ -23,7 +24,7 @@ from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.pages.keys.context import view_options_context
+from console.pages.keys.context import keep_separator, view_options_context
 from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
@@ -52,6 +53,8 @@ def keys(request: ConsoleRequest) -> HttpResponse:
             "range": EVERYTHING,
         }
         return render(request, "keys/list.html", context, status=_status(request, 400))
+    if moved := keep_separator(request, view_options):
+        return moved
     common |= view_options_context(view_options) | {
         "prefix": prefix,
         "parts": path_parts(prefix, view_options.separator),
@@ -102,6 +105,8 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         error_context = {k: common[k] for k in ("section", "crumbs", "newest_url")}
         return cluster_error(request, error, operation, **error_context)
     common |= _listing_context(request, view_options, prefix, listing, page)
+    by_name = sorted(listing.keys, key=lambda key: natural_order(key.key))
+    common["rows"] = listing.keys if common["is_by_change"] else by_name
     if prefix:
         common["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
     if not listing.total:

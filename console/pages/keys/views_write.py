@@ -12,67 +12,64 @@ from django.contrib import messages
 from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import etcdctl_for, recorded, reveal
+from console.audit_log import etcdctl_for, reveal
 from console.cluster_api import ClusterError, Compacted
 from console.domain.byte_text import show
-from console.domain.durations import parse_seconds
-from console.domain.keys.draft import Draft
 from console.domain.keys.tree import base_of
-from console.domain.keys.view_options import SEPARATOR
 from console.domain.records import Key, Written
 from console.domain.roles import Role
 from console.domain.values.decoders import editable_text, line_endings_of, visible, why_not_editable
 from console.domain.values.diff import Diff, compare, merge
 from console.domain.values.masking import has_secrets
 from console.domain.values.value_check import check, format_of, problem_of
-from console.pages.keys.context import key_context, lease_of
-from console.pages.keys.writes import put_command, put_key, remove_key, toast
+from console.pages.keys.context import key_context, lease_of, usual_options
+from console.pages.keys.key_forms import NO_SUCH_LEASE, CheckForm, Draft, DraftForm, SeenForm
+from console.pages.keys.writes import new_lease, put_command, put_key, remove_key, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
-from console.web.key_urls import key_of, key_url, list_url, number_of
+from console.web.key_urls import bytes_of, key_of, key_url, list_url, number_of
 from console.web.layout import is_dialog, page_context
 from kvserver.client.txn import Put
+
+FORM = "keys/form.html"
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def new_key(request: WriteRequest) -> HttpResponse:
-    page: dict[str, Any] = page_context("keys", "New key")
-    if request.method != "POST":
-        draft = Draft(key_text=request.GET.get("key", ""))
-        command = put_command(request, Put(b"KEY", b"VALUE"), 0)
-        context = {**page, "draft": draft, "errors": {}, "command": command}
-        return render(request, "keys/form.html", context)
-    draft = Draft.from_post(request.POST)
-    errors = draft.errors()
-    problem = None
-    if not errors and "anyway" not in request.POST:
-        problem = problem_of(draft.key, None, draft.value_text)
-    if errors or problem:
-        context = {**page, "draft": draft, "errors": errors, "problem": problem}
-        return render(request, "keys/form.html", context, status=422)
+    start = request.GET.get("key", "")
+    form = DraftForm.posted(request, initial={"key": start, "draft_name": f"new:{start}"})
+    page = page_context("keys", "New key") | {"form": form}
+    is_valid = form.is_valid()
+    name = form.cleaned_data.get("key", b"") if form.is_bound else bytes_of(start)
+    page["folder"] = base_of(name, usual_options(request).separator)
+    if not is_valid:
+        page["command"] = put_command(request, Put(b"KEY", b"VALUE"), 0)
+        return render(request, FORM, page, status=form.status)
+    draft = form.draft()
+    if not form.cleaned_data["anyway"] and (problem := problem_of(name, None, draft.text)):
+        return render(request, FORM, page | {"problem": problem}, status=422)
     return _put(request, draft, page)
 
 
 @allow(Role.EDITOR, "POST")
 def check_value(request: ConsoleRequest) -> HttpResponse:
-    """Return the syntax error in the editor's value as JSON, or an empty object if it is valid."""
-    problem = check(request.POST.get("format", ""), request.POST.get("value", ""))
+    """Return the error in the editor's value as JSON, or an empty object if it is valid."""
+    form = CheckForm.posted(request)
+    data = form.cleaned_data if form.is_valid() else None
+    problem = check(data["format"], data["value"]) if data else None
     return JsonResponse(asdict(problem) if problem else {})
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def edit_key(request: WriteRequest) -> HttpResponse:
     name = key_of(request)
-    page = key_context(name) | {"is_edit": True}
-    if request.method == "POST":
-        draft = Draft.from_post(request.POST, key_text=show(name))
-        page["format"] = format_of(name, draft.value)
-        errors = draft.errors()
-        if errors or request.POST.get("step") == "edit":
-            context = {**page, "draft": draft, "errors": errors}
-            return render(request, "keys/form.html", context, status=422 if errors else 200)
-        step = _put if request.POST.get("step") == "put" else _review
-        return step(request, draft, page)
+    form = DraftForm.posted(request, key=name)
+    page = key_context(name, usual_options(request)) | {"is_edit": True, "form": form}
+    if form.is_bound:
+        if not form.is_valid() or form.cleaned_data["step"] == "edit":
+            return render(request, FORM, page, status=form.status)
+        step = _put if form.cleaned_data["step"] == "put" else _review
+        return step(request, form.draft(), page)
     with attempt(f"Reading the key {show(name)}", **page):
         found, _ = request.reader.key(name)
     if found is None:
@@ -83,22 +80,16 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         context = {**page, "found": found, "why": reason}
         return render(request, "keys/not_editable.html", context, status=409)
     _reveal_for_editing(request, found)
-    draft = Draft(
-        key_text=show(name),
-        value_text=text,
-        base=found.mod_revision,
-        held_lease=found.lease,
-        line_endings=line_endings_of(text),
-    )
-    context = {
-        **page,
-        "draft": draft,
-        "errors": {},
-        "lease": lease_of(request, found),
-        "command": etcdctl_for(request.cluster).get(name),
+    form.initial = {
+        "value": text,
+        "base": found.mod_revision,
+        "held_lease": found.lease_hex if found.lease else "",
+        "line_endings": line_endings_of(text),
+        "draft_name": f"edit:{show(name)}",
         "format": format_of(name, found.value),
     }
-    return render(request, "keys/form.html", context)
+    page |= {"lease": lease_of(request, found), "command": etcdctl_for(request.cluster).get(name)}
+    return render(request, FORM, page)
 
 
 def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
@@ -110,7 +101,7 @@ def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
 
 def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     """Show the diff of an edit without writing it."""
-    with attempt(f"Reading the key {draft.key_text}", **page):
+    with attempt(f"Reading the key {show(draft.key)}", **page):
         current, newest = request.reader.key(draft.key)
     if (current.mod_revision if current else 0) != draft.base:
         return _conflict(request, draft, current, newest, page)
@@ -119,51 +110,40 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
         **page,
         "draft": draft,
         "found": current,
-        "diff": compare(_text(current), visible(draft.value_text)),
-        "problem": problem_of(draft.key, current.value if current else None, draft.value_text),
-        "command": put_command(request, draft.put, draft.base),
+        "diff": compare(_text(current), visible(draft.text)),
+        "problem": problem_of(draft.key, current.value if current else None, draft.text),
+        "command": _command(request, draft, draft.base),
     }
     return render(request, "keys/review.html", context)
 
 
 def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     action = "edit key" if draft.base else "put key"
-    if draft.duration_text:
-        try:
-            draft = _with_lease(request, draft)
-        except ClusterError as error:
-            return _failed(request, draft, error, page)
     try:
-        written = put_key(request, action, draft.put, base=draft.base, target=draft.key_text)
+        lease = new_lease(request, draft.lasts_seconds) if draft.lasts_seconds else draft.lease
+        written = put_key(request, action, draft.put(lease), base=draft.base)
     except ClusterError as error:
-        if error.code == "NOT_FOUND":  # spec/kv.md P2: nothing was written
-            errors = {"lease": "No lease with this ID exists on the cluster."}
-            context = {**page, "draft": draft, "errors": errors}
-            return render(request, "keys/form.html", context, status=422)
-        return _failed(request, draft, error, page)
+        if error.code == "NOT_FOUND" and draft.lease:  # spec/kv.md P2: nothing was written
+            page["form"].add_error("lease", NO_SUCH_LEASE)
+            return render(request, FORM, page, status=422)
+        # Resubmitting is safe, because the put checks the key's original mod_revision.
+        return form_again(request, FORM, error, page)
     if not written.is_done:
         return _conflict(request, draft, written.found, written.revision, page)
-    toast(request, "Put", draft.key, mod=written.revision, to=draft.base)
+    toast(
+        request,
+        "Saved" if draft.base else "Created",
+        draft.key,
+        mod=written.revision,
+        to=draft.base,
+    )
     return redirect(key_url(request.cluster, draft.key))
 
 
-def _with_lease(request: WriteRequest, draft: Draft) -> Draft:
-    """Grant a lease with the entered TTL, and return the draft with that lease."""
-    seconds = parse_seconds(draft.duration_text)
-    command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
-    with recorded(request, "grant lease", "", command=command) as row:
-        granted = request.writer.grant_lease(seconds)
-        row.target = granted.id_hex
-    return replace(draft, lease_text=granted.id_hex, duration_text="")
-
-
-def _failed(
-    request: ConsoleRequest, draft: Draft, error: ClusterError, page: dict[str, Any]
-) -> HttpResponse:
-    """Show the key's edit form again, with the user's input and the error of the failed write.
-
-    Resubmitting is always safe, because the put checks the key's original mod_revision."""
-    return form_again(request, "keys/form.html", error, {**page, "draft": draft, "errors": {}})
+def _command(request: ConsoleRequest, draft: Draft, base: int) -> str:
+    """The command for a write. There is none before its lease has been granted."""
+    put = replace(draft, base=base).put(draft.lease)
+    return "" if draft.lasts_seconds else put_command(request, put, base)
 
 
 def _conflict(
@@ -174,11 +154,11 @@ def _conflict(
     _reveal_for_editing(request, original, theirs)
     base = _text(original) if original else None
     their_text = _text(theirs)
-    yours = visible(draft.value_text)
+    yours = visible(draft.text)
     their_revision = theirs.mod_revision if theirs else 0
     context = {
         **page,
-        "command": put_command(request, replace(draft, base=their_revision).put, their_revision),
+        "command": _command(request, draft, their_revision),
         "draft": draft,
         "base": base,
         "theirs": theirs,
@@ -187,7 +167,7 @@ def _conflict(
         "their_diff": _diff(base, their_text),
         "your_text": yours,
         "your_diff": compare(their_text, yours),
-        "merged": _merged(original, theirs, draft.value_text),
+        "merged": _merged(original, theirs, draft.text),
         "may_overwrite": theirs is None or editable_text(theirs.value or b"") is not None,
     }
     return render(request, "keys/conflict.html", context, status=409)
@@ -225,10 +205,10 @@ def _diff(base: str | None, theirs: str) -> Diff | None:
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def delete_key(request: WriteRequest) -> HttpResponse:
     """Ask for confirmation, then delete the key if it still has the revision that was shown."""
-    name, base = key_of(request), number_of(request.POST.get("base", ""))
-    page = key_context(name)
+    name = key_of(request)
+    page = key_context(name, usual_options(request))
     if request.method == "POST":
-        return _delete(request, name, base, page)
+        return _delete(request, name, SeenForm.posted(request).checked()["base"], page)
     with attempt(f"Reading the key {show(name)}", **page):
         found, _ = request.reader.key(name)
     if found is None:
@@ -252,7 +232,7 @@ def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any])
         context = {**page, "found": written.found, "base": base, "newest": written.revision}
         return render(request, "keys/delete_conflict.html", context, status=409)
     toast(request, "Deleted", name, mod=written.revision, to=base)
-    return redirect("keys", request.cluster.slug)
+    return redirect(list_url(request.cluster, page["folder"], show="list"))
 
 
 @allow(Role.EDITOR, "POST", writes=True)
@@ -263,7 +243,7 @@ def undo_put(request: WriteRequest) -> HttpResponse:
     revision to restore (0: delete the key)."""
     name = key_of(request)
     mod, to = number_of(request.GET.get("mod", "")), number_of(request.GET.get("to", ""))
-    page = key_context(name)
+    page = key_context(name, usual_options(request))
     try:
         written = _undo(request, name, mod, to)
     except Compacted:
@@ -276,7 +256,7 @@ def undo_put(request: WriteRequest) -> HttpResponse:
     else:
         messages.success(request, f"Undone: {show(name)} is back to its previous state.")
         if not to:  # the key is deleted, so show its folder
-            return redirect(list_url(request.cluster, base_of(name, SEPARATOR)))
+            return redirect(list_url(request.cluster, page["folder"]))
     return redirect(key_url(request.cluster, name))
 
 

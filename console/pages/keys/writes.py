@@ -8,6 +8,7 @@ from console.audit_log import Outcome, etcdctl_for, recorded
 from console.domain.byte_text import show
 from console.domain.records import Key, Written
 from console.models import AuditRow
+from console.pages.keys.key_forms import RestoreForm
 from console.web.access import ConsoleRequest, WriteRequest
 from console.web.key_urls import key_url
 from kvserver.admin.batches import Leased
@@ -26,6 +27,15 @@ def put_key(
         )
         note_result(row, written.is_done, written.revision)
     return written
+
+
+def new_lease(request: WriteRequest, seconds: int) -> int:
+    """Grant a lease for a key that is about to be written, and return its ID."""
+    command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
+    with recorded(request, "grant lease", "", command=command) as row:
+        granted = request.writer.grant_lease(seconds)
+        row.target = granted.id_hex
+    return granted.id
 
 
 def put_command(request: ConsoleRequest, put: Put, base: int) -> str:
@@ -67,9 +77,8 @@ def restore_command(request: ConsoleRequest, old: Key, current: Key | None) -> s
 
 
 def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
-    """Return the write of an old value, or None if the user must first choose its lease. The form
-    field `lease` is "keep" (the key's current lease), "old" (the old version's) or "none"."""
-    choice = request.POST.get("lease", "")
+    """Return the write of an old value, or None if the user must first choose its lease."""
+    choice = RestoreForm.posted(request).checked()["lease"]
     leased = Leased({"old": Leased.ATTACH, "none": Leased.PERMANENT}.get(choice, Leased.SKIP))
     change = leased.change(old.key, old.value or b"", old.lease, base, bool)
     if change is None:

@@ -9,26 +9,36 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
+from django import forms
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Denied
-from console.domain.durations import parse_seconds
 from console.domain.records import LeaseTime
 from console.domain.roles import Role
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import attempt, cluster_error, form_again, plain, sentence
+from console.web.errors import attempt, cluster_error, form_again, plain
+from console.web.forms import DurationField, Form, LeaseField
 from console.web.key_urls import BadAddress, bytes_of, lease_id, number_of
 from console.web.layout import is_dialog, page_context, pager
 from kvserver.admin.locks import TooManyLeases
 
 PAGE_LEASES = 100
 KEYS_SHOWN = 200
-TTL_SECONDS_MAX = 9_000_000_000  # spec/lease.md G3
+
+
+class GrantForm(Form):
+    ttl = DurationField(label="Time to live", initial="60")
+    id = LeaseField(label="ID", required=False)
+
+
+class RevokeForm(Form):
+    keys = forms.CharField()
+    """The digest of the attached keys that were shown."""
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -92,18 +102,12 @@ def _digest(lease: LeaseTime) -> str:
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def grant_lease(request: WriteRequest) -> HttpResponse:
-    page: dict[str, Any] = {
-        **page_context("leases", "Grant lease"),
-        "errors": {},
-        "ttl": request.POST.get("ttl", "60").strip(),
-        "id_text": request.POST.get("id", "").strip(),
-    }
-    if request.method != "POST":
-        command = etcdctl_for(request.cluster).line("lease grant", page["ttl"])
-        return render(request, "leases/grant.html", page | {"command": command})
-    seconds, number, errors = _parse_grant_form(page["ttl"], page["id_text"])
-    if errors:
-        return render(request, "leases/grant.html", page | {"errors": errors}, status=422)
+    form = GrantForm.posted(request)
+    page = page_context("leases", "Grant lease") | {"form": form}
+    if not form.is_valid():
+        page["command"] = etcdctl_for(request.cluster).line("lease grant", "60")
+        return render(request, "leases/grant.html", page, status=form.status)
+    seconds, number = form.cleaned_data["ttl"], form.cleaned_data["id"]
     # etcdctl cannot choose the ID of a lease.
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     try:
@@ -114,8 +118,8 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
             row.target = granted.id_hex
     except ClusterError as error:
         if error.code == "FAILED_PRECONDITION":
-            errors = {"id": "A lease with this ID already exists."}
-            return render(request, "leases/grant.html", page | {"errors": errors}, status=422)
+            form.add_error("id", "A lease with this ID already exists.")
+            return render(request, "leases/grant.html", page, status=422)
         return form_again(request, "leases/grant.html", error, page)
     minimum_note = f", this cluster's minimum, instead of {seconds}"
     text = f"Granted lease {granted.id_hex} for {granted.granted_seconds} s"
@@ -123,20 +127,6 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
         request, text + (minimum_note if granted.granted_seconds > seconds else "") + "."
     )
     return redirect("lease", request.cluster.slug, granted.id_hex)
-
-
-def _parse_grant_form(ttl: str, id_text: str) -> tuple[int, int, dict[str, str]]:
-    errors: dict[str, str] = {}
-    seconds = number = 0
-    seconds = parse_seconds(ttl)
-    if not 1 <= seconds <= TTL_SECONDS_MAX:
-        errors["ttl"] = "Enter 1 to 9,000,000,000 seconds, or a duration such as 10m, 2h or 1d."
-    if id_text:
-        try:
-            number = lease_id(id_text)
-        except BadAddress as error:
-            errors["id"] = sentence(error)
-    return seconds, number, errors
 
 
 @allow(Role.EDITOR, "POST", writes=True)
@@ -167,8 +157,8 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
         context, lease_time = _keys_of(request, number)
         if lease_time.is_gone:
             return render(request, "leases/lease.html", page | context, status=404)
-        keys_changed = request.POST.get("keys") != context["digest"]
-        if request.method == "POST" and not keys_changed:
+        form = RevokeForm.posted(request)
+        if form.is_valid() and form.cleaned_data["keys"] == context["digest"]:
             return _revoke(request, lease_time)
     context |= {
         "is_dialog": is_dialog(request),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import suppress
 
 from django.http import HttpResponse
 from django.shortcuts import render
 
-from console.cluster_api import ClusterError, Denied, Reader
+from console.cluster_api import ClusterError, Denied, Reader, auth
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
 from console.domain.byte_text import show
@@ -23,6 +25,7 @@ from kvserver.client.key_ranges import prefix_range
 
 QUERY_CHARS_MAX = 2000
 KEYS_SHOWN = 8
+NAMES_SHOWN = 4
 CONTAINING_SECONDS_MAX = 0.5
 
 
@@ -97,7 +100,24 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
             if match.url not in {target.url for target in targets}
         ]
     search = page_url(cluster, "key_search", q=query, case="1")
-    return {"keys": Group("Keys", tuple(targets)), "query": query, "search_url": search}
+    return {
+        "keys": Group("Keys", tuple(targets)),
+        "names": Group("Users and roles", tuple(_users_and_roles(account, cluster, query))),
+        "query": query,
+        "search_url": search,
+    }
+
+
+def _users_and_roles(account: Account, cluster: Cluster, query: str) -> Iterator[Target]:
+    """The etcd users and roles whose names contain `query`, if the account may list them."""
+    if (account.role_on(cluster) or Role.VIEWER) < Role.OPERATOR:
+        return
+    with suppress(ClusterError):
+        for noun, read in (("user", auth.user_names), ("role", auth.role_names)):
+            names = [name for name in read(Reader(cluster)) if query.lower() in name.lower()]
+            for name in sorted(names, key=len)[:NAMES_SHOWN]:
+                url = page_url(cluster, f"etcd_{noun}", name=show(name.encode()))
+                yield Target(show(name.encode()), url, "accounts", noun, True)
 
 
 def _containing(cluster: Cluster, query: str, limit: int) -> list[Target]:

@@ -47,7 +47,7 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
     key = key_of(request)
     span = span_of(key, b"")
     access = access_of(request.reader)
-    context = users_context(request, "own_access") | key_tab_context(request.cluster, key, "access")
+    context = users_context(request, "own_access") | key_tab_context(request, key, "access")
     context |= {
         "access": access,
         "mine": range_access(access.name, access.roles, span),

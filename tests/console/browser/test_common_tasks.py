@@ -128,7 +128,7 @@ def test_editing_keys_and_changing_the_theme_work_without_javascript(
         page.get_by_role("button", name="Review change").click()
         page.get_by_role("button", name="Save", exact=True).click()
         toast = page.locator(".toast").last
-        expect(toast).to_contain_text("Put /app/flags")
+        expect(toast).to_contain_text("Saved /app/flags")
         assert served_store.get(b"/app/flags").value == b"refunds: true\n"
         page.get_by_role("button", name="Undo").click()
         expect(toast).to_contain_text("Undone")

@@ -62,7 +62,7 @@ def counts(page: Page) -> dict[str, int]:
 def errors(page: Page) -> set[str]:
     """The names of the form fields that show an error."""
     return {
-        str(element["id"]).removeprefix("id_")[: -len("-error")]
+        re.sub("^id_(?!error)", "", str(element["id"]))[: -len("-error")]
         for element in select(page, "[id$=-error], [id$=_error]")
         if element.get_text().strip()
     }

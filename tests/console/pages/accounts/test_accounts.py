@@ -169,7 +169,10 @@ def test_client_address_is_taken_from_trusted_proxies_only(
 ) -> None:
     settings.TRUSTED_PROXIES = [ip_network("10.0.0.0/8")]
     client.post(
-        "/login", {"username": "x"}, REMOTE_ADDR=peer, headers={"X-Forwarded-For": forwarded}
+        "/login",
+        {"username": "x", "password": "y"},
+        REMOTE_ADDR=peer,
+        headers={"X-Forwarded-For": forwarded},
     )
     assert AuditRow.objects.get().address == seen
 

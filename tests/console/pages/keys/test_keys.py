@@ -12,7 +12,7 @@ from django.urls import reverse
 from console.cluster_api import Reader, Writer
 from console.domain.byte_text import show
 from console.domain.paging import PAGE_KEYS
-from console.models import AuditRow
+from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
 from kvserver.client.transport import Transport
 from kvserver.errors import Code
@@ -22,6 +22,7 @@ from tests.console.support.pages import (
     compact,
     errors,
     fact,
+    hidden,
     links,
     numbers,
     plain,
@@ -336,8 +337,10 @@ def test_creating_a_key_never_overwrites_one(as_editor, store, prefix) -> None:
     [
         ({"key": "", "value": "v"}, "key"),
         ({"key": "a\\", "value": "v"}, "key"),
-        ({"key": "a", "value": "v", "lease": "xyz"}, "lease"),
-        ({"key": "a", "value": "v", "lease": "7f00000000000001"}, "lease"),
+        ({"key": "a", "value": "v", "choice": "attach", "lease": "xyz"}, "lease"),
+        ({"key": "a", "value": "v", "choice": "attach", "lease": "7f00000000000001"}, "lease"),
+        ({"key": "a", "value": "v", "choice": "ttl"}, "lasts"),
+        ({"key": "a", "value": "v", "choice": "ttl", "lasts": "9999999999d"}, "lasts"),
     ],
 )
 def test_new_key_form_with_an_invalid_key_or_lease_is_rejected(
@@ -398,11 +401,46 @@ def test_edit_keeps_the_lease(as_editor, store, prefix) -> None:
 def test_edit_detaches_the_lease_only_when_the_user_asks_for_it(as_editor, store, prefix) -> None:
     lease = store.grant_lease(3600)
     base = store.put(prefix, b"one", lease)
-    assert "Detach the lease" in page_of(as_editor, prefix, "edit_key").text
-    review = edit(as_editor, prefix, "two", base, "review", detach="1")
+    assert "detach the lease" in page_of(as_editor, prefix, "edit_key").text
+    review = edit(as_editor, prefix, "two", base, "review", choice="detach")
     assert "Detaches lease" in review.text
-    edit(as_editor, prefix, "two", base, detach="1")
+    edit(as_editor, prefix, "two", base, choice="detach")
     assert store.get(prefix).lease == 0
+
+
+def test_existing_key_is_given_a_time_to_live(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"one")
+    review = edit(as_editor, prefix, "one", base, "review", choice="ttl", lasts="2h")
+    assert "expires" in states(review)
+    post_to(as_editor, prefix, "edit_key", hidden(review.text) | {"value": "one", "step": "put"})
+    assert page_of(as_editor, prefix).context["lease"].granted_seconds == 7200
+
+
+def test_separator_is_kept_and_a_deletion_leads_to_the_folder(as_editor, store, prefix) -> None:
+    base, keys = store.put(prefix + b"a:b", b"v"), reverse("keys", args=["one"])
+    as_editor.get(keys, {"sep": ":"})
+    assert as_editor.get(keys).url == f"{keys}?sep=:"
+    deleted = post_to(as_editor, prefix + b"a:b", "delete_key", {"base": base})
+    assert deleted.url == f"{keys}?prefix={show(prefix)}a:&show=list"
+    as_editor.get(keys, {"sep": "/"})
+    assert as_editor.get(keys).status_code == 200
+
+
+def test_numbers_in_names_sort_naturally_in_the_list_and_the_tree(as_viewer, store, prefix) -> None:
+    names = ["n1", "n02", "n2", "n10", "n" + "9" * 5000]
+    for name in names:
+        store.put(prefix + name.encode(), b"v")
+    page = as_viewer.get(reverse("keys", args=["one"]), {"prefix": show(prefix)})
+    assert texts(page, ".keys .name") == texts(page, "#tree .nm")[-5:] == names
+
+
+def test_switching_the_cluster_keeps_the_open_key(as_admin, prefix) -> None:
+    Cluster.objects.create(slug="two", name="two", endpoints="http://127.0.0.1:1")
+    assert f"/c/two/key?key={show(prefix)}" in links(page_of(as_admin, prefix))
+
+
+def test_future_revision_is_not_reported_as_a_failure_of_the_cluster(as_viewer, prefix) -> None:
+    assert page_of(as_viewer, prefix, rev=2**62).status_code == 404
 
 
 def test_edit_conflict_shows_the_old_current_and_edited_value(as_editor, store, prefix) -> None:
@@ -483,7 +521,7 @@ def undo(browser: Browser, page: str):
 def test_undoing_an_edit_puts_the_old_value_back(as_editor, store, prefix) -> None:
     lease = store.grant_lease(3600)
     base = store.put(prefix, b"one", lease)
-    edit(as_editor, prefix, "two", base, detach="1")
+    edit(as_editor, prefix, "two", base, choice="detach")
     undo(as_editor, page_of(as_editor, prefix).text)
     found = store.get(prefix)
     assert (found.value, found.lease) == (b"one", lease)

@@ -207,7 +207,7 @@ def test_tree_shows_unusual_keys_and_writes_no_placeholder_keys_for_folders(
         store.put(prefix + name, b"v")
     before = store.raft_index()
     stem = show(prefix)
-    for separator in ("/", ":", ".", "none", "\\xff"):
+    for separator in (":", ".", "none", "\\xff", "/"):
         text = get_keys_page(as_viewer, prefix=stem, sep=separator)
         assert "<script>/x" not in text
     text = get_keys_page(as_viewer, prefix=stem)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from console.domain.values.masking import request_scope
 from console.domain.values.value_check import problem_of
+from console.domain.values.value_summary import version_summaries
 from console.models import AuditRow
 from tests.console.support.keys import page_of, post_to
 from tests.console.support.pages import counts, fact, select, states
@@ -22,6 +24,14 @@ from tests.console.support.store import Store
         (b"/a.toml", None, "a = 1\nb =\n", ("TOML", 2, 4)),
         (b"/a.toml", None, "a = 1\n", None),
         (b"/a.json", b"{}", "", None),
+        (b"/a.json", None, '{"NaN": "NaN {", "n": NaN}', ("JSON", 1, 23)),
+        (b"/a.json", None, '{"a": {"a": 1, "b": 2}, "b": "a",\n"\\u0061": 3}', ("JSON", 2, 1)),
+        (b"/a.yaml", None, "a: &x 1\nb: *x\n---\nlog: *x\n", ("YAML", 4, 6)),
+        (b"/a.yaml", None, "a: [a, a, a]\nb: {a: b}\nc: c\n'b': 2\n", ("YAML", 4, 1)),
+        (b"/a.yaml", None, 'a: "\\UFFFFFFFF"', ("YAML", 1, 1)),
+        pytest.param(b"/a.json", None, f"[{'9' * 5000}]", None, id="long JSON number"),
+        pytest.param(b"/a.toml", None, f"a = {'9' * 5000}", ("TOML", 1, 1), id="long TOML number"),
+        pytest.param(b"/a.toml", None, "a = " + "[" * 5000, ("TOML", 1, 1), id="deep TOML"),
     ],
 )
 def test_syntax_error_in_a_value_has_a_line_and_column(
@@ -49,7 +59,7 @@ def test_edit_that_breaks_json_shows_a_warning_before_saving(
     fields = {"value": '{"a": 1,}', "base": str(base), "step": "review"}
     page = post_to(as_editor, key, "edit_key", fields)
     assert (fact(page, "format"), counts(page)) == ("JSON", {"line": 1, "column": 9})
-    assert select(page, "button.danger-fill[value=put]")
+    assert select(page, "button.danger[value=put]")
     assert not AuditRow.objects.exists()
     fields["value"] = '{"a": 2}'
     assert "syntax-error" not in states(post_to(as_editor, key, "edit_key", fields))
@@ -67,3 +77,11 @@ def test_new_key_with_a_syntax_error_is_saved_only_after_confirmation(
     assert store.get(key) is None
     assert as_editor.post(url, fields | {"anyway": "yes"}).status_code == 302
     assert store.get(key).value == b"{"
+
+
+def test_versions_are_summarized_from_their_first_difference() -> None:
+    versions = [b"x" * 200 + b"\npassword: hunter2\nreplicas: %d" % n for n in (3, 2)]
+    with request_scope():
+        new, old = (summary.text for summary in version_summaries(versions))
+    assert (new[0], new[-11:], old[-11:]) == ("…", "replicas: 3", "replicas: 2")
+    assert "er2" not in new + old

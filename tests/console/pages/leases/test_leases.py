@@ -106,10 +106,10 @@ def test_page_shows_the_actual_ttl_when_the_server_grants_more_than_requested(as
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"ttl": "0"}, "Enter 1 to"),
-        ({"ttl": "-5"}, "Enter 1 to"),
-        ({"ttl": "9000000001"}, "Enter 1 to"),
-        ({"ttl": "x"}, "Enter 1 to"),
+        ({"ttl": "0"}, "Enter a duration"),
+        ({"ttl": "-5"}, "Enter a duration"),
+        ({"ttl": "9000000001"}, "Enter at most"),
+        ({"ttl": "x"}, "Enter a duration"),
         ({"ttl": "60", "id": "zz"}, "hexadecimal"),
     ],
 )

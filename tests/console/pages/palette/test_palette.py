@@ -237,3 +237,12 @@ def test_recent_keys_are_private_to_each_account(
     as_viewer.get(reverse("key", args=["one"]), {"key": (prefix + b"mine").decode()})
     assert (prefix + b"mine").decode() in options(as_viewer)
     assert (prefix + b"mine").decode() not in options(as_editor)
+
+
+def test_users_are_found_only_by_accounts_that_may_list_them(
+    as_admin, as_viewer, monkeypatch
+) -> None:
+    monkeypatch.setattr("console.cluster_api.auth.user_names", lambda reader: ["Carla", "bea"])
+    url = reverse("palette_keys", args=["one"]) + "?q=carl"
+    assert "/c/one/user?name=Carla" in as_admin.get(url).text
+    assert "Carla" not in as_viewer.get(url).text

@@ -1,0 +1,103 @@
+"""The forms for signing in, passwords and accounts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django import forms
+from django.contrib.auth.password_validation import validate_password
+from django.db import transaction
+
+from console.domain.roles import Role
+from console.models import Account, Cluster, ClusterGrant
+from console.web import sign_in_attempts
+from console.web.forms import CodeInput, Form, PasswordField
+from console.web.layout import THEMES
+
+
+class SignInForm(Form):
+    username = forms.CharField(label="Name", strip=False, max_length=150)
+    password = PasswordField()
+
+
+class ThemeForm(Form):
+    theme = forms.ChoiceField(choices=[(name, name) for name in THEMES])
+
+
+class PasswordForm(Form):
+    current = PasswordField(label="Current password")
+    new = PasswordField(label="New password")
+    again = PasswordField(label="Confirm new password")
+
+    def clean(self) -> None:
+        if self.errors:
+            return
+        account, data = self.request.user, self.cleaned_data
+        try:
+            attempt = sign_in_attempts.begin(
+                account.username, f"account:{account.pk}", is_known=True
+            )
+        except sign_in_attempts.TooManyAttempts as error:
+            raise forms.ValidationError({"current": str(error)}) from None
+        if not account.check_password(data["current"]):
+            raise forms.ValidationError({"current": "Your current password is incorrect."})
+        attempt.succeeded()
+        if data["new"] != data["again"]:
+            raise forms.ValidationError({"again": "The new passwords don't match."})
+        if data["new"] == data["current"]:
+            raise forms.ValidationError({"new": "Choose a password other than your current one."})
+        try:
+            validate_password(data["new"], account)
+        except forms.ValidationError as error:
+            self.add_error("new", " ".join(error.messages))
+
+
+class AccountForm(Form):
+    """A new or existing account, with a field `role-<pk>` for each cluster."""
+
+    username = forms.CharField(
+        label="Name", widget=CodeInput, validators=Account._meta.get_field("username").validators
+    )
+    is_active = forms.BooleanField(label="Allow sign-in", required=False)
+    is_admin = forms.BooleanField(
+        label="Console admin: full access to all clusters, connections, accounts and the audit log",
+        required=False,
+    )
+
+    def __init__(self, *args: Any, account: Account, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.account = account
+        del self.fields["username" if account.pk else "is_active"]
+        self.initial = {"is_active": account.is_active, "is_admin": account.is_admin}
+        if account.pk:
+            self.initial |= {f"role-{g.cluster_id}": g.role for g in account.grants.all()}
+        choices = [("", "no role"), *((role.value, role.label) for role in Role)]
+        self.grants = []
+        for cluster in Cluster.objects.all():
+            name = f"role-{cluster.pk}"
+            self.fields[name] = forms.TypedChoiceField(choices=choices, coerce=int, required=False)
+            self.grants.append((cluster, self[name]))
+
+    def clean_username(self) -> str:
+        username: str = self.cleaned_data["username"]
+        if Account.objects.filter(username=username).exists():
+            raise forms.ValidationError("An account with this name already exists.")
+        return username
+
+    def clean(self) -> None:
+        data = self.cleaned_data
+        if self.account == self.request.user and not (data["is_admin"] and data["is_active"]):
+            self.add_error("is_admin", "You can't remove your own admin access. Ask another admin.")
+
+    @transaction.atomic
+    def save(self) -> None:
+        account, data = self.account, self.cleaned_data
+        account.is_admin, account.is_active = data["is_admin"], data.get("is_active", True)
+        account.save()
+        for cluster, field in self.grants:
+            if role := data[field.name]:
+                ClusterGrant.objects.update_or_create(
+                    account=account, cluster=cluster, defaults={"role": role}
+                )
+            else:
+                account.grants.filter(cluster=cluster).delete()

@@ -1,0 +1,62 @@
+"""The forms of the backups page."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django import forms
+
+from console.web.forms import Form
+
+UNITS = {"minutes": 1, "hours": 60, "days": 24 * 60}
+EVERY_MINUTES_MAX = 366 * 24 * 60
+COUNT_MAX = 10_000
+NEEDS_USER = "This needs a stored etcd user. Add one to this connection."
+
+
+class ScheduleForm(Form):
+    is_on = forms.BooleanField(required=False, label="Take snapshots automatically")
+    every = forms.IntegerField(min_value=1)
+    unit = forms.ChoiceField(choices=[(unit, unit) for unit in UNITS])
+    keep_count = forms.IntegerField(min_value=1, max_value=COUNT_MAX, label="Snapshots to keep")
+    keep_days = forms.IntegerField(
+        min_value=0,
+        max_value=COUNT_MAX,
+        required=False,
+        label="Maximum age in days (0 for no limit)",
+    )
+
+    def clean(self) -> None:
+        data = self.cleaned_data
+        data["every_minutes"] = data.get("every", 0) * UNITS.get(data.get("unit", ""), 0)
+        if data["every_minutes"] > EVERY_MINUTES_MAX:
+            self.add_error("every", "Enter at most 366 days.")
+        if data["is_on"] and not self.request.cluster.is_monitored:
+            self.add_error("is_on", NEEDS_USER)
+
+
+class ContinuousForm(Form):
+    is_continuous = forms.BooleanField(required=False, label="Back up continuously")
+    days = forms.IntegerField(min_value=1, max_value=COUNT_MAX, label="Days to keep")
+
+    def clean(self) -> None:
+        if self.cleaned_data["is_continuous"] and not self.request.cluster.is_monitored:
+            self.add_error("is_continuous", NEEDS_USER)
+
+
+class DownloadForm(Form):
+    member = forms.CharField(required=False)
+
+
+class UploadForm(Form):
+    file = forms.FileField()
+
+
+class _NameForm(Form):
+    file = forms.CharField(required=False, strip=False)
+
+
+def file_name_of(request: Any) -> str:
+    """The name of the backup in a posted form or else in the URL; empty if there is none."""
+    name: str = _NameForm.posted(request)["file"].value() or request.GET.get("file", "")
+    return name

@@ -1,0 +1,122 @@
+"""The forms that create, edit, upload, copy and delete one key."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from django import forms
+
+from console.domain.byte_text import show
+from console.domain.values.decoders import submitted_bytes
+from console.web.forms import DurationField, Form, KeyField, LeaseField, NumberField
+from kvserver.client.txn import Put
+
+KEY_HELP = r"Enter text as it is, other bytes as \xNN, and a backslash as \\."
+NO_SUCH_LEASE = "No lease with this ID exists on the cluster."
+
+
+class SeenForm(Form):
+    """`base` is the mod_revision of the key that the user saw, or 0 if it didn't exist."""
+
+    base = NumberField(required=False, widget=forms.HiddenInput)
+
+
+class LeaseChoiceForm(SeenForm):
+    """The lease of a written key (keys/_lease_choice.html): its current one, none, a new one that
+    `lasts` a number of seconds, or the existing `lease`. Fields that weren't chosen clean to 0."""
+
+    choice = forms.ChoiceField(
+        choices=[(name, name) for name in ("keep", "detach", "ttl", "attach")], required=False
+    )
+    lasts = DurationField(required=False, label="Time to live")
+    lease = LeaseField(required=False, label="Lease ID in hexadecimal")
+
+    def clean(self) -> None:
+        choice = self.cleaned_data["choice"] = self.cleaned_data.get("choice") or "keep"
+        for name, needed_by, missing in (
+            ("lasts", "ttl", "Enter a duration such as 90s, 10m, 2h or 1d."),
+            ("lease", "attach", "Enter a lease ID."),
+        ):
+            if choice != needed_by:
+                self.errors.pop(name, None)
+                self.cleaned_data[name] = 0
+            elif self.cleaned_data.get(name) == 0:
+                self.add_error(name, missing)
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A valid `DraftForm`."""
+
+    key: bytes
+    value: bytes
+    base: int
+    choice: str
+    lease: int
+    lasts_seconds: int
+
+    @property
+    def text(self) -> str:
+        return self.value.decode()
+
+    def put(self, lease: int) -> Put:
+        return Put(self.key, self.value, lease, bool(self.base) and self.choice == "keep")
+
+
+class DraftForm(LeaseChoiceForm):
+    """A new or edited key. `key` is the name of an existing key, which can't be changed."""
+
+    key = KeyField(help_text=KEY_HELP, error_messages={"required": "Enter a key."})
+    value = forms.Field(required=False)
+    line_endings = forms.CharField(required=False)
+    """Empty if the value had no CRLF. Otherwise "crlf" or "lf", or "mixed" until one is chosen."""
+    held_lease = LeaseField(required=False, widget=forms.HiddenInput)
+    """The key's lease when the edit began, only for display."""
+    draft_name = forms.CharField(required=False, strip=False, widget=forms.HiddenInput)
+    """The name under which the browser keeps the unsaved input (static/pages/editor.js)."""
+    format = forms.CharField(required=False, widget=forms.HiddenInput)
+    """The format in which the editor shows and checks the value."""
+    step = forms.CharField(required=False)
+    anyway = forms.BooleanField(required=False)
+
+    def __init__(self, *args: Any, key: bytes = b"", **options: Any) -> None:
+        super().__init__(*args, **options)
+        if key:
+            self.fields["key"].disabled, self.initial["key"] = True, show(key)
+
+    def draft(self) -> Draft:
+        data = self.cleaned_data
+        line_end = "\r\n" if data["line_endings"] == "crlf" else "\n"
+        value = submitted_bytes(data["value"] or "", line_end)
+        return Draft(data["key"], value, data["base"], data["choice"], data["lease"], data["lasts"])
+
+
+class CheckForm(Form):
+    format = forms.CharField()
+    value = forms.Field()
+
+
+class UploadForm(SeenForm):
+    key = KeyField(error_messages={"required": "Enter a key."})
+    file = forms.FileField(allow_empty_file=True, error_messages={"required": "Choose a file."})
+
+
+class CopyForm(LeaseChoiceForm):
+    """The initial value of `new` is the key's current name."""
+
+    new = KeyField(
+        label="New name", help_text=KEY_HELP, error_messages={"required": "Enter a key."}
+    )
+
+    def clean_new(self) -> bytes:
+        new: bytes = self.cleaned_data["new"]
+        if new == self.initial["new"]:
+            raise forms.ValidationError("Enter a different name.")
+        return new
+
+
+class RestoreForm(SeenForm):
+    """`lease` is "keep" (the key's current lease), "old" (the old version's) or "none"."""
+
+    lease = forms.CharField(required=False)

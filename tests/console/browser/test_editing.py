@@ -1,0 +1,46 @@
+"""Drafts of the key editor, and what follows the open key or folder."""
+
+from __future__ import annotations
+
+from playwright.sync_api import expect
+
+from tests.console.support.browser import Visit, expect_success
+from tests.console.support.store import Store
+
+
+def test_draft_lasts_until_it_is_discarded_or_saved(tab: Visit, served_store: Store) -> None:
+    page, restored = tab.page, tab.page.locator("[data-restored]")
+    served_store.put(b"/draft/a/key", b"old")
+    tab.open("/c/local/key/edit?key=/draft/a/key")
+    tab.write_value("rejected")
+    page.get_by_role("button", name="Review change").click()
+    page.get_by_role("link", name="Discard").click()
+    page.get_by_role("link", name="Edit", exact=True).click()
+    expect(page.locator(".cm-content")).to_have_text("old")
+
+    tab.open("/c/local/keys/new?key=/draft/a/")
+    page.get_by_label("Key", exact=True).fill("/draft/a/new")
+    tab.write_value("x")
+    tab.press("Tab", "y", "Escape", "Tab")
+    expect(page.locator(".cm-content")).not_to_be_focused()
+    tab.open("/c/local/keys/new?key=/draft/b/")
+    expect(restored).to_be_hidden()
+    tab.open("/c/local/keys/new?key=/draft/a/")
+    expect(restored).to_be_visible()
+    page.get_by_role("button", name="Create key").click()
+    expect_success(page, "/draft/a/new")
+    assert served_store.get(b"/draft/a/new").value == b"x  y"
+    tab.settle()
+    tab.open("/c/local/keys/new?key=/draft/a/")
+    expect(restored).to_be_hidden()
+
+
+def test_empty_folder_shows_later_deletions(tab: Visit, served_store: Store) -> None:
+    served_store.put(b"/gone/first", b"v")
+    served_store.delete(b"/gone/first")
+    tab.open("/c/local/keys?prefix=/gone/")
+    deletions = tab.page.locator("#last-deletions")
+    expect(deletions).to_contain_text("/gone/first")
+    served_store.put(b"/gone/second", b"v")
+    served_store.delete(b"/gone/second")
+    expect(deletions).to_contain_text("/gone/second")
