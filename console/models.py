@@ -208,8 +208,6 @@ class Job(models.Model):
         INTERRUPTED = "interrupted", "interrupted"
 
     class Kind(models.TextChoices):
-        DEFRAGMENT = "defragment", "Defragmentation of one member"
-        ROLLING = "rolling", "Rolling defragmentation"
         SIZES = "sizes", "Size scan"
         SNAPSHOT = "snapshot", "Snapshot"
         OPEN = "open", "Reading of a snapshot"
@@ -237,7 +235,6 @@ class Job(models.Model):
     address = models.CharField(max_length=64, blank=True, default="")
     state = models.CharField(max_length=16, choices=State.choices, default=State.RUNNING)
     steps = models.JSONField(default=list)
-    threshold_percent = models.PositiveSmallIntegerField(default=0)
     result = models.JSONField(default=dict)
     """The job's parameters and results. The content depends on the kind of job."""
     abort_asked = models.BooleanField(default=False)

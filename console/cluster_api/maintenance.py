@@ -5,9 +5,10 @@ Before a request goes to one particular member, the member ID at its endpoint is
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from console.cluster_api import conversion
-from console.cluster_api.errors import ClusterError, domain_error
+from console.cluster_api.errors import ClusterError, Compacted, domain_error
 from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading
@@ -32,10 +33,13 @@ COMPARISON_SECONDS_MAX = 2.0
 (spec/kv.md E1)."""
 
 
-def defragment(writer: Writer, member: Member) -> Sizes | None:
-    """Defragment one member's database and return its new sizes; None if they can't be read."""
+def defragment(writer: Writer, member: Member, compacted: int) -> Sizes | None:
+    """Defragment one member's database and return its new sizes; None if they can't be read.
+    First wait until the member has finished the compaction at `compacted`, unless that is 0."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
+    if compacted:  # repeating it is refused, but only once it is finished (spec/kv.md Z4)
+        compact(writer, compacted, endpoint)
     with writer.sending(DEFRAGMENT_SECONDS_MAX, endpoint) as client:
         client.defragment()
     try:
@@ -68,9 +72,10 @@ def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc
     return answer.response
 
 
-def compact(writer: Writer, revision: int, *, is_physical: bool) -> None:
-    with writer.sending(COMPACT_SECONDS_MAX if is_physical else None) as client:
-        client.compact(revision, physical=is_physical)
+def compact(writer: Writer, revision: int, endpoint: Endpoint | None = None) -> None:
+    """Compact at `revision` unless that has been done, and wait until one member has finished."""
+    with suppress(Compacted), writer.sending(COMPACT_SECONDS_MAX, endpoint) as client:
+        client.compact(revision, physical=True)
 
 
 def disarm(writer: Writer, kind: str, member_id: int) -> bool:

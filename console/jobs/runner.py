@@ -11,7 +11,6 @@ from django.utils.timezone import now
 
 from console.jobs.backups.open_backup import OpenBackup
 from console.jobs.backups.snapshot_job import SnapshotJob
-from console.jobs.maintenance.defragmentation import Defragmentation
 from console.jobs.maintenance.free_space import FreeSpace
 from console.jobs.maintenance.size_scan import SizeScan
 from console.jobs.transfer.write_job import CompareJob, WriteJob
@@ -20,8 +19,6 @@ from console.models import Job, PersonalCredentials
 from console.monitoring.ticker import Ticker
 
 WORKERS: dict[str, Callable[[Job, Any], Worker]] = {
-    Job.Kind.DEFRAGMENT: Defragmentation,
-    Job.Kind.ROLLING: Defragmentation,
     Job.Kind.SPACE: FreeSpace,
     Job.Kind.SIZES: SizeScan,
     Job.Kind.SNAPSHOT: SnapshotJob,

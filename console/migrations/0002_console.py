@@ -61,8 +61,6 @@ class Migration(migrations.Migration):
             name="kind",
             field=models.CharField(
                 choices=[
-                    ("defragment", "Defragmentation of one member"),
-                    ("rolling", "Rolling defragmentation"),
                     ("sizes", "Size scan"),
                     ("snapshot", "Snapshot"),
                     ("open", "Reading of a snapshot"),

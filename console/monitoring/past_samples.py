@@ -19,7 +19,7 @@ def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
     one of the periods in KEPT_HOURS."""
     sampled = sampled_revisions(cluster)
     found = {hours: sampled.bounds(now() - timedelta(hours=hours))[0] for hours in KEPT_HOURS}
-    return [(f"keep {hours} h", revision) for hours, revision in found.items() if revision]
+    return [(f"the last {hours} h", revision) for hours, revision in found.items() if revision]
 
 
 def sizes_in_use(cluster: Cluster) -> list[tuple[datetime, int]]:

@@ -150,13 +150,9 @@ PAGES: dict[str, tuple[str, ...]] = {
         "All changes of one write. A transaction has one revision, however many keys it changes.",
     ),
     "lease": ("The keys that are deleted when this lease ends, and its remaining time.",),
-    "compact": (
-        "Compaction removes all versions before a revision, except the newest one of each key. "
-        "They can't be read, watched or restored afterwards.",
-    ),
-    "defragment": (
-        "Returns free space inside the database to the file system. An etcd member doesn't "
-        "respond while it runs; the other members do.",
+    "free_space": (
+        "Compaction removes old versions, which can't be read, watched or restored afterwards. "
+        "Defragmentation returns free pages to the file system, and loses nothing.",
     ),
     "hashes": (
         "Members with the same data at the same revision have the same hash. A different hash "
@@ -247,7 +243,6 @@ GUIDES = {
     "replace_member": "clusters#replace-a-member",
     "recovery": "recovery#the-quorum-is-lost",
     "maintenance": "maintenance",
-    "compact": "maintenance#compact-the-history",
     "free_space": "recovery#the-database-is-full",
     "hashes": "recovery#the-members-have-different-data",
     "backups": "backup",

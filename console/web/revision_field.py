@@ -22,7 +22,6 @@ from kvserver.platform.times import BadTime, parse_time
 
 PARAMETERS = {
     **dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev"),
-    "compact": "revision",
 }
 """The query parameter for a revision, by route."""
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kvserver.admin.diagnosis import Health, Severity
 
-FREE_SPACE = ("Free up space…", "free_space")
+FREE_SPACE = ("Free up space…", "maintenance")
 MEMBERS = ("View members", "overview")
 LINKS = {
     "quorum": ("", ""),

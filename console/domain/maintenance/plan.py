@@ -1,8 +1,7 @@
-"""Decides which members to defragment and when, and where to compact.
+"""Decides in which order and when members are defragmented, and compares their hashes.
 
-Members are defragmented one at a time, because a member serves no requests meanwhile
-(spec/maintenance.md D1). The leader comes last. The cluster must be healthy before each member's
-turn."""
+Members are defragmented one at a time, because etcd serves no requests meanwhile
+(spec/maintenance.md D1). The leader comes last."""
 
 from __future__ import annotations
 
@@ -11,13 +10,6 @@ from dataclasses import dataclass
 
 from kvserver.admin.diagnosis import Health, MemberHealth, State
 from kvserver.admin.observation import Member, MemberStatus
-
-FRAGMENTED_PERCENT = 20
-"""By default, defragmenting all members skips those whose database has less free space than
-this."""
-
-KEEP_REVISIONS = 10_000
-"""The number of revisions that the console suggests keeping when it proposes a compaction."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,23 +27,10 @@ class Sizes:
     def free_bytes(self) -> int:
         return max(0, self.size_bytes - self.in_use_bytes)
 
-    @property
-    def free_percent(self) -> int:
-        return 100 * self.free_bytes // self.size_bytes if self.size_bytes > 0 else 0
-
 
 def in_order(rows: Sequence[MemberHealth]) -> list[MemberHealth]:
     """Sort members in the order of defragmentation: learners, followers, then the leader."""
     return sorted(rows, key=lambda row: (row.is_leader, not row.member.is_learner))
-
-
-def is_due(row: MemberHealth, threshold_percent: int) -> bool:
-    """Whether a member's database has enough free space to be worth defragmenting. A member that is
-    out of space always qualifies, because etcd reports freed space only after a write."""
-    status = row.member.status
-    if status is None:
-        return False
-    return row.state is State.NOSPACE or Sizes.of(status).free_percent >= threshold_percent
 
 
 def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
@@ -73,16 +52,18 @@ def successor(health: Health, leader: Member) -> Member | None:
     return min(candidates, key=lambda row: row.raft_lag).member if candidates else None
 
 
-def blockers(health: Health) -> tuple[str, ...]:
-    """Return the reasons why no member should be defragmented now; empty for a healthy cluster."""
-    reasons = [] if health.leader else ["there is no leader"]
+def problems(health: Health) -> dict[str, str]:
+    """The reasons to be careful with a defragmentation now, by what they are about: a member's ID,
+    "leader" or "corrupt". Empty for a healthy cluster."""
+    found = {} if health.leader else {"leader": "there is no leader"}
     for row in health.rows:
-        if row.member.status is None:
-            reasons.append(f"{row.member.label} is {row.state}")
-        elif row.state in {State.BEHIND, State.NO_LEADER}:
-            reasons.append(f"{row.member.label}: {row.state}")
-    reasons += [f"CORRUPT on {alarm.member}" for alarm in health.alarms if alarm.kind == "CORRUPT"]
-    return tuple(reasons)
+        if row.member.status is None or row.state is State.BEHIND:
+            found[row.member.hex_id] = f"{row.member.label} is {row.state}"
+        elif row.state is State.NO_LEADER:
+            found[row.member.hex_id] = f"{row.member.label} has no leader"
+    if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
+        found["corrupt"] = "the members' data differs"
+    return found
 
 
 def stops_writes(health: Health, member: Member) -> bool:
@@ -91,13 +72,6 @@ def stops_writes(health: Health, member: Member) -> bool:
         return False
     others = [r for r in health.rows if not r.member.is_learner and r.member.id != member.id]
     return sum(row.is_running for row in others) < health.quorum
-
-
-def proposed_revision(newest: int, compacted: int) -> int:
-    """Propose a revision to compact at, which keeps KEEP_REVISIONS or half of a shorter history."""
-    if newest - compacted > KEEP_REVISIONS:
-        return newest - KEEP_REVISIONS
-    return max(1, compacted + max(1, (newest - compacted) // 2)) if newest > compacted else 0
 
 
 @dataclass(frozen=True, slots=True)

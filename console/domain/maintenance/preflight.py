@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from console.domain.byte_size import bytesize
 from console.domain.maintenance.plan import MemberHash, verdict
 from kvserver.admin.diagnosis import Health, MemberHealth
 
@@ -20,7 +21,7 @@ MEANINGS = {
 """The text that explains each alarm type to the user (spec/kv.md L6, L8)."""
 
 REMEDIES = {
-    "NOSPACE": "Compact, defragment every member that is full, then disarm.",
+    "NOSPACE": "Freeing up space also clears the alarm.",
     "CORRUPT": "Compare the hashes, replace the member that differs, then disarm.",
 }
 
@@ -46,10 +47,10 @@ def _space(row: MemberHealth) -> Check:
         return Check(label, "warn", f"not responding ({row.member.failure or row.state})")
     size, quota = status.db_size_bytes, status.db_quota_bytes
     if quota == 0:
-        return Check(label, "warn", f"{mebibytes(size)}; this version doesn't report its quota")
+        return Check(label, "warn", f"{bytesize(size)}; this version doesn't report its quota")
     if quota < 0:
-        return Check(label, "ok", f"{mebibytes(size)}, no quota")
-    description = f"{mebibytes(size)} of {mebibytes(quota)}, {100 * size // quota} %"
+        return Check(label, "ok", f"{bytesize(size)}, no quota")
+    description = f"{bytesize(size)} of {bytesize(quota)}, {100 * size // quota} %"
     if size > quota * SPACE_SHARE_MAX:
         return Check(label, "danger", f"{description}: it would be raised again")
     return Check(label, "ok", description)
@@ -58,7 +59,3 @@ def _space(row: MemberHealth) -> Check:
 def data_checks(hashes: Sequence[MemberHash]) -> list[Check]:
     level, sentence = verdict(hashes)
     return [Check("HashKV of all members", level, sentence)]
-
-
-def mebibytes(size: int) -> str:
-    return f"{size / 2**20:.1f}\N{NO-BREAK SPACE}MiB"

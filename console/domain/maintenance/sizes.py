@@ -92,15 +92,11 @@ class FileSizes:
     sizes: Sizes
     quota_bytes: int
 
-    @property
-    def quota_percent(self) -> int:
-        return 100 * self.sizes.size_bytes // self.quota_bytes if self.quota_bytes > 0 else 0
-
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One reason why a database is large. `action` names the suggested remedy: compact,
-    defragment_all, keys (browse `prefix`), leases, or none."""
+    """One reason why a database is large. `action` names the suggested remedy: free_space,
+    keys (browse `prefix`), leases, or none."""
 
     level: str
     description: str
@@ -132,9 +128,8 @@ def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
 
 
 def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
-    actions = {"near-quota": "compact", "fragmented": "defragment_all"}
     return [
-        Finding(finding.severity.label, finding.summary, actions[finding.id])
+        Finding(finding.severity.label, finding.summary, "free_space")
         for file in files
         for finding in check_database(
             file.label, file.sizes.size_bytes, file.sizes.in_use_bytes, file.quota_bytes
@@ -154,7 +149,7 @@ def _of_history(
         f"{overall.tombstones} tombstones in {window_revisions} retained revisions. "
         "Compact to remove it, or enable auto-compaction."
     )
-    return [Finding("warn", description, "compact")]
+    return [Finding("warn", description, "free_space")]
 
 
 def _of_prefix(
@@ -170,7 +165,7 @@ def _of_prefix(
             f"is rewritten often: {usage.old_versions} old versions of {usage.live_keys} keys"
             f"{f', {per_key} each' if usage.live_keys else ''}. Write less often, or retain less."
         )
-        found.append(Finding("info", description, "compact", prefix))
+        found.append(Finding("info", description, "free_space", prefix))
     if (
         usage.untouched_keys >= RECORDS_MIN
         and usage.untouched_keys >= UNTOUCHED_SHARE * overall.live_keys

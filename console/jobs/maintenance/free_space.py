@@ -1,189 +1,233 @@
-"""The background job that recovers a cluster whose database is full. It compacts, defragments every
-member, disarms the NOSPACE alarm, and finally tests a write."""
+"""The job that frees up space. Each of its steps is optional: compact, defragment members one at a
+time, disarm the NOSPACE alarm, and test a write.
+
+`job.result` has the `revision` to compact at, and in `despite` the problems (`plan.problems`) that
+the user has accepted. Before each member, the job waits until the cluster has no other problem."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import ClusterError, Writer, maintenance
-from console.domain.byte_size import bytesize
-from console.domain.maintenance.preflight import SPACE_SHARE_MAX
-from console.domain.maintenance.sizes import Forecast, forecast
-from console.jobs.maintenance.defragmentation import (
-    Defragmentation,
-    Dependencies,
-    dependencies_for,
-    steps_of,
+from console.cluster_api import (
+    ClusterError,
+    Denied,
+    OutcomeUnknown,
+    Writer,
+    maintenance,
+    membership,
 )
-from console.jobs.worker import Actor, JobStep, Stopped, stage
-from console.models import Cluster, Job
+from console.domain.byte_size import bytesize
+from console.domain.maintenance.plan import Sizes, next_of, problems, successor
+from console.domain.maintenance.sizes import forecast
+from console.domain.maintenance.space import Space
+from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
+from console.models import AuditRow, Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
+from console.monitoring.sampler import sampler
 from kvserver.admin.diagnosis import Alarm, Health
 from kvserver.admin.observation import Member
 
 COMPACT, DISARM, TEST = "compact", "disarm", "test"
-TITLES = {
-    COMPACT: "Compact old revisions",
-    DISARM: "Clear the NOSPACE alarm",
-    TEST: "Test a write",
-}
+TITLES = {COMPACT: "Compact the history", DISARM: "Clear the NOSPACE alarm", TEST: "Test a write"}
+HEALTH_CHECKS_MAX = 120
+HEALTH_CHECK_SECONDS = 1.0
 TEST_LEASE_SECONDS = 10
+MAKE_ROOM = "Compact more of the history, delete keys, or raise --quota-backend-bytes."
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FreeSpaceDependencies(Dependencies):
-    """The job's dependencies, which tests replace."""
+class Requests:
+    """What the job sends to the cluster. Tests replace it."""
 
-    compact: Callable[[int], None]
-    disarm: Callable[[Alarm], None]
-    test_write: Callable[[], None]
+    def __init__(self, cluster: Cluster) -> None:
+        self._writer = Writer(cluster)
 
+    def read_health(self) -> Health:
+        return self._writer.health()
 
-def free_space_dependencies(cluster: Cluster) -> FreeSpaceDependencies:
-    writer = Writer(cluster)
-    common = dependencies_for(cluster)
+    def compact(self, revision: int) -> None:
+        maintenance.compact(self._writer, revision)
 
-    def disarm(alarm: Alarm) -> None:
-        maintenance.disarm(writer, alarm.kind, alarm.member_id)
+    def defragment(self, member: Member, compacted: int) -> Sizes | None:
+        return maintenance.defragment(self._writer, member, compacted)
 
-    def test_write() -> None:
-        """Test that writes are accepted by granting a lease. A full cluster refuses that like a
-        put, but it creates no key and no revision."""
-        writer.revoke_lease(writer.grant_lease(TEST_LEASE_SECONDS).id)
+    def move(self, leader: Member, target: Member) -> None:
+        membership.move_leader(self._writer, leader, target)
 
-    return FreeSpaceDependencies(
-        read_health=common.read_health,
-        defragment=common.defragment,
-        move=common.move,
-        compact=lambda revision: maintenance.compact(writer, revision, is_physical=True),
-        disarm=disarm,
-        test_write=test_write,
-    )
+    def disarm(self, alarm: Alarm) -> None:
+        maintenance.disarm(self._writer, alarm.kind, alarm.member_id)
+
+    def test_write(self) -> None:
+        """Grant a lease. A full cluster refuses that like a put, but it creates no revision."""
+        self._writer.revoke_lease(self._writer.grant_lease(TEST_LEASE_SECONDS).id)
+
+    def pause(self, seconds: float) -> None:
+        time.sleep(seconds)
 
 
-def space_steps(members: list[Member]) -> list[JobStep]:
+def space_steps(
+    members: list[Member], *, compacts: bool = False, disarms: bool = False
+) -> list[JobStep]:
+    """The steps of a new job, in their order. A member's step has its ID."""
     return [
-        stage(TITLES[COMPACT], COMPACT),
-        *steps_of(members),
-        stage(TITLES[DISARM], DISARM),
-        stage(TITLES[TEST], TEST),
+        *[stage(TITLES[COMPACT], COMPACT)] * compacts,
+        *(stage(member.label, member.hex_id) | {"before": _sizes(member)} for member in members),
+        *(stage(TITLES[name], name) for name in (DISARM, TEST) if disarms),
     ]
 
 
-class FreeSpace(Defragmentation):
-    """The job that frees space in a full cluster. `job.result["revision"]` is the revision to
-    compact at, or 0 for none."""
+def _sizes(member: Member) -> list[int] | None:
+    return member.status and [member.status.db_size_bytes, member.status.db_in_use_bytes]
 
-    dependencies: FreeSpaceDependencies
 
-    def __init__(self, job: Job, dependencies: FreeSpaceDependencies | None = None) -> None:
-        super().__init__(job, dependencies or free_space_dependencies(job.cluster))
-        self._growth = forecast(sizes_in_use(job.cluster), quota_bytes=0)
+def defragment_command(cluster: Cluster, member: Member) -> str:
+    return etcdctl_for(cluster).at(member.reached_at).line("defrag")
 
-    @property
-    def members(self) -> list[JobStep]:
-        return [step for step in self.job.steps if step["id"] not in TITLES]
 
-    def _step(self, name: str) -> JobStep:
-        return next(step for step in self.job.steps if step["id"] == name)
+class FreeSpace(Worker):
+    aborted_text = "The remaining steps were not run."
+
+    def __init__(self, job: Job, requests: Requests | None = None) -> None:
+        super().__init__(job)
+        self._requests = requests or Requests(job.cluster)
+        self._etcdctl = etcdctl_for(job.cluster)
+        self._revision: int = job.result.get("revision", 0)
+        self._members = [step for step in job.steps if step["id"] not in TITLES]
+        self._stages = {step["id"]: step for step in job.steps if step["id"] in TITLES}
 
     def work(self) -> str:
-        self.check_allowed()
-        self._timed(COMPACT, self._compact)
-        super().work()
-        self._timed(DISARM, self._disarm)
-        self._timed(TEST, self._test)
-        return self._result()
+        growth = forecast(sizes_in_use(self.job.cluster), quota_bytes=0)
+        try:
+            self._run_stage(COMPACT, self._compact)
+            self._defragment_members()
+            self._run_stage(DISARM, self._disarm)
+            self._run_stage(TEST, self._test)
+        finally:
+            sampler.forget(self.job.cluster)
+        spaces = _spaces(self._requests.read_health())
+        room = [s.quota_bytes - s.sizes.in_use_bytes for s in spaces if s.quota_bytes]
+        if growth and growth.bytes_a_day > 0 and room:
+            days = max(0, min(room)) // growth.bytes_a_day
+            self.job.result |= {"bytes_a_day": growth.bytes_a_day, "days": days}
+        freed = sum(max(0, step["before"][0] - step["after"][0]) for step in self._members)
+        text = f"Freed {bytesize(freed)}." if self._members else "New writes reuse the space."
+        return f"{self.job.cluster.name} accepts writes. {text}" if TEST in self._stages else text
 
-    def _timed(self, name: str, act: Callable[[], str]) -> None:
-        """Run the job's stage `name` by calling `act`, which returns a result or raises
-        `Stopped`."""
-        step = self._step(name)
+    @contextmanager
+    def _running(self, step: JobStep) -> Iterator[None]:
+        """Mark a step as running. An error of the cluster is recorded there, and ends the job."""
+        step["detail"] = ""
         self.begin(step)
         began = time.monotonic()
         try:
-            self.finish(step, act())
+            yield
         except ClusterError as error:
-            step["detail"] = f"{TITLES[name]}: {error.code}: {error.message}"
-            raise Stopped(step["detail"]) from None
-        except Stopped as stopped:
-            step["detail"] = stopped.detail
-            raise
+            failed = "refused" if isinstance(error, Denied) else "failed"
+            step["state"] = "unknown" if isinstance(error, OutcomeUnknown) else failed
+            step["detail"] = f"{error.code}: {error.message}"
+            advice = MAKE_ROOM if "space exceeded" in error.message else self.aborted_text
+            raise Stopped(f"{step['member']}: {error.message}. {advice}") from None
         finally:
             step["seconds"] = round(time.monotonic() - began, 1)
 
+    @contextmanager
+    def _audited(self, action: str, target: str, command: str) -> Iterator[AuditRow]:
+        with recorded(Actor.of(self.job), action, target, command=command) as row:
+            yield row
+            row.detail += f"job {self.job.pk}"
+
+    def _run_stage(self, name: str, act: Callable[[], str]) -> None:
+        if step := self._stages.get(name):
+            self.check_allowed()
+            with self._running(step):
+                detail = act()
+            self.finish(step, detail)
+
     def _compact(self) -> str:
-        revision = self.job.result.get("revision", 0)
-        if not revision:
-            return "There are no old revisions."
-        command = etcdctl_for(self.job.cluster).line("compaction", str(revision), physical=True)
-        actor = Actor.of(self.job)
-        with recorded(actor, "compact", f"revision {revision}", command=command) as row:
-            self.dependencies.compact(revision)
+        revision = self._revision
+        command = self._etcdctl.line("compaction", str(revision), physical=True)
+        with self._audited("compact", f"revision {revision}", command) as row:
+            self._requests.compact(revision)
             row.revision_after = revision
-            row.detail = f"job {self.job.pk}"
-        return f"Removed the history up to revision {revision}."
+        return f"Removed the history before revision {revision:,}."
+
+    def _defragment_members(self) -> None:
+        may_move = len(self._members) > 1
+        while waiting := [step for step in self._members if step["state"] != "done"]:
+            health = self._wait_until_healthy(waiting[0])
+            row = next_of(health, {int(step["id"], 16) for step in waiting})
+            if row is None:
+                raise Stopped("The remaining members are no longer in the cluster.")
+            step = next(step for step in waiting if step["id"] == row.member.hex_id)
+            target = successor(health, row.member) if may_move and row.is_leader else None
+            if target is None:
+                self._defragment(step, row.member)
+            else:  # the next round waits until all members know the new leader
+                may_move = False
+                self._transfer_leadership(step, row.member, target)
+
+    def _wait_until_healthy(self, step: JobStep) -> Health:
+        accepted = self.job.result.get("despite", ())
+        for _ in range(HEALTH_CHECKS_MAX):
+            health = self._requests.read_health()
+            self.check_allowed()
+            new = [text for about, text in problems(health).items() if about not in accepted]
+            if not new:
+                step["state"], step["detail"] = "waiting", ""
+                return health
+            step["state"], step["detail"] = "blocked", f"because {', and '.join(new)}"
+            self.save()
+            self._requests.pause(HEALTH_CHECK_SECONDS)
+        raise Stopped(f"The job didn't continue, {step['detail']}. Run it again to go on anyway.")
+
+    def _transfer_leadership(self, step: JobStep, leader: Member, target: Member) -> None:
+        command = self._etcdctl.at(leader.reached_at).line("move-leader", target.id)
+        description = f"{leader.label} to {target.label}"
+        with self._running(step), self._audited("move leader", description, command):
+            self._requests.move(leader, target)
+        step["state"] = "waiting"
+
+    def _defragment(self, step: JobStep, member: Member) -> None:
+        if member.status is None:
+            raise Stopped(f"{member.label} isn't responding.")
+        step["before"] = _sizes(member)
+        command = defragment_command(self.job.cluster, member)
+        with self._running(step), self._audited("defragment member", member.label, command) as row:
+            after = self._requests.defragment(member, self._revision)
+            row.detail = f"{step['before'][0]} to {after.size_bytes if after else '?'} bytes, "
+        step["after"] = after and [after.size_bytes, after.in_use_bytes]
+        self.finish(step)
+        if after is None:
+            raise Stopped(f"{member.label} was defragmented, but then stopped responding.")
 
     def _disarm(self) -> str:
-        health = self.dependencies.read_health()
-        if full := _still_full(health):
-            raise Stopped(
-                f"The database is still {full} % full. Delete keys or raise --quota-backend-bytes, "
-                "then start again."
-            )
-        alarms = [alarm for alarm in health.alarms if alarm.kind == "NOSPACE"]
-        for alarm in alarms:
-            command = etcdctl_for(self.job.cluster).line("alarm disarm")
+        health = self._requests.read_health()
+        for space in _spaces(health):
+            if space.stays_full(space.sizes.size_bytes):
+                raise Stopped(f"The database is still {space.used_percent} % full. {MAKE_ROOM}")
+        for alarm in nospace_alarms(health):
             target = f"{alarm.kind} on {alarm.member}"
-            with recorded(Actor.of(self.job), "disarm alarm", target, command=command) as row:
-                self.dependencies.disarm(alarm)
-                row.detail = f"job {self.job.pk}"
-        return "Writes are allowed again." if alarms else "No alarm was raised."
+            with self._audited("disarm alarm", target, self._etcdctl.line("alarm disarm")):
+                self._requests.disarm(alarm)
+        return "Writes are allowed again."
 
     def _test(self) -> str:
-        self.dependencies.test_write()
+        self._requests.test_write()
+        health = self._requests.read_health()
+        if any(row.is_running and not row.member.status for row in health.rows):
+            # A member that wasn't defragmented raises the alarm when it applies the write.
+            self._requests.pause(2 * HEALTH_CHECK_SECONDS)
+            health = self._requests.read_health()
+        if names := ", ".join(alarm.member for alarm in nospace_alarms(health)):
+            raise Stopped(f"{names} raised the alarm again, and must be defragmented too.")
         return "A lease was granted and revoked."
 
-    def _result(self) -> str:
-        freed = sum(
-            max(0, step["before"][0] - step["after"][0])
-            for step in self.members
-            if step["before"] and step["after"]
-        )
-        health = self.dependencies.read_health()
-        self.job.result |= days_left(health, self._growth)
-        return f"{self.job.cluster.name} accepts writes. Freed {bytesize(freed)}."
+
+def nospace_alarms(health: Health) -> list[Alarm]:
+    return [alarm for alarm in health.alarms if alarm.kind == "NOSPACE"]
 
 
-def _still_full(health: Health) -> int:
-    """Return how much of its quota the fullest member uses, in percent. Return 0 if every member
-    has enough room to avoid another NOSPACE alarm."""
-    known = [row.member.status for row in health.rows if row.member.status]
-    shares = [
-        status.db_size_bytes / status.db_quota_bytes
-        for status in known
-        if status.db_quota_bytes > 0
-    ]
-    fullest = max(shares, default=0.0)
-    return int(100 * fullest) if fullest > SPACE_SHARE_MAX else 0
-
-
-def days_left(health: Health, growth: Forecast | None) -> dict[str, Any]:
-    """Estimate when the quota is reached. Returns `bytes_a_day`, and `days` if the database
-    grows."""
-    known = [row.member.status for row in health.rows if row.member.status]
-    free = [
-        status.db_quota_bytes - status.db_in_use_bytes
-        for status in known
-        if status.db_quota_bytes > 0
-    ]
-    if growth is None or not free:
-        return {}
-    found = {"bytes_a_day": growth.bytes_a_day}
-    if growth.bytes_a_day > 0:
-        found["days"] = max(0, min(free)) // growth.bytes_a_day
-    return found
+def _spaces(health: Health) -> list[Space]:
+    return [Space.of(row.member.status, None) for row in health.rows if row.member.status]

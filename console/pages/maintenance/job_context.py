@@ -17,7 +17,6 @@ LEVELS = {
     "done": "ok",
     "running": "info",
     "blocked": "warn",
-    "skipped": "",
     "failed": "danger",
     "refused": "danger",
     "stopped": "danger",
@@ -28,6 +27,7 @@ LEVELS = {
 
 
 RESULTS: dict[str, tuple[str, str]] = {
+    Job.Kind.SPACE: ("Maintenance", "maintenance"),
     Job.Kind.SIZES: ("Storage by prefix", "sizes"),
     Job.Kind.SNAPSHOT: ("All snapshots", "snapshots"),
     Job.Kind.OPEN: ("Browse", "browse_snapshot"),
@@ -49,6 +49,7 @@ class DisplayedStep:
     done: int = 0
     total: int = 0
     seconds: float | None = None
+    expected_bytes: int | None = None
 
     @property
     def share(self) -> float:
@@ -85,6 +86,7 @@ def steps_of(job: Job) -> list[DisplayedStep]:
             done=step.get("done", 0),
             total=step.get("total", 0),
             seconds=step.get("seconds"),
+            expected_bytes=job.result.get("expected", {}).get(step["id"]),
         )
         for step in job.steps
     ]
@@ -102,22 +104,22 @@ class Phase:
 
 
 def phases_of(job: Job, steps: list[DisplayedStep]) -> list[Phase]:
-    if job.kind != Job.Kind.SPACE:
-        return []
     members = tuple(step for step in steps if step.id not in TITLES)
     states = {step.state for step in members}
-    state = "done" if states <= {"done", "skipped"} else "running"
-    if states & {"failed", "refused", "unknown", "aborted"}:
-        state = "failed"
-    elif states <= {"waiting", "not run"}:
+    state = "done" if states == {"done"} else "running"
+    if states <= {"waiting", "not run"}:
         state = "waiting"
+    elif state == "running" and job.state != Job.State.RUNNING:
+        state = "failed"
     title = f"Defragment {len(members)} member{'s' * (len(members) != 1)}"
-    phases = [
+    seconds = round(sum(step.seconds or 0 for step in members), 1) or None
+    return [
         Phase(step.member, step.state, step.detail, step.seconds)
-        for step in steps
         if step.id in TITLES
+        else Phase(title, state, "", seconds, members)
+        for step in steps
+        if step.id in TITLES or step is members[0]
     ]
-    return [*phases[:1], Phase(title, state, members=members), *phases[1:]]
 
 
 def job_context(job: Job) -> dict[str, Any]:
@@ -134,22 +136,13 @@ def job_context(job: Job) -> dict[str, Any]:
         "percent": int(100 * sum(step.share for step in steps) / len(steps)) if steps else 0,
         "freed_bytes": sum(step.freed_bytes for step in steps),
         "is_running": state == Job.State.RUNNING,
-        "unit": "stage" if job.kind in RESULTS else "member",
         "counts_bytes": job.kind == Job.Kind.SNAPSHOT,
-        "phases": phases_of(job, steps),
+        "phases": phases_of(job, steps) if job.kind == Job.Kind.SPACE else [],
         "region": f"maintenance/{'_space_job' if job.kind == Job.Kind.SPACE else '_job'}.html",
-        "again_url": _again_url(job) if state == Job.State.INTERRUPTED else "",
+        "again_url": _result_url(job, name) if state == Job.State.INTERRUPTED else "",
         "result_words": link_text,
         "result_url": _result_url(job, name),
     }
-
-
-def _again_url(job: Job) -> str:
-    """Return the page that starts this kind of job, with a preview of the current state."""
-    if job.kind == Job.Kind.DEFRAGMENT:
-        return query_url(reverse("defragment", args=[job.cluster.slug]), member=job.steps[0]["id"])
-    pages: dict[str, str] = {Job.Kind.ROLLING: "defragment_all", Job.Kind.SPACE: "free_space"}
-    return _result_url(job, pages.get(job.kind) or RESULTS.get(job.kind, ("", ""))[1])
 
 
 def _result_url(job: Job, name: str) -> str:

@@ -5,8 +5,6 @@ from django.urls import path
 from console.pages.maintenance import (
     views,
     views_alarms,
-    views_compact,
-    views_defrag,
     views_free_space,
     views_member_comparison,
     views_sizes,
@@ -15,10 +13,7 @@ from console.pages.maintenance import (
 pages = [
     path("/maintenance", views.maintenance, name="maintenance"),
     path("/maintenance/live", views.live, name="maintenance_live"),
-    path("/maintenance/defragment", views_defrag.defragment, name="defragment"),
-    path("/maintenance/defragment-all", views_defrag.rolling, name="defragment_all"),
     path("/maintenance/free-space", views_free_space.free_space, name="free_space"),
-    path("/maintenance/compact", views_compact.compact, name="compact"),
     path("/maintenance/disarm", views_alarms.disarm, name="disarm"),
     path("/maintenance/hashes", views_member_comparison.hashes, name="hashes"),
     path("/maintenance/compare-key", views_member_comparison.compare_key, name="compare_key"),

@@ -1,4 +1,4 @@
-"""Views that show the members' database sizes and alarms, and the progress of maintenance jobs."""
+"""The page that shows where the space is and how to free it, and the progress of jobs."""
 
 from __future__ import annotations
 
@@ -9,57 +9,70 @@ from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, note
-from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.preflight import MEANINGS, REMEDIES
 from console.domain.roles import Role
 from console.jobs.worker import READS_ONLY
 from console.models import Job
+from console.monitoring.past_samples import revisions_before
 from console.pages.maintenance.job_context import job_context, poll_status
-from console.pages.overview.context import MemberRow, health_now
+from console.pages.maintenance.space_plan import SpaceForm, Usage
 from console.web.access import ConsoleRequest, allow
+from console.web.key_urls import page_url
 from console.web.layout import page_context
 from console.web.visibility import visible_jobs
 from kvserver.admin.diagnosis import Alarm
 
 JOBS_SHOWN = 8
+HISTORY_AGE_SECONDS_MAX = 30.0
 
 
 @allow(Role.OPERATOR)
 def maintenance(request: ConsoleRequest) -> HttpResponse:
-    command = etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table")
-    context = page_context("maintenance") | live_context(request) | {"command": command}
-    return render(request, "maintenance/page.html", context)
+    """Without the fields of `SpaceForm`, propose the least that makes room."""
+    usage = Usage.read(request)
+    needed = usage.fullest.proposed_revision(is_full=usage.is_full) if usage.fullest else 0
+    proposal = {"defragment": "on", "revision": str(needed or "")}
+    form = SpaceForm(request, request.GET if "revision" in request.GET else proposal, usage=usage)
+    plan = form.plan()
+    context = page_context("maintenance") | live_context(request, usage)
+    context |= {
+        "form": form,
+        "plan": plan,
+        "suggestions": _suggestions(request, usage, needed),
+        "confirm_url": page_url(request.cluster, "free_space", **dict(form.confirmed_values())),
+        "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table"),
+    }
+    return render(request, "maintenance/page.html", context, status=form.status)
+
+
+def _suggestions(request: ConsoleRequest, usage: Usage, needed: int) -> list[tuple[str, int]]:
+    """Revisions to compact at, the oldest first, each with what it keeps."""
+    known = usage.reclaim
+    if known is None:
+        return []
+    found = [("as much as fits", needed), *revisions_before(request.cluster)]
+    found = [(text, at) for text, at in found if known.first < at < known.newest]
+    found += [("current values only", known.newest)] * (known.first < known.newest)
+    return sorted(found, key=lambda suggestion: suggestion[1])
 
 
 @allow(Role.OPERATOR)
 def live(request: ConsoleRequest) -> HttpResponse:
-    """Render the part of the maintenance page that the browser refreshes by polling."""
-    return render(request, "maintenance/_live.html", live_context(request))
+    """Render the parts of the maintenance page that the browser refreshes by polling."""
+    usage = Usage.read(request, HISTORY_AGE_SECONDS_MAX)
+    return render(request, "maintenance/_live.html", live_context(request, usage) | {"oob": True})
 
 
-def live_context(request: ConsoleRequest) -> dict[str, Any]:
-    health, rows = health_now(request.cluster)
+def live_context(request: ConsoleRequest, usage: Usage) -> dict[str, Any]:
+    health = usage.health
     jobs = list(visible_jobs(request.cluster, request.user)[:JOBS_SHOWN])
     return {
         "health": health,
-        "rows": [_database(row, health.alarms) for row in rows],
+        "usage": usage,
+        "databases": [(row, usage.space_of(row)) for row in health.rows],
         "alarms": [_alarm_context(alarm) for alarm in health.alarms],
         "jobs": [job_context(job) for job in jobs],
         "may_act": not request.cluster.is_read_only,
-    }
-
-
-def _database(member_row: MemberRow, alarms: tuple[Alarm, ...]) -> dict[str, Any]:
-    """Return a member's database sizes and alarms. If it doesn't respond, use its last known
-    sizes."""
-    member = member_row.row.member
-    return {
-        "row": member_row.row,
-        "member": member,
-        "sizes": Sizes.of(member_row.shown) if member_row.shown else None,
-        "is_stale": member_row.is_stale,
-        "seen_seconds": member_row.seen_seconds,
-        "alarms": [alarm.kind for alarm in alarms if alarm.member_id == member.id],
     }
 
 
@@ -98,7 +111,7 @@ def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
     if was_running:
         note(request, "abort job", f"job {found.pk}", cluster=request.cluster)
         is_scan = found.kind in READS_ONLY
-        when = "in a moment" if is_scan else "after the current member"
+        when = "in a moment" if is_scan else "after the current step"
         messages.info(request, f"The job stops {when}.")
     else:
         messages.info(request, f"Job {found.pk} has already ended.")

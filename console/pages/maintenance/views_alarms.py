@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from django import forms
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
@@ -21,15 +22,23 @@ from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import attempt, plain
+from console.web.forms import Form
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import Alarm, Health
+
+
+class DisarmForm(Form):
+    kind = forms.CharField()
+    member = forms.CharField()
+    anyway = forms.BooleanField(required=False)
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def disarm(request: WriteRequest) -> HttpResponse:
     """Show whether an alarm's cause persists; on POST, disarm the alarm."""
-    params = request.POST if request.method == "POST" else request.GET
-    kind_and_member = (params.get("kind", ""), params.get("member", ""))
+    form = DisarmForm.previewed(request)
+    chosen = form.cleaned_data if form.is_valid() else {}
+    kind_and_member = (chosen.get("kind"), chosen.get("member"))
     health = sampler.poll(request.cluster).health
     alarm = next((a for a in health.alarms if (a.kind, a.hex_id) == kind_and_member), None)
     if alarm is None or alarm.kind not in MEANINGS:
@@ -40,14 +49,13 @@ def disarm(request: WriteRequest) -> HttpResponse:
     if request.method == "POST":
         if not is_confirmed(request):
             errors["confirm"] = WRONG_NAME
-        if failed and "anyway" not in params:
+        if failed and not chosen["anyway"]:
             errors["anyway"] = (
                 "A check failed, so nothing was changed. Fix the problem, "
                 "or select the checkbox to continue."
             )
-        if params.get("step") == "start" and not errors:
+        if not errors:
             return _disarm(request, alarm, checks)
-        errors.setdefault("step", "Nothing was disarmed.")
     context = page_context("maintenance", "Disarm") | {
         "alarm": alarm,
         "meaning": MEANINGS[alarm.kind],

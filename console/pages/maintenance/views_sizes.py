@@ -6,7 +6,6 @@ from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 
 from console.audit_log import etcdctl_for, note
 from console.domain.maintenance.plan import Sizes
@@ -84,7 +83,6 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
         FileSizes(member["label"], Sizes(member["size"], member["in_use"]), member["quota"])
         for member in scan.result.get("members", ())
     ]
-    largest_file = max((file.sizes.size_bytes for file in files), default=0)
     read_to, newest = scan.result.get("read_to", 0), scan.result.get("newest", 0)
     compacted = scan.result.get("compacted", 0)
     heaviest = largest(groups, lambda weight: weight.all_bytes, len(groups))
@@ -95,7 +93,6 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
         ],
         "left_out": max(0, len(ranked) - GROUPS_SHOWN),
         "overall": overall,
-        "files": [(file, bar(_file_parts(file, overall), largest_file)) for file in files],
         "findings": [
             (finding, _action(request, finding.action, finding.prefix))
             for finding in findings(files, heaviest, max(0, newest - compacted))
@@ -145,26 +142,10 @@ def _parts(weight: PrefixUsage) -> list[tuple[str, int]]:
     return [("live", weight.live_bytes), ("history", weight.old_bytes)]
 
 
-def _file_parts(file: FileSizes, overall: PrefixUsage) -> list[tuple[str, int]]:
-    """Split a database file's size into live data, history, other used space and free space."""
-    used = file.sizes.in_use_bytes
-    live = min(overall.live_bytes, used)
-    history = min(overall.old_bytes, used - live)
-    return [
-        ("live", live),
-        ("history", history),
-        ("other", used - live - history),
-        ("free", file.sizes.free_bytes),
-    ]
-
-
 def _action(request: ConsoleRequest, action: str, prefix: bytes) -> tuple[str, str]:
     """Return the link text and URL for a suggested action, or empty strings if there is none."""
-    slug = request.cluster.slug
-    if action == "compact":
-        return "Plan a compaction", reverse("compact", args=[slug])
-    if action == "defragment_all":
-        return "Plan a defragmentation", reverse("defragment_all", args=[slug])
+    if action == "free_space":
+        return "Free up space…", page_url(request.cluster, "maintenance")
     if action == "keys":
         return "View keys", list_url(request.cluster, prefix)
     return "", ""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +16,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.console.support.browser import expect_job, expect_state, expect_success
 from tests.console.support.keyboard import Keyboard, keyboard_visit
-from tests.console.support.leader import SECONDS_MAX, make_leader, wait_until_in_sync
+from tests.console.support.leader import SECONDS_MAX, wait_until_in_sync
 from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import join, running_cluster
@@ -262,29 +260,16 @@ def test_member_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
     expect(page.locator('#steps [aria-current="step"]')).to_contain_text("Remove m2")
 
 
-def test_user_can_start_and_abort_defragmentations_by_keyboard(keys, page: Page, three) -> None:
-    make_leader(three, three[0])  # the stopped member must not be the leader
+def test_user_can_start_defragmentations_by_keyboard(keys, page: Page) -> None:
     keys.open("/c/local")
     keys.go("m", "Maintenance")
-    keys.link("Defragment m1")
+    keys.link("Defragment only m1")
     keys.confirm("Defragment m1")
     expect_job(page)
     keys.link("Maintenance")
-    keys.link("Defragment all members")
-    keys.field("Skip members with free space", "100", role="spinbutton")
-    keys.button("Defragment all members")
+    keys.link("Defragment 3 members…")
+    keys.confirm("Defragment 3 members")
     expect_job(page)
-    expect(page.locator("#job-steps")).to_contain_text("Skipped")
-    os.kill(three[2].pid, signal.SIGSTOP)
-    try:
-        keys.open("/c/local/maintenance/defragment-all")
-        keys.confirm("Defragment all members")
-        # It waits before the first member until all of them answer.
-        expect(page.locator("#job-steps [data-label=Details]").first).to_contain_text("m2")
-        keys.button("Stop after this member")
-        expect_job(page, "aborted")
-    finally:
-        os.kill(three[2].pid, signal.SIGCONT)
 
 
 def test_alarm_is_disarmed_by_keyboard(keys: MainContentKeyboard, page: Page, store: Store) -> None:
@@ -321,12 +306,12 @@ def test_user_can_compare_members_analyze_sizes_and_compact_by_keyboard(
     keys.link("Writes")
     expect(page.locator("#prefixes")).to_contain_text("/keyboard/")
     keys.go("m", "Maintenance")
-    keys.link("Compact…")
-    keys.field("Compact at revision or time", str(revision - 1), role="combobox")
-    keys.submit()
-    expect(page).to_have_url(re.compile(rf"revision={revision - 1}"))
-    keys.confirm("Compact cluster")
-    expect_success(page, str(revision - 1))
+    keys.field("Keep the history from", str(revision - 1))
+    title = f"Compact at {revision - 1:,} and defragment 3 members"
+    expect(page.locator("#outcome a")).to_have_text(f"{title}…")
+    keys.link(f"{title}…")
+    keys.confirm(title)
+    expect_job(page)
 
 
 def test_snapshot_is_saved_downloaded_opened_and_scheduled_by_keyboard(

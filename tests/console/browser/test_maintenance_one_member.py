@@ -44,7 +44,7 @@ def test_defragmentation_by_mouse_shows_the_new_size(tab: Visit) -> None:
     tab.open("/c/local")
     page.get_by_role("link", name="Maintenance").click()
     expect(page.locator("h1")).to_have_text("Maintenance")
-    page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
+    page.get_by_role("link", name=re.compile("^Defragment only")).click()
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.get_by_role("button", name=re.compile("^Defragment ")).click()
     expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
@@ -63,6 +63,6 @@ def test_defragmentation_starts_without_scripts(
 ) -> None:
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
         tab.open("/c/local/maintenance")
-        tab.page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
+        tab.page.get_by_role("link", name=re.compile("^Defragment only")).click()
         tab.page.get_by_role("button", name=re.compile("^Defragment ")).click()
         expect(tab.page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))

@@ -80,15 +80,13 @@ def test_writes_succeed_while_all_members_are_defragmented(tab: Visit, store, th
     page = tab.page
     with BackgroundWriter(store) as writer:
         tab.open(MAINTENANCE_URL)
-        page.get_by_role("link", name="Defragment all members").click()
-        page.get_by_label("Skip members with free space").fill("0")
+        page.get_by_role("link", name="Defragment 3 members").click()
         before = writer.written
-        page.get_by_role("button", name="Defragment all members").click()
+        page.get_by_role("button", name="Defragment 3 members").click()
         expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
         # Wait for the end of the job; the test checks the result.
         ended = page.locator("#job .sentence .chip", has_not_text="running")
         expect(ended).to_be_visible(timeout=180_000)
-    expect(page.locator("[data-fact=steps-ended]")).to_have_text("3")
     expect(page.locator('#job [data-label="State"]')).to_have_text(["Done"] * 3)
     assert writer.failures == []
     assert writer.written > before
@@ -96,27 +94,24 @@ def test_writes_succeed_while_all_members_are_defragmented(tab: Visit, store, th
     expect(page.locator("main")).to_contain_text("move leader")
 
 
-def test_compaction_is_previewed_and_done_by_keyboard(tab: Visit, store) -> None:
+def test_compaction_uses_the_revision_that_was_typed(tab: Visit, store) -> None:
     store.put(b"/compact/gone", b"x" * 3000)
     for i in range(8):
         store.put(b"/compact/hot", b"%d" % i * 500)
     revision = store.delete(b"/compact/gone")
     page = tab.page
-    tab.open(f"{MAINTENANCE_URL}/compact")
-    page.get_by_label("Compact at revision").fill(str(revision))
-    page.keyboard.press("Enter")
-    expect(page).to_have_url(re.compile(rf"revision={revision}"))
-    expect(page.locator("[aria-labelledby=undone] table")).to_contain_text("/compact/gone")
-    expect(page.locator("[aria-labelledby=frees] table")).to_contain_text("/compact/")
+    tab.open(MAINTENANCE_URL)
+    page.get_by_role("checkbox", name="Defragment").uncheck()
+    page.get_by_label("Keep the history from").fill(str(revision))
+    expect(page.locator("#outcome a")).to_have_text(f"Compact at {revision:,}…")
     tab.assert_accessible_in_all_layouts()
+    page.locator("#outcome a").click()
+    expect(page.locator(".points")).to_contain_text("/compact/gone")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.keyboard.press("Shift+Tab")
     page.keyboard.press("Enter")
-    expect_success(page, str(revision))
-    store.put(b"/compact/hot", b"after")
-    tab.open(f"{MAINTENANCE_URL}/compact?revision={revision}")
-    expect(page.locator("#revision-error")).to_be_visible()
-    tab.ignore_errors("422 ")
+    expect_job(page)
+    expect(page.locator("#job")).to_contain_text(f"before revision {revision:,}")
 
 
 def disarm(store: Store) -> None:
@@ -134,7 +129,7 @@ def test_alarm_is_explained_and_disarmed_with_the_mouse(tab: Visit, store, reque
     expect(page.locator(".alarms")).to_contain_text(MEANINGS["NOSPACE"])
     tab.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Disarm NOSPACE on 4d").click()
-    expect(page.get_by_role("region", name="Checks")).to_contain_text("MiB")
+    expect(page.get_by_role("region", name="Checks")).to_contain_text("GiB")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     tab.assert_accessible_in_all_layouts()
     page.get_by_role("button", name="Disarm NOSPACE").click()
@@ -180,8 +175,8 @@ def test_size_analysis_shows_why_a_database_is_large(tab: Visit, store) -> None:
     tab.assert_accessible_in_all_layouts()
     page.get_by_role("navigation", name="Prefix depth").get_by_role("link", name="1").click()
     expect(page.locator("#prefixes")).not_to_contain_text("/big/hot/")
-    page.get_by_role("link", name="Plan a compaction").first.click()
-    expect(page.locator("h1")).to_have_text("Compact existing cluster")
+    page.get_by_role("link", name="Free up space…").first.click()
+    expect(page.locator("h1")).to_have_text("Maintenance")
 
 
 def save_a_snapshot(tab: Visit) -> None:

@@ -77,7 +77,7 @@ OBJECTS: dict[str, list[str]] = {
     "lease": ["/c/local/lease/{lease}"],
     "revoke_lease": ["/c/local/lease/{lease}/revoke"],
     "compare_key": ["/c/local/maintenance/compare-key" + KEY],
-    "defragment": ["/c/local/maintenance/defragment?member={member}"],
+    "free_space": ["/c/local/maintenance/free-space?member={member}"],
     "disarm": ["/c/local/maintenance/disarm?kind=NOSPACE&member={member}"],
     "browse_snapshot": ["/c/local/maintenance/snapshots/browse?file={file}"],
     "remove_upload": ["/c/local/maintenance/snapshots/remove?file={upload}"],

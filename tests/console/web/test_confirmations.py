@@ -99,10 +99,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "revoke_permission": Action(2, "?name=readers&key=/app/&range_end=/app0"),
     # 3: a plan page
     "preview": Action(3),
-    "compact": Action(3, "?revision={revision}"),
-    "defragment": Action(3, "?member={member}"),
-    "defragment_all": Action(3),
-    "free_space": Action(3),
+    "free_space": Action(3, "?member={member}&revision={revision}"),
     "disarm": Action(3, "?kind=NOSPACE&member=4d"),
     "user_password": Action(3, "?name=ada", PASSWORDS),
     "delete_user": Action(3, "?name=ada"),
@@ -305,7 +302,7 @@ NO_FORM = {
     *("undo_put", "keep_alive", "snapshot_key", "restore_key", "grant_lease"),
     "remove_sample_data",
     # Jobs: their steps are audited one by one (tests/console/jobs).
-    *("preview", "defragment", "defragment_all"),
+    *("preview", "free_space"),
     # The console's own check rejects these before the cluster can (test_members.py).
     *("add_member", "promote_member", "move_leader", "remove_member"),
     *("enable_auth", "disable_auth"),

@@ -19,9 +19,9 @@ FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))
         ([responding(1), responding(2), silent(3)], Severity.WARN, "overview"),
         ([responding(1, leader_id=0), silent(2), silent(3)], Severity.DANGER, "recovery"),
         ([silent(1), silent(2), silent(3)], Severity.DANGER, "overview"),
-        ([FULL, responding(2), silent(3)], Severity.DANGER, "free_space"),
+        ([FULL, responding(2), silent(3)], Severity.DANGER, "maintenance"),
         ([responding(n, leader_id=0) for n in (1, 2, 3)], Severity.DANGER, "overview"),
-        ([responding(1, db_quota_bytes=1100)], Severity.WARN, "free_space"),
+        ([responding(1, db_quota_bytes=1100)], Severity.WARN, "maintenance"),
     ],
 )
 def test_health_summary_links_to_the_page_for_fixing_the_most_serious_problem(

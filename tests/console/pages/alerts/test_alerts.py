@@ -134,7 +134,7 @@ def test_lasting_problem_fires_and_resolves_once_with_one_key(observe, recipient
         ("prod", "critical", "firing", key),
         ("prod", "critical", "resolved", key),
     ]
-    assert hook.received[0]["url"] == "https://console.example.com/c/prod/maintenance/free-space"
+    assert hook.received[0]["url"] == "https://console.example.com/c/prod/maintenance"
     observe(FULL)
     assert hook.received[2]["key"] != key
 

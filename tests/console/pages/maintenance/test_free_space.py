@@ -1,8 +1,9 @@
-"""A full database accepts writes again after one action, on Keydeck and on etcd."""
+"""The Maintenance page and its job, against Keydeck and etcd (spec/maintenance.md §4)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,60 +15,151 @@ from console.domain.roles import Role
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
 from kvserver.client import CallFailed
+from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
-from tests.console.support.pages import states, text_of
+from tests.console.support.leader import make_leader, wait_until_in_sync
+from tests.console.support.pages import errors, fact, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
-from tests.support.clusters import running_cluster
+from tests.support.clusters import CALM, running_cluster
 from tests.support.servers import ServerProcess, kinds
 
-QUOTA_BYTES = 4 * 1024 * 1024
-VALUE_BYTES = 100_000
-PUTS_MAX = 200
+QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
+VALUE = bytes(20_000)
+PUTS_MAX = 10_000
+PAGE, CONFIRMATION = "/c/one/maintenance", "/c/one/maintenance/free-space"
 
 
-@pytest.fixture(params=kinds())
-def full(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServerProcess]:
-    """A member whose database is full of old values of one key."""
-    with running_cluster(
-        request.param, tmp_path, flags=[f"--quota-backend-bytes={QUOTA_BYTES}"]
-    ) as [server]:
-        client = server.client()
-        with pytest.raises(CallFailed, match="space exceeded"):
-            for number in range(PUTS_MAX):
-                Store(client).put(b"/blob", bytes([number % 256]) * VALUE_BYTES)
-        client.close()
-        yield server
-        clients.close()
+@pytest.fixture(autouse=True)
+def synchronous_jobs(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
+    clear_sampler_cache()
+    yield
+    clients.close()
 
 
 @pytest.fixture
-def as_operator(db: None, full: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> Browser:
-    monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
-    clear_sampler_cache()
-    cluster = Cluster.objects.create(slug="full", name="full", endpoints=full.client_url)
+def as_operator(cluster: Cluster) -> Browser:
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 
 
-def test_full_database_accepts_writes_after_the_free_space_job(
-    as_operator: Browser, full: ServerProcess
+def operator_of(*servers: ServerProcess) -> Browser:
+    endpoints = "\n".join(server.client_url for server in servers)
+    cluster = Cluster.objects.create(slug="one", name="one", endpoints=endpoints)
+    return browser_of(make_account("olga", cluster, Role.OPERATOR))
+
+
+def fill(server: ServerProcess, key: Callable[[int], bytes] = lambda number: b"/blob") -> None:
+    with closing(server.client()) as client, pytest.raises(CallFailed, match="space exceeded"):
+        for number in range(PUTS_MAX):
+            Store(client).put(key(number), VALUE)
+
+
+def confirmation(browser: Browser, **fields: object):
+    """Follow the button of the Maintenance page."""
+    clear_sampler_cache()
+    [button] = select(browser.get(PAGE, fields), "#outcome a")
+    return browser.get(button["href"])
+
+
+def confirm(browser: Browser, page) -> Job:
+    response = browser.post(CONFIRMATION, hidden(page.text.partition("<main")[2]))
+    assert response.status_code == 302, response.text
+    job = Job.objects.first()
+    assert browser.get(response.headers["Location"]).status_code == 200
+    return job
+
+
+@pytest.mark.also_on_etcd
+def test_figures_and_the_compaction_follow_the_revision_field(as_operator, store, prefix) -> None:
+    store.compact(store.put(prefix + b"kept", bytes(1024)))
+    first = store.put(prefix + b"kept", b"1")
+    store.put(prefix + b"gone", bytes(10240))
+    second = store.delete(prefix + b"gone")
+    store.put(prefix + b"kept", b"2")
+    assert text_of(as_operator.get(PAGE), "#outcome a") == "Defragment m0…"
+    assert fact(as_operator.get(PAGE, {"revision": first}), "compacted") == "1.1 KiB"
+    page = as_operator.get(PAGE, {"revision": second})
+    assert (fact(page, "compacted"), fact(page, "lost-keys")) == ("11.2 KiB", "1")
+    assert not AuditRow.objects.exists()
+
+    page = confirmation(as_operator, revision=second)
+    assert f"{prefix.decode()}gone" in page.text
+    assert confirm(as_operator, page).state == "done"
+    row = AuditRow.objects.get()
+    assert (row.action, row.outcome, row.revision_after) == ("compact", "done", second)
+    assert errors(as_operator.get(PAGE, {"revision": second})) == {"revision"}
+
+
+@pytest.mark.parametrize("text", ["1", "-1", "many", "²", "9" * 18, "9" * 5000], ids=len)
+def test_revision_outside_the_history_is_rejected(as_operator, text: str) -> None:
+    page = as_operator.get(PAGE, {"revision": text, "defragment": "on"})
+    assert errors(page) == {"revision"} and not select(page, "#outcome a")
+    assert as_operator.post(CONFIRMATION, {"revision": text}).status_code == 422
+    assert not Job.objects.exists()
+
+
+def test_history_is_measured_over_several_requests(as_operator, store, prefix, monkeypatch) -> None:
+    store.compact(store.put(prefix, bytes(1024)))
+    revision = store.put(prefix, b"2")
+    with monkeypatch.context() as patch:
+        patch.setattr("console.monitoring.history_size.SCAN_SECONDS", 0.0)
+        assert "measuring" in states(as_operator.get(PAGE))
+    assert "measuring" not in states(as_operator.get(reverse("maintenance_live", args=["one"])))
+    assert fact(as_operator.get(PAGE, {"revision": revision}), "compacted") == "1.1 KiB"
+
+
+def test_confirmation_of_another_state_of_the_cluster_starts_nothing(as_operator) -> None:
+    response = as_operator.post(CONFIRMATION, {"defragment": "on", "seen": "1 2 3//0"})
+    assert response.status_code == 422 and "changed" in states(response)
+    assert as_operator.get(CONFIRMATION, {"member": "<script>"}).status_code == 409
+    assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_database_full_of_current_values_is_not_compacted_before_keys_are_deleted(
+    db, kind: str, tmp_path: Path
 ) -> None:
-    url = reverse("free_space", args=["full"])
-    assert "full" in states(as_operator.get(url))
-    response = as_operator.post(url, {"step": "start", "keep": "none"})
-    job = Job.objects.get()
-    assert (job.state, [step["state"] for step in job.steps]) == ("done", ["done"] * 4), job.steps
-    page = as_operator.get(response.headers["Location"])
-    assert states(page) == ["done"] and "MiB" in text_of(page, "#job .status-text")
-    client = full.client()
-    Store(client).put(b"/after", b"x" * VALUE_BYTES)
-    client.close()
-    actions = set(AuditRow.objects.values_list("action", flat=True))
-    assert actions == {"compact", "defragment member", "disarm alarm"}
+    with running_cluster(kind, tmp_path, flags=QUOTA) as [server], closing(server.client()) as c:
+        fill(server, lambda number: b"/blob/%d" % number)
+        browser = operator_of(server)
+        page = browser.get(PAGE)
+        assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
+
+        c.delete(b"/blob/", prefix=True)
+        job = confirm(browser, confirmation(browser))
+        assert [step["state"] for step in job.steps] == ["done"] * 4, job.steps
+        Store(c).put(b"/after", VALUE)
 
 
-def test_write_to_a_full_database_has_an_unknown_outcome(as_operator: Browser) -> None:
-    page = as_operator.post(reverse("grant_lease", args=["full"]), {"ttl": "60"})
-    assert "The database is full" in page.text and 'data-outcome="unknown"' in page.text
-    assert f'href="{reverse("maintenance", args=["full"])}">Go to Maintenance' in page.text
-    assert AuditRow.objects.get().outcome == "sent"
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", kinds())
+def test_full_database_with_a_member_down_accepts_writes_again(
+    db, kind: str, tmp_path: Path
+) -> None:
+    with running_cluster(kind, tmp_path, 3, [*QUOTA, *CALM]) as servers:
+        wait_until_in_sync(servers)
+        make_leader(servers, servers[0])
+        fill(servers[0])
+        servers[2].kill()
+        browser = operator_of(*servers)
+        assert len(texts(browser.get(PAGE), "#databases > li")) == 3
+        page = confirmation(browser)
+        assert {"left-out", "stops-writes", "disarms"} <= set(states(page))
+        job = confirm(browser, page)
+        assert (job.state, job.result["left_out"]) == ("done", ["m2"]), job.steps
+        with closing(servers[0].client()) as client:
+            Store(client).put(b"/after", VALUE)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", kinds())
+def test_member_at_the_end_of_a_tunnel_is_defragmented(db, kind: str, tmp_path: Path) -> None:
+    flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", *CALM]
+    with running_cluster(kind, tmp_path, 3, flags) as servers:
+        wait_until_in_sync(servers)
+        browser = operator_of(servers[0])
+        page = confirmation(browser)
+        assert states(page).count("left-out") == 2
+        job = confirm(browser, page)
+        assert [(step["member"], step["state"]) for step in job.steps] == [("m0", "done")]

@@ -69,16 +69,16 @@ def test_size_analysis_names_the_largest_prefix() -> None:
 def test_each_problem_found_by_the_size_analysis_suggests_an_action() -> None:
     assert findings([file(100, 95)], [(b"/a/", PrefixUsage(live_keys=5, live_bytes=MIB))], 9) == []
     [quota] = findings([file(90, 90, 100)], [], 0)
-    assert (quota.level, quota.action) == ("warn", "compact")
+    assert (quota.level, quota.action) == ("warn", "free_space")
     [loose] = findings([file(300, 100)], [], 0)
-    assert (loose.level, loose.action) == ("warn", "defragment_all")
+    assert (loose.level, loose.action) == ("warn", "free_space")
     old = PrefixUsage(live_keys=500, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     [retained] = findings([], [(b"/a/", old)], 900)
-    assert (retained.level, retained.action) == ("warn", "compact")
+    assert (retained.level, retained.action) == ("warn", "free_space")
     assert numbers(retained.description) == [50, 400, 0, 900]
     churn = PrefixUsage(live_keys=2, live_bytes=90 * MIB, old_versions=400, old_bytes=MIB)
     [rewritten] = findings([], [(b"/a/", churn)], 900)
-    assert (rewritten.action, rewritten.prefix) == ("compact", b"/a/")
+    assert (rewritten.action, rewritten.prefix) == ("free_space", b"/a/")
     assert numbers(rewritten.description) == [400, 2, 200]
     once = PrefixUsage(live_keys=500, live_bytes=MIB, untouched_keys=400)
     [forgotten] = findings([], [(b"/a/", once)], 900)
@@ -302,7 +302,7 @@ def test_restarted_console_marks_a_size_analysis_as_interrupted(cluster, olga) -
 
 
 def test_size_analysis_can_run_during_a_defragmentation(cluster, olga) -> None:
-    jobs.create_for(cluster, olga, Job.Kind.ROLLING, [])
+    jobs.create_for(cluster, olga, Job.Kind.SPACE, [])
     jobs.create_for(cluster, olga, Job.Kind.SIZES, stages())
     with pytest.raises(jobs.Busy):
         jobs.create_for(cluster, olga, Job.Kind.SIZES, stages())
@@ -397,7 +397,7 @@ def test_growth_forecast_and_compaction_suggestions_use_the_recorded_health_samp
         at = now() - timedelta(hours=hours_ago)
         sample(cluster, at, revision, in_use)
         sample(cluster, at, revision - 1, in_use + 5, member="2")
-    assert revisions_before(cluster) == [("keep 24 h", 200), ("keep 1 h", 900)]
+    assert revisions_before(cluster) == [("the last 24 h", 200), ("the last 1 h", 900)]
     assert [size for _, size in sizes_in_use(cluster)] == [15, 75]
     found = forecast(sizes_in_use(cluster), 1000)
     assert found is not None and found.days_left is not None

@@ -249,7 +249,7 @@ def test_cluster_with_authentication_is_diagnosed_through_a_tunnel_to_one_member
         tools = through_tunnel(password="old")
         tools.expect("member-unreachable")
         assert "tunnel" in states(tools.page("overview_live"))
-        for page in ("keys", "history", "watch", "leases", "locks", "compact"):
+        for page in ("keys", "history", "watch", "leases", "locks", "maintenance"):
             assert tools.page(page).status_code == 200, page
         assert tools.put_key().status_code == 200
 

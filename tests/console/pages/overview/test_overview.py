@@ -231,8 +231,6 @@ OPERATIONS_PAGES = (
     "replace_member",
     "maintenance",
     "maintenance_live",
-    "defragment_all",
-    "compact",
     "hashes",
     "compare_key",
     "sizes",
@@ -330,7 +328,7 @@ def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
         return replace(found, health=health_of([responding(1, leader_id=0)]))
 
     monkeypatch.setattr(sampling.Sampler, "_take", leaderless)
-    for name in ("users", "roles", "findings", "own_access", "compact"):
+    for name in ("users", "roles", "findings", "own_access"):
         response = operations_page(as_admin, name, "one")
         assert response.status_code == 503, name
         assert "The cluster has no leader" in response.text

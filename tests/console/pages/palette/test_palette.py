@@ -54,7 +54,7 @@ NOT_IN_PALETTE = {
     *("cluster_alerts", "key_tree", "key_revisions", "watch_export"),
     # Pages about one object, which its own page links to
     *("key", "key_raw", "key_history", "key_access", "edit_key", "delete_key", "rename_key"),
-    *("duplicate_key", "restore_key", "delete_keys", "restore_previous", "defragment", "disarm"),
+    *("duplicate_key", "restore_key", "delete_keys", "restore_previous", "free_space", "disarm"),
     *("remove_upload", "browse_snapshot", "snapshot_key", "end_client", "start_member"),
     *("promote_member", "update_member", "remove_member", "move_leader", "etcd_user"),
     *("delete_user", "user_password", "user_role", "etcd_role", "delete_role"),
@@ -81,8 +81,8 @@ def test_palette_misses_no_page(as_admin) -> None:
     [
         *((word, "snapshots") for word in ("backup", "snapshot")),
         ("restore", "restore_keys"),
-        ("defrag", "defragment_all"),
-        ("compact", "compact"),
+        ("defrag", "maintenance"),
+        ("compact", "maintenance"),
         ("compare", "copy_keys"),
     ],
 )

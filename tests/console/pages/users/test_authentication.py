@@ -13,7 +13,7 @@ from console.cluster_api import Reader, auth
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
-from console.jobs.maintenance.defragmentation import steps_of
+from console.jobs.maintenance.free_space import space_steps
 from console.jobs.runner import execute
 from console.jobs.worker import create_for
 from console.models import AuditRow, Cluster, Job, PersonalCredentials
@@ -388,7 +388,7 @@ def test_job_continues_with_the_credentials_of_its_user(personal_cluster: Cluste
         (PersonalCredentials("root", "root's"), "done", "done"),
         (None, "stopped", ""),
     ):
-        job = create_for(personal_cluster, account, Job.Kind.DEFRAGMENT, steps_of(members))
+        job = create_for(personal_cluster, account, Job.Kind.SPACE, space_steps(members))
         execute(job.pk, credentials=own_page)
         job.refresh_from_db()
         assert job.state == state, job.detail

@@ -1,4 +1,4 @@
-"""Defragmentation jobs and their failures, with a fake cluster."""
+"""The job that frees up space, and its failures, with a fake cluster."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown
 from console.domain.maintenance import plan
-from console.domain.maintenance.plan import MemberHash, Sizes, proposed_revision, verdict
+from console.domain.maintenance.plan import MemberHash, Sizes, verdict
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
-from console.jobs.maintenance import defragmentation
+from console.jobs.maintenance.free_space import space_steps
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.pages.maintenance.job_context import job_context
 from kvserver.admin.diagnosis import Health
@@ -29,8 +29,8 @@ from tests.support.observations import health_of
 MIB = 1024 * 1024
 
 
-def status(leader: int, *, is_learner: bool = False, in_use: int = 2 * MIB) -> MemberStatus:
-    return MemberStatus("3.6.0", 10 * MIB, in_use, 0, leader, 2, 50, 50, 9, is_learner, ())
+def status(leader: int, *, is_learner: bool = False) -> MemberStatus:
+    return MemberStatus("3.6.0", 10 * MIB, 2 * MIB, 0, leader, 2, 50, 50, 9, is_learner, ())
 
 
 @dataclass
@@ -44,7 +44,6 @@ class FakeCluster:
     at: dict = field(default_factory=dict)
     pauses: int = 0
     moves: list[tuple[int, int]] = field(default_factory=list)
-    in_use: dict[int, int] = field(default_factory=dict)
     meanwhile: object = None
 
     def read_health(self) -> Health:
@@ -55,14 +54,12 @@ class FakeCluster:
 
     def _member(self, i: int) -> Member:
         is_learner = i == 3
-        member_status = status(
-            self.leader, is_learner=is_learner, in_use=self.in_use.get(i, 2 * MIB)
-        )
+        member_status = status(self.leader, is_learner=is_learner)
         address = f"http://m{i}:2379"
         member = Member(i, f"m{i}", is_learner, (address,), member_status, reached_at=address)
         return replace(member, status=None, failure="gone") if i in self.down else member
 
-    def defragment(self, member: Member) -> Sizes:
+    def defragment(self, member: Member, compacted: int) -> Sizes:
         self.touched.append(member.id)
         what = self.at.get(member.id)
         if isinstance(what, Exception):
@@ -101,18 +98,14 @@ def fake() -> FakeCluster:
     return FakeCluster()
 
 
-def start(cluster: Cluster, operator: Account, fake: FakeCluster, threshold: int = 20) -> Job:
+def start(cluster: Cluster, operator: Account, fake: FakeCluster, **result: object) -> Job:
     request = SimpleNamespace(cluster=cluster, user=operator, META={"REMOTE_ADDR": "192.0.2.1"})
-    members = [row.member for row in fake.read_health().rows]
-    steps = defragmentation.steps_of(members)
-    return jobs.create(request, Job.Kind.ROLLING, steps, threshold_percent=threshold)
+    members = [row.member for row in fake.read_health().rows if row.member.status]
+    return jobs.create(request, Job.Kind.SPACE, space_steps(members), result=result)
 
 
 def run(job: Job, fake: FakeCluster) -> dict[str, str]:
-    dependencies = defragmentation.Dependencies(
-        fake.read_health, fake.defragment, fake.move, fake.pause
-    )
-    work.execute(job.pk, dependencies)
+    work.execute(job.pk, fake)
     job.refresh_from_db()
     return {step["member"]: step["state"] for step in job.steps}
 
@@ -135,13 +128,6 @@ def test_current_leader_is_defragmented_last(cluster, operator, fake) -> None:
     assert fake.touched == [3, 1, 2]
 
 
-def test_leader_that_needs_no_defragmentation_keeps_the_leadership(cluster, operator, fake) -> None:
-    fake.in_use = {1: 9 * MIB}
-    job = start(cluster, operator, fake)
-    assert run(job, fake) == {"m1": "skipped", "m2": "done", "m3": "done"}
-    assert fake.moves == []
-
-
 def test_defragmentation_transfers_the_leadership_only_once(cluster, operator, fake) -> None:
     fake.move = lambda leader, target: fake.moves.append((leader.id, target.id))
     assert set(run(start(cluster, operator, fake), fake).values()) == {"done"}
@@ -155,7 +141,7 @@ def test_leader_is_not_defragmented_if_the_leadership_transfer_fails(
     fake.at["move"] = ClusterError("FAILED_PRECONDITION", "bad leader transferee", "e")
     job = start(cluster, operator, fake)
     assert run(job, fake) == {"m1": "failed", "m2": "done", "m3": "done"}
-    assert job.state == "stopped" and re.findall(r"m\d", job.detail) == ["m1", "m2"]
+    assert job.state == "stopped" and re.findall(r"m\d", job.detail) == ["m1"]
     assert fake.touched == [3, 2]
     assert AuditRow.objects.get(action="move leader").outcome == "refused"
 
@@ -201,11 +187,14 @@ def test_unhealthy_cluster_ends_the_defragmentation_job(cluster, operator, fake)
     assert re.findall(r"m\d", job.detail) == ["m2"]
 
 
-def test_member_with_few_free_pages_is_not_defragmented(cluster, operator, fake) -> None:
-    fake.in_use = {2: 9 * MIB}
-    job = start(cluster, operator, fake)
-    assert run(job, fake) == {"m1": "done", "m2": "skipped", "m3": "done"}
-    assert fake.touched == [3, 1]
+def test_job_goes_on_without_a_member_only_if_the_user_has_accepted_that(
+    cluster, operator, fake
+) -> None:
+    fake.down = {3}
+    job = start(cluster, operator, fake, despite=["3"])
+    fake.at[2] = lambda: fake.down.add(2)
+    assert run(job, fake) == {"m1": "not run", "m2": "done"}
+    assert re.findall(r"m\d", job.detail) == ["m2"]
 
 
 @pytest.mark.parametrize(
@@ -299,11 +288,3 @@ def test_job_of_another_cluster_is_not_found(cluster, operator, fake) -> None:
 )
 def test_member_hashes_are_compared_only_at_equal_compact_revisions(hashes, level) -> None:
     assert verdict([MemberHash("m", h, c) for h, c in hashes])[0] == level
-
-
-@pytest.mark.parametrize(
-    ("newest", "compacted", "proposed"),
-    [(100_000, 5, 90_000), (100, 0, 50), (100, 90, 95), (7, 6, 7), (7, 7, 0), (1, 0, 1)],
-)
-def test_suggested_compact_revision_is_in_the_retained_history(newest, compacted, proposed) -> None:
-    assert proposed_revision(newest, compacted) == proposed

@@ -1,0 +1,83 @@
+"""Splits a member's database into current values, history and free pages, and finds the least
+compaction that makes room."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from console.domain.maintenance.plan import Sizes
+from console.domain.maintenance.preflight import SPACE_SHARE_MAX
+from console.domain.maintenance.reclaim import Reclaim
+from console.domain.maintenance.sizes import Segment, bar
+from kvserver.admin.diagnosis import QUOTA_SHARE_MAX
+from kvserver.admin.observation import MemberStatus
+
+TARGET_SHARE = 0.5
+"""The share of the quota that a proposed compaction leaves in use."""
+
+
+@dataclass(frozen=True, slots=True)
+class Space:
+    """The bytes of one member's database. `quota_bytes` is 0 if there is none or it is unknown.
+    Without `reclaim` the history is unknown, and counts as current values."""
+
+    sizes: Sizes
+    quota_bytes: int
+    reclaim: Reclaim | None
+
+    @classmethod
+    def of(cls, status: MemberStatus, reclaim: Reclaim | None) -> Space:
+        return cls(Sizes.of(status), max(0, status.db_quota_bytes), reclaim)
+
+    def freed_at(self, revision: int) -> int:
+        return min(self.sizes.in_use_bytes, self.reclaim.freed_at(revision)) if self.reclaim else 0
+
+    def size_after(self, revision: int) -> int:
+        """The size of the file after a compaction at `revision` (0: none) and a defragmentation."""
+        return self.sizes.in_use_bytes - self.freed_at(revision)
+
+    @property
+    def history_bytes(self) -> int:
+        return self.freed_at(self.reclaim.newest) if self.reclaim else 0
+
+    @property
+    def current_bytes(self) -> int:
+        return self.sizes.in_use_bytes - self.history_bytes
+
+    def percent(self, size_bytes: int) -> int:
+        return 100 * size_bytes // self.quota_bytes if self.quota_bytes else 0
+
+    @property
+    def used_percent(self) -> int:
+        return self.percent(self.sizes.size_bytes)
+
+    @property
+    def segments(self) -> list[Segment]:
+        parts = [
+            ("live" if self.reclaim else "other", self.current_bytes),
+            ("history", self.history_bytes),
+            ("free", self.sizes.free_bytes),
+        ]
+        return bar(parts, max(self.quota_bytes, self.sizes.size_bytes))
+
+    @property
+    def needs_deletions(self) -> bool:
+        """Whether the database would be almost full even without any history."""
+        is_known = self.reclaim is not None and self.reclaim.is_complete
+        return is_known and 0 < QUOTA_SHARE_MAX * self.quota_bytes < self.current_bytes
+
+    def stays_full(self, size_bytes: int) -> bool:
+        """Whether a file of this size would raise the NOSPACE alarm again."""
+        return 0 < SPACE_SHARE_MAX * self.quota_bytes < size_bytes
+
+    def proposed_revision(self, *, is_full: bool) -> int:
+        """The revision to compact at; 0 if defragmenting is enough, or compacting doesn't help."""
+        # etcd reports its quota only from 3.6 on. A full database has the size of the quota.
+        quota = self.quota_bytes or (self.sizes.size_bytes if is_full else 0)
+        used = self.sizes.in_use_bytes
+        if self.reclaim is None or not 0 < QUOTA_SHARE_MAX * quota < used:
+            return 0
+        goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
+        if self.current_bytes > goal * quota:
+            return 0
+        return self.reclaim.revision_freeing(used - int(TARGET_SHARE * quota))

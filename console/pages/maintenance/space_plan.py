@@ -1,0 +1,175 @@
+"""The form that chooses how to free up space, and the effect of that choice."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from django import forms
+from django.http import HttpRequest
+
+from console.cluster_api import ClusterError, Denied
+from console.domain.maintenance.plan import in_order, problems, stops_writes
+from console.domain.maintenance.reclaim import Reclaim
+from console.domain.maintenance.space import Space
+from console.jobs.maintenance.free_space import nospace_alarms
+from console.monitoring.history_size import measure_history
+from console.monitoring.sampler import Poll, sampler
+from console.web.access import ConsoleRequest
+from console.web.forms import Form, RevisionField
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Member
+
+
+@dataclass(frozen=True)
+class Usage:
+    """A cluster's databases. If its history can't be measured, `unknown_because` is the reason."""
+
+    poll: Poll
+    reclaim: Reclaim | None = None
+    unknown_because: str = ""
+
+    @classmethod
+    def read(cls, request: ConsoleRequest, age_seconds_max: float = 0.0) -> Usage:
+        poll = sampler.poll(request.cluster)
+        if not poll.health.has_quorum:
+            return cls(poll, None, "no quorum responds to the console")
+        try:
+            return cls(poll, measure_history(request.reader, poll.health.term, age_seconds_max))
+        except Denied:
+            return cls(poll, None, "this etcd user may not read all keys")
+        except ClusterError as error:
+            return cls(poll, None, f"reading it failed ({error.message})")
+
+    @property
+    def health(self) -> Health:
+        return self.poll.health
+
+    @property
+    def is_full(self) -> bool:
+        return bool(nospace_alarms(self.health))
+
+    def space_of(self, row: MemberHealth) -> Space | None:
+        """A member's database, as last seen if it doesn't respond."""
+        status = row.member.status or self.poll.last_status.get(row.member.id, row.member).status
+        return status and Space.of(status, self.reclaim)
+
+    @cached_property
+    def fullest(self) -> Space | None:
+        """The database with the most in use, among the members that respond."""
+        spaces = [
+            Space.of(r.member.status, self.reclaim) for r in self.health.rows if r.member.status
+        ]
+        return max(spaces, key=lambda s: s.sizes.in_use_bytes / (s.quota_bytes or 1), default=None)
+
+
+class SpaceForm(Form):
+    """`member` defragments one member only."""
+
+    defragment = forms.BooleanField(required=False)
+    revision = RevisionField(required=False)
+    member = forms.CharField(required=False)
+
+    def __init__(self, request: HttpRequest, *args: object, usage: Usage) -> None:
+        super().__init__(request, *args)
+        self._usage = usage
+
+    def clean_revision(self) -> int:
+        revision: int = self.cleaned_data["revision"]
+        known = self._usage.reclaim
+        if not revision:
+            return 0
+        if known is None:
+            raise forms.ValidationError(f"Can't compact, because {self._usage.unknown_because}.")
+        if known.newest <= known.first:
+            raise forms.ValidationError("There is no history to compact.")
+        if not known.first < revision <= known.newest:
+            raise forms.ValidationError(
+                f"Enter a revision from {known.first + 1} to {known.newest}."
+            )
+        return revision
+
+    def plan(self) -> SpacePlan | None:
+        """The effect of the chosen steps; None if a field is invalid."""
+        if not self.is_valid():
+            return None
+        chosen = self.cleaned_data
+        members = [
+            row.member
+            for row in in_order(self._usage.health.rows)
+            if row.member.status and (chosen["defragment"] or row.member.hex_id == chosen["member"])
+        ]
+        return SpacePlan(self._usage, chosen["revision"], members, bool(chosen["member"]))
+
+
+@dataclass(frozen=True)
+class SpacePlan:
+    """A compaction at `revision` (0: none), then a defragmentation of `members`."""
+
+    usage: Usage
+    revision: int
+    members: list[Member]
+    is_one_member: bool
+
+    @property
+    def disarms(self) -> bool:
+        return self.usage.is_full and bool(self.members) and not self.is_one_member
+
+    @property
+    def despite(self) -> dict[str, str]:
+        return problems(self.usage.health)
+
+    @property
+    def identity(self) -> str:
+        """The parts of the plan that follow from the cluster's state instead of from the form."""
+        members = sorted(member.hex_id for member in self.members)
+        return f"{' '.join(members)}/{' '.join(sorted(self.despite))}/{self.disarms:d}"
+
+    @property
+    def title(self) -> str:
+        count = len(self.members)
+        whom = self.members[0].label if count == 1 else f"{count} members"
+        if not self.revision:
+            return f"Defragment {whom}"
+        return f"Compact at {self.revision:,}" + f" and defragment {whom}" * bool(count)
+
+    @property
+    def sizes(self) -> list[tuple[Member, int, int]]:
+        """Each member with the bytes of its file now, and as expected afterwards."""
+        spaces = [(m, Space.of(m.status, self.usage.reclaim)) for m in self.members if m.status]
+        return [(m, space.sizes.size_bytes, space.size_after(self.revision)) for m, space in spaces]
+
+    @property
+    def compacted_bytes(self) -> int:
+        return self.usage.fullest.freed_at(self.revision) if self.usage.fullest else 0
+
+    @property
+    def after_bytes(self) -> int:
+        return max((after for _, _, after in self.sizes), default=0)
+
+    @property
+    def after_percent(self) -> int:
+        return self.usage.fullest.percent(self.after_bytes) if self.usage.fullest else 0
+
+    @property
+    def stays_full(self) -> bool:
+        return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes))
+
+    @cached_property
+    def lost_keys(self) -> list[bytes]:
+        return self.usage.reclaim.lost_at(self.revision) if self.usage.reclaim else []
+
+    @property
+    def knows_all_lost_keys(self) -> bool:
+        known = self.usage.reclaim
+        return bool(known and known.lists_all_deleted and self.revision <= known.read_to)
+
+    @property
+    def left_out(self) -> list[MemberHealth]:
+        """The members that should be defragmented too, but don't respond."""
+        rows = self.usage.health.rows if self.members and not self.is_one_member else ()
+        return [row for row in rows if row.member.status is None]
+
+    @property
+    def stops_writes(self) -> bool:
+        return any(stops_writes(self.usage.health, member) for member in self.members)
