@@ -307,7 +307,7 @@ def test_size_analysis_can_run_during_a_defragmentation(cluster, olga) -> None:
     with pytest.raises(jobs.Busy):
         jobs.create_for(cluster, olga, Job.Kind.SIZES, stages())
     with pytest.raises(jobs.Busy):
-        jobs.create_for(cluster, olga, Job.Kind.DEFRAGMENT, [])
+        jobs.create_for(cluster, olga, Job.Kind.SPACE, [])
 
 
 def test_results_of_old_size_analyses_are_deleted(cluster, olga) -> None:
