@@ -13,9 +13,9 @@ revisions and times only grow, and lookups use binary search. The log is written
 without a sync, so a crash loses the last second. A snapshot from the leader leaves a gap, too. The
 oldest file is deleted when the log is too large or too old.
 
-A record has the time at which this member applied the revision. That is the time of the write for
-the leader and for the member that the client wrote through. Others may be catching up, so their
-records are marked as late.
+A record has the time at which this member applied the revision. That is the time of the write only
+if this member has just proposed it. Otherwise it may be catching up, so the record is marked as
+late.
 
 Used only on the event loop; `find` and `revision_at` may run in another thread."""
 
@@ -45,6 +45,8 @@ AUTHOR_MASK: Final = LATE - 1
 LATE_SKIPPED_MAX: Final = 1000
 """The maximum number of author records with an unreliable time (`LATE`) that a lookup by time
 skips."""
+LATE_SECONDS: Final = 1.0
+"""The age of a proposal from which its record is late: other members may have served it since."""
 STEP_MS_MIN: Final = 500
 """The smallest change of the origin that counts as a step of the clock."""
 FILE_NAME: Final = re.compile(r"([0-9]{20})_(-?[0-9]+)\.log")
@@ -98,6 +100,8 @@ class AuthorLog:
         revision."""
         self._seconds = 0
         """The Unix time of the revisions in `_entries`."""
+        self._batch_end = 0.0
+        """The monotonic time at which the second `_seconds` ends."""
         self._batch_origin = 0
         """The origin of the clock when the revisions in `_entries` were written."""
         self._batch = object()
@@ -132,14 +136,17 @@ class AuthorLog:
     # Writing
 
     def record(
-        self, revision: int, remote: Any, user: str, kind: int, is_late: bool = False
+        self, revision: int, remote: Any, user: str, kind: int, now: float, is_late: bool = False
     ) -> None:
-        """Record who wrote a revision. `remote` is the client's connection, or None if unknown. A
-        revision that is applied again after a crash keeps its first record."""
-        if not self._entries or revision != self._last + 1:
+        """Record who wrote a revision. `remote` is the client's connection, or None if unknown.
+        `now` is the monotonic time. A revision that is applied again after a crash keeps its first
+        record."""
+        if not self._entries or revision != self._last + 1 or now >= self._batch_end:
             if revision <= self._last:
-                return
-            self._begin_batch()
+                if is_late:
+                    return
+                self._delete_all()  # a new write: the records are from before a restore
+            self._begin_batch(now)
         self._last = revision
         known: KnownAuthor | None = self._known_without_peer if remote is None else remote.author
         if (
@@ -151,15 +158,16 @@ class AuthorLog:
             known = self._known(remote, user, kind)
         self._entries.append(known.entry | LATE if is_late else known.entry)
 
-    def _begin_batch(self) -> None:
+    def _begin_batch(self, now: float) -> None:
         """Flush the buffered records, and schedule the next flush for the end of this second."""
         self.flush()
         assert self._call_later is not None
-        now, origin = self.clock.wall(), self._origin()
+        origin = self._origin()
         if abs(origin - self._batch_origin) > STEP_MS_MIN:
             self._batch_origin, self._seconds, self._size = origin, 0, self._file_bytes_max
-        self._seconds = max(self._seconds, int(now))
-        self._call_later(self._seconds + 1 - now, self.flush)
+        self._seconds = max(self._seconds, int(origin / 1000 + now))
+        self._batch_end = self._seconds + 1 - origin / 1000
+        self._call_later(self._batch_end - now, self.flush)
 
     def _known(self, remote: Any, user: str, kind: int) -> KnownAuthor:
         author = ("" if remote is None else remote.address, user, self._requests[kind])
@@ -215,13 +223,21 @@ class AuthorLog:
         self._origins[entries[0]] = self._batch_origin
         self._size = 0
         while len(self._origins) > FILES or self._is_expired():
-            start = min(self._origins)
-            for ending in ("log", "json"):
-                try:
-                    os.unlink(self._path(start, ending))
-                except OSError:
-                    continue
-            del self._origins[start]
+            self._delete(min(self._origins))
+
+    def _delete_all(self) -> None:
+        self.flush()
+        for start in list(self._origins):
+            self._delete(start)
+        self._size = self._file_bytes_max
+
+    def _delete(self, start: int) -> None:
+        for ending in ("log", "json"):
+            try:
+                os.unlink(self._path(start, ending))
+            except OSError:
+                continue
+        del self._origins[start]
 
     def _is_expired(self) -> bool:
         """Whether all records in the oldest log file are older than the retention time."""

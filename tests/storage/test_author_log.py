@@ -60,13 +60,13 @@ def test_author_log_returns_who_wrote_a_revision_also_after_a_restart(
     tmp_path: Path, time: Time
 ) -> None:
     log = opened(tmp_path, time)
-    log.record(2, peer("10.0.0.1:5"), "ann", 1)
-    log.record(5, peer("10.0.0.2:5"), "", 2)
+    log.record(2, peer("10.0.0.1:5"), "ann", 1, time.monotonic())
+    log.record(5, peer("10.0.0.2:5"), "", 2, time.monotonic())
     time.pass_(10)
-    log.record(6, peer("10.0.0.1:5"), "ann", 1)
+    log.record(6, peer("10.0.0.1:5"), "ann", 1, time.monotonic())
     log.flush()
     again = opened(tmp_path, time)
-    again.record(7, peer("10.0.0.3:5"), "", 1)
+    again.record(7, peer("10.0.0.3:5"), "", 1, time.monotonic())
     again.flush()
     assert again.find([7, 3, 2, 6]) == [
         Author(2, 1_000_000, "10.0.0.1:5", "ann", "Put"),
@@ -79,13 +79,34 @@ def test_applying_a_revision_again_does_not_overwrite_its_recorded_client_addres
     tmp_path: Path, time: Time
 ) -> None:
     log = opened(tmp_path, time)
-    log.record(2, peer("10.0.0.1:5"), "ann", 1)
+    log.record(2, peer("10.0.0.1:5"), "ann", 1, time.monotonic())
     log.flush()
     again = opened(tmp_path, time)
-    again.record(2, peer(""), "ann", 1)
+    again.record(2, peer(""), "ann", 1, time.monotonic(), is_late=True)
     again.flush()
     (author,) = again.find([2])
     assert author.address == "10.0.0.1:5"
+
+
+def test_new_write_with_a_recorded_revision_discards_the_records_from_before_a_restore(
+    tmp_path: Path, time: Time
+) -> None:
+    log = opened(tmp_path, time)
+    for revision in (2, 3, 4, 3):
+        log.record(revision, peer(""), "", 1, time.monotonic())
+        time.pass_(10)
+    assert [author.seconds for author in log.find(range(5))] == [1_000_030]
+
+
+def test_write_after_a_stall_gets_its_own_time_before_the_timers_have_run(
+    tmp_path: Path, time: Time
+) -> None:
+    log = opened(tmp_path, time)
+    for revision in (2, 3):
+        log.record(revision, peer(""), "", 1, time.monotonic())
+        time.now += 10
+    log.flush()
+    assert log.revision_at(1_000_005) == (2, 2)
 
 
 def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
@@ -93,7 +114,7 @@ def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
 ) -> None:
     log = opened(tmp_path, time, entries=14)  # ten, and the three addresses
     for revision in range(2, 202):
-        log.record(revision, peer(f"host-{revision % 3}"), "", 1)
+        log.record(revision, peer(f"host-{revision % 3}"), "", 1, time.monotonic())
         time.pass_(1)
     kept = [author.revision for author in log.find(range(2, 202))]
     assert kept[-1] == 201 and 60 < len(kept) <= 10 * FILES
@@ -105,7 +126,7 @@ def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
 def test_addresses_count_against_the_size_limit(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=50)
     for revision in range(2, 502):
-        log.record(revision, peer(f"10.0.0.1:{30_000 + revision}"), "", 1)
+        log.record(revision, peer(f"10.0.0.1:{30_000 + revision}"), "", 1, time.monotonic())
         time.pass_(1)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 1.1 * 50 * ENTRY_BYTES * FILES
 
@@ -114,7 +135,7 @@ def test_lookup_by_time_returns_the_revision_at_that_time(tmp_path: Path, time: 
     log = opened(tmp_path, time, entries=2)
     for revision in range(10, 16):
         time.pass_(60)
-        log.record(revision, peer(""), "", 1)
+        log.record(revision, peer(""), "", 1, time.monotonic())
     log.flush()
     assert log.revision_at(1_000_000) == (0, 9)
     assert log.revision_at(1_000_060) == (10, 10)
@@ -129,7 +150,7 @@ def test_lookup_by_time_returns_a_range_of_revisions_if_write_times_are_missing(
 ) -> None:
     log = opened(tmp_path, time, entries=2)
     for revision, is_late in ((10, False), (20, False), (21, True), (22, False)):
-        log.record(revision, peer(""), "ann", 1, is_late)
+        log.record(revision, peer(""), "ann", 1, time.monotonic(), is_late)
         time.pass_(60)
     assert log.revision_at(1_000_030) == (10, 19)
     assert log.revision_at(1_000_090) == (20, 21)
@@ -148,7 +169,7 @@ def test_lookup_by_time_is_never_wrong_after_steps_of_the_clock_and_restarts(
         step = rng.choice(["write", "write", "set the clock", "restart", "reboot"])
         if step == "write":
             written[len(written) + 1] = time.now
-            log.record(len(written), peer(""), "", 1)
+            log.record(len(written), peer(""), "", 1, time.monotonic())
         elif step == "set the clock":
             time.error = rng.choice([0, 0, -3600, -8, 8, 3600])
         else:
@@ -167,7 +188,7 @@ def test_lookup_by_time_is_exact_before_and_after_a_period_with_a_wrong_clock(
 ) -> None:
     log = opened(tmp_path, time)
     for revision, time.error in enumerate([0, 0, -3600, 0, 0], start=2):
-        log.record(revision, peer(""), "", 1)
+        log.record(revision, peer(""), "", 1, time.monotonic())
         time.pass_(10)
     found = [log.revision_at(1_000_005 + seconds) for seconds in (0, 10, 20, 30)]
     assert found == [(2, 2), (3, 4), (3, 4), (5, 5)]
@@ -175,7 +196,7 @@ def test_lookup_by_time_is_exact_before_and_after_a_period_with_a_wrong_clock(
 
 def test_author_log_ignores_a_damaged_end_of_its_file(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time)
-    log.record(2, peer("a"), "", 1)
+    log.record(2, peer("a"), "", 1, time.monotonic())
     log.flush()
     (file,) = tmp_path.glob("*.log")
     with file.open("ab") as end:
@@ -193,7 +214,7 @@ def test_lookup_of_who_wrote_a_revision_returns_nothing_if_the_file_of_user_name
     tmp_path: Path, time: Time, line: str
 ) -> None:
     log = opened(tmp_path, time)
-    log.record(2, peer("10.0.0.1:1"), "alice", 1)
+    log.record(2, peer("10.0.0.1:1"), "alice", 1, time.monotonic())
     log.flush()
     (names,) = tmp_path.glob("*.json")
     names.write_text(line + "\n")
@@ -205,7 +226,7 @@ def test_author_log_keeps_little_memory_for_many_connections(tmp_path: Path, tim
     tracemalloc.start()
     try:
         for revision in revisions:
-            log.record(revision, peer(f"10.0.0.1:{revision % 25_000}"), "", 1)
+            log.record(revision, peer(f"10.0.0.1:{revision % 25_000}"), "", 1, time.monotonic())
             if revision % 1000 == 0:
                 time.pass_(1)
             assert tracemalloc.get_traced_memory()[0] < 4_000_000
@@ -229,7 +250,7 @@ def test_cached_authors_give_the_same_records_as_a_list_of_every_write(
     for _ in range(600):
         revision += 1 if rng.random() < 0.95 else 2
         address, user, kind = rng.choice(list(remotes)), rng.choice("uuv"), rng.choice([1, 1, 2])
-        log.record(revision, remotes[address], user, kind)
+        log.record(revision, remotes[address], user, kind, time.monotonic())
         written.append(
             Author(revision, int(time.now), address, user, "Put" if kind == 1 else "Txn")
         )

@@ -33,6 +33,7 @@ from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Job
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import Entry, EntryType
+from kvserver.storage.author_log import LATE_SECONDS
 from kvserver.storage.mvcc.deletion_history import DeletionHistory
 from kvserver.storage.mvcc.txn import Choice
 from kvserver.storage.mvcc.txn_response import TxnResponse, txn_response, write_response
@@ -267,10 +268,12 @@ class ApplyLoop:
                 waiter.reply(header + body)
         if self._notify() and self._authors.is_enabled:
             remote = None if waiter is None else getattr(waiter, "remote", None)
-            # A leader has applied its first, empty entry before all others of its term.
-            is_leading = self._node.is_leader and self._node.term == self.applied_term
-            is_late = proposal is None and not is_leading
-            self._authors.record(self._store.revision, remote, identity.username, kind, is_late)
+            is_late = proposal is None or (
+                now - proposal.started_at > LATE_SECONDS and not self._node.is_alone
+            )
+            self._authors.record(
+                self._store.revision, remote, identity.username, kind, now, is_late
+            )
         if is_short and failure is None:
             times.batch_kind = kind
             times.batch.append((request, proposal))

@@ -104,12 +104,16 @@ def _show(
 ) -> list[int]:
     """Print changes, the newest first, and return their revisions."""
     connection = Connection(settings)
-    events, _ = read_changes(connection, arguments, is_prefix=is_prefix, start=start)
-    events = events[::-1][: limit or None]
+    found, compacted = read_changes(connection, arguments, is_prefix=is_prefix, start=start)
+    events = found[::-1][: limit or None]
     revisions = [event.kv.mod_revision for event in events]
     authors = authors_of(settings, revisions)
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
     connection.output.show(_lines(data), data=data)
+    if len(found) > len(events):
+        print(f"{len(found) - len(events)} older changes exceed --limit", file=sys.stderr)
+    elif compacted >= start:
+        print(f"The changes up to revision {compacted} are compacted", file=sys.stderr)
     return revisions
 
 

@@ -111,6 +111,14 @@ def test_log_refuses_an_empty_or_future_time(kvctl: Run, since: str, words: str)
     assert words in kvctl("log", f"--since={since}").err
 
 
+def test_log_says_what_it_leaves_out(kvctl: Run, done: Done) -> None:
+    for value in "abc":
+        revision = json.loads(done("put", "left/a", value, "-w", "json"))["header"]["revision"]
+    assert "2 older changes" in kvctl("log", "--prefix=left/", "--limit=1").err
+    done("compaction", str(revision))
+    assert f"up to revision {revision} are compacted" in kvctl("log", "--prefix=left/").err
+
+
 def test_contradicting_clocks_fail_a_lookup_and_hide_no_change(
     kvctl: Run, done: Done, monkeypatch: pytest.MonkeyPatch
 ) -> None:
