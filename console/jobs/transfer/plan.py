@@ -285,15 +285,17 @@ class Plan:
         numbers = self._value(f"SELECT group_concat(number) FROM ({others})") or ""
         return blake2b(numbers.encode(), digest_size=12).hexdigest()
 
-    def apply(self, page: Sequence[int], ticked: Sequence[int], digest: str) -> bool:
-        """Make the selection of a page final. Returns False if the rest of the selection is not
-        the one that the page has counted, or if the plan has been applied before."""
+    @contextmanager
+    def applying(self, page: Sequence[int], ticked: Sequence[int], digest: str) -> Iterator[bool]:
+        """Make the selection of a page final. Other requests wait until the body has ended. Yields
+        False if the plan has been applied before, or if the rest of the selection is not the one
+        that the page has counted."""
         with self._database:
             self._tick(page, ticked)
-            if self.is_applied or self.digest(page) != digest:
-                return False
-            self._database.execute("UPDATE plan SET is_applied = 1")
-            return True
+            is_accepted = not self.is_applied and self.digest(page) == digest
+            if is_accepted:
+                self._database.execute("UPDATE plan SET is_applied = 1")
+            yield is_accepted
 
 
 def _list(numbers: Sequence[int]) -> str:

@@ -12,6 +12,7 @@ from console.domain.records import Key, LeaseTime
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.pages.keys.context import key_context, lease_of
+from console.pages.keys.key_forms import SeenForm
 from console.pages.keys.writes import put_key, restore_command, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt
@@ -22,7 +23,6 @@ from console.web.key_urls import key_of, key_url, number_of
 def restore_key(request: WriteRequest) -> HttpResponse:
     """Preview the restore of a key's old version; on POST, write it and offer an undo."""
     name, revision = key_of(request), number_of(request.GET.get("rev", ""))
-    base = number_of(request.POST.get("base", ""))
     page = key_context(name) | {"tab": "history", "revision": revision}
     operation = f"Restoring the key {show(name)} as of revision {revision}"
     more = {"newest_url": key_url(request.cluster, name)}
@@ -32,7 +32,7 @@ def restore_key(request: WriteRequest) -> HttpResponse:
             return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
         if request.method != "POST":
             return _render_preview(request, old, page)
-        return _restore(request, old, base, page)
+        return _restore(request, old, SeenForm.posted(request).checked()["base"], page)
 
 
 def _render_preview(

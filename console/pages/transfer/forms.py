@@ -15,7 +15,6 @@ from console.jobs.backups.snapshot_job import archive
 from console.models import Cluster, Snapshot
 from console.web.access import ConsoleRequest
 from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField, RevisionField
-from console.web.key_urls import BadAddress
 from console.web.template_tags import bytesize
 from console.web.visibility import sees_all_results
 from kvserver.admin.batches import OPS_MAX
@@ -23,14 +22,6 @@ from kvserver.admin.batches import OPS_MAX
 FILE_BYTES_MAX = 256 * 1024 * 1024
 BACKUPS_SHOWN = 50
 CAUTIONS = [(caution.value, "") for caution in Caution]
-
-
-def cleaned(form: Form) -> dict[str, Any]:
-    """The values of a form that a link or a button has filled in. Raises `BadAddress`."""
-    if not form.is_valid():
-        name, errors = next(iter(form.errors.items()))
-        raise BadAddress(f"{name}: {errors[0]}".removeprefix("__all__: "))
-    return form.cleaned_data
 
 
 class ImportForm(Form):
@@ -75,6 +66,9 @@ class RestoreForm(Form):
         super().__init__(request, *args, **options)
         source: Any = self.fields["source"]
         source.choices = self.clusters() + self._backups()
+        # A link from a folder has filled in the prefix, so the focus is on the field after it.
+        focused = list(self.fields)[2 if self["prefix"].value() else 1]
+        self.fields[focused].widget.attrs["autofocus"] = True
 
     def clusters(self) -> list[tuple[str, str]]:
         cluster = self.request.cluster
@@ -104,6 +98,9 @@ class CopyForm(RestoreForm):
     )
     deletes = forms.BooleanField(
         label="Also delete keys that exist only in the target", required=False
+    )
+    revision = forms.CharField(
+        label="As of (optional)", required=False, widget=RevisionField.widget
     )
     field_order = ("source", "prefix", "target")
 

@@ -15,7 +15,7 @@ from console.domain.byte_text import describe_range, show
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import read_parts
 from console.domain.roles import Role
-from console.pages.transfer.forms import ExportForm, cleaned
+from console.pages.transfer.forms import ExportForm
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
@@ -53,7 +53,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
 @allow(Role.VIEWER, "POST")
 def export_selected(request: ConsoleRequest) -> HttpResponse:
     """Export the selected keys as NDJSON."""
-    given = cleaned(ExportForm.posted(request))
+    given = ExportForm.posted(request).checked()
     keys, revision = given["key"], given["rev"]
     with attempt("Exporting keys", section="keys"):
         found = request.reader.keys_at(keys, revision)

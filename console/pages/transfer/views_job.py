@@ -8,6 +8,7 @@ from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
+from django_htmx.http import HttpResponseClientRefresh
 
 from console.audit_log import note
 from console.domain.byte_text import parse
@@ -45,6 +46,7 @@ def _context(job: Job, account: int | None) -> dict[str, Any]:
         "is_running": is_running,
         "is_compare": is_compare,
         "is_own": job.account_id == account,
+        "has_preview": is_compare and job.account_id == account and job.state == Job.State.DONE,
         "is_unconfirmed": is_unconfirmed,
         "effect": effect(step.get("written", {}), is_past=True),
         "left": 0 if is_compare else step["total"] - step["done"],
@@ -58,7 +60,7 @@ def _context(job: Job, account: int | None) -> dict[str, Any]:
 def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = _job(request, job)
     context = _context(found, request.user.pk)
-    if context["is_compare"] and context["is_own"] and found.state == Job.State.DONE:
+    if context["has_preview"]:
         return redirect("preview", request.cluster.slug, found.result["plan"])
     title = f"{found.get_kind_display()} {found.pk}"
     return render(request, "transfer/job.html", keys_context(title) | context)
@@ -69,6 +71,8 @@ def key_job_live(request: ConsoleRequest, job: int) -> HttpResponse:
     """Render the progress, which the job's page polls."""
     found = _job(request, job)
     context = _context(found, request.user.pk)
+    if context["has_preview"] and request.htmx:
+        return HttpResponseClientRefresh()
     return render(request, "transfer/_job.html", context, status=poll_status(found))
 
 

@@ -33,7 +33,7 @@ from console.jobs.transfer.plan import (
 from console.jobs.transfer.write_job import batches_of, command_of
 from console.models import Job
 from console.pages.keys.context import keys_context
-from console.pages.transfer.forms import SelectionForm, ViewForm, cleaned
+from console.pages.transfer.forms import SelectionForm, ViewForm
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import list_url, query_url
@@ -69,7 +69,9 @@ def open_preview(
             try:
                 plan.fill(_limited(differences(request.reader, plan)))
             except _TooMany:
-                return _start(request, plan, Job.Kind.COMPARE, 0)
+                job = _create_job(request, plan, Job.Kind.COMPARE)
+                runner.launch_and_wait(job)
+                return redirect("key_job", request.cluster.slug, job.pk)
         except BaseException:
             plan.discard()
             raise
@@ -85,17 +87,14 @@ def _write_source(plan: Plan, chunks: Iterable[bytes]) -> None:
                 raise BadPlan(f"this is more than {BYTES_MAX >> 30} GiB: choose a longer prefix")
 
 
-def _start(request: ConsoleRequest, plan: Plan, kind: str, total: int) -> HttpResponse:
-    facts, steps = plan.facts, [worker.stage("Keys", "keys") | {"total": total}]
-    result = {"plan": plan.token, "title": facts.title, "folder": facts.folder}
+def _create_job(request: ConsoleRequest, plan: Plan, kind: str) -> Job:
+    total = sum(plan.counts(only_selected=True).values())
+    steps = [worker.stage("Keys", "keys") | {"total": total}]
+    result = {"plan": plan.token, "title": plan.facts.title, "folder": plan.facts.folder}
     try:
-        job = worker.create(request, kind, steps, result=result)
+        return worker.create(request, kind, steps, result=result)
     except worker.Busy:
-        raise BadPlan(
-            "another large preview is being computed: try again when it is ready"
-        ) from None
-    runner.launch_and_wait(job)
-    return redirect("key_job", request.cluster.slug, job.pk)
+        raise BadPlan("another large preview is being computed: try again shortly") from None
 
 
 @contextmanager
@@ -124,23 +123,27 @@ def preview(request: WriteRequest, token: str) -> HttpResponse:
             return _result(request, plan)
         if request.method != "POST":
             return _render(request, plan)
-        given = cleaned(SelectionForm.posted(request))
+        given = SelectionForm.posted(request).checked()
         plan.tick(given["listed"], given["ticked"])
         if not plan.counts(only_selected=True):
             return _render(request, plan, 422, problem="Select at least one key.")
         if not is_confirmed(request):
             return _render(request, plan, 422, confirm_error=WRONG_NAME)
-        if not plan.apply(given["listed"], given["ticked"], given["others"]):
-            problem = "Nothing was changed, because the selection has changed. Check it again."
-            return _render(request, plan, 409, problem=problem)
-        return _start(request, plan, plan.facts.kind, sum(plan.counts(only_selected=True).values()))
+        with plan.applying(given["listed"], given["ticked"], given["others"]) as is_accepted:
+            job = _create_job(request, plan, plan.facts.kind) if is_accepted else None
+        if job:
+            runner.launch_and_wait(job)
+        if plan.is_applied:  # also by the first request of a double click
+            return _result(request, plan)
+        problem = "Nothing was changed, because the selection has changed. Check it again."
+        return _render(request, plan, 409, problem=problem)
 
 
 @allow(Role.EDITOR, "POST")
 def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
     """Store the checkboxes of a page, and carry out one of its buttons."""
     with _own_plan(request, token) as plan:
-        given = cleaned(form := SelectionForm.posted(request))
+        given = (form := SelectionForm.posted(request)).checked()
         plan.tick(given["listed"], given["ticked"])
         if request.htmx:  # a checkbox has changed
             shown, _ = _view(request)
@@ -159,7 +162,7 @@ def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
 
 
 def _view(request: ConsoleRequest) -> tuple[Filter, int]:
-    given = cleaned(ViewForm(request, request.GET))
+    given = ViewForm(request, request.GET).checked()
     return Filter(given["text"], given["kind"], given["caution"]), given["page"] or 1
 
 
@@ -215,13 +218,11 @@ def _render(request: ConsoleRequest, plan: Plan, status: int = 200, **errors: st
         "rows": [_row(row, now) for row, now in zip(rows, current, strict=True)],
         "others": plan.digest([row.number for row in rows]),
         "kinds": [(kind, label, counts[kind]) for kind, label in KINDS.items() if kind in counts],
-        "cancel_url": list_url(request.cluster, parse(_origin(plan.facts))),
+        "cancel_url": list_url(
+            request.cluster, parse(plan.facts.arguments.get("prefix", plan.facts.folder))
+        ),
     }
     return render(request, "transfer/preview.html", context, status=status)
-
-
-def _origin(facts: Facts) -> str:
-    return str(facts.arguments.get("prefix", facts.folder))
 
 
 def _row(row: Row, now: Key | None) -> dict[str, Any]:

@@ -35,7 +35,6 @@ from console.pages.transfer.forms import (
     MoveForm,
     PreviousForm,
     RestoreForm,
-    cleaned,
 )
 from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
@@ -105,7 +104,7 @@ def _move(request: ConsoleRequest, prefix: bytes, target: bytes) -> HttpResponse
 
 @allow(Role.EDITOR, "GET", "POST")
 def delete_keys(request: ConsoleRequest) -> HttpResponse:
-    given = cleaned(DeleteForm.previewed(request))
+    given = DeleteForm.previewed(request).checked()
     if keys := given["key"]:
         title, listed = "Delete the selected keys", {"keys": [show(key) for key in keys]}
         facts = Facts(Job.Kind.DELETE, title, "delete_listed", listed, show(common_folder(*keys)))
@@ -119,7 +118,7 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.EDITOR)
 def restore_previous(request: ConsoleRequest) -> HttpResponse:
     """Restore the keys that one revision has changed."""
-    given = cleaned(PreviousForm(request, request.GET))
+    given = PreviousForm(request, request.GET).checked()
     title = f"Restore keys to before revision {given['revision']}"
     arguments = given | {name: show(given[name]) for name in ("start", "end")}
     folder = show(common_folder(given["start"], given["end"]))

@@ -146,6 +146,18 @@ def test_preview_is_applied_once_by_its_owner_on_its_connection(
     assert Job.objects.count() == 1
 
 
+def test_double_click_leads_to_the_result_of_one_job(as_editor, put, prefix, monkeypatch) -> None:
+    put("a")
+    page = ask(as_editor, "delete_keys", prefix=prefix)
+
+    def overtake(request) -> bool:
+        monkeypatch.setattr(views_preview, "is_confirmed", lambda request: True)
+        return bool(apply(as_editor, page))
+
+    monkeypatch.setattr(views_preview, "is_confirmed", overtake)
+    assert (effect(apply(as_editor, page)), Job.objects.count()) == ("Deleted 1 key", 1)
+
+
 def test_production_cluster_needs_its_name(as_editor, cluster, put, prefix) -> None:
     Cluster.objects.update(environment=Cluster.Environment.PRODUCTION)
     put("a")
