@@ -69,7 +69,7 @@ def test_cluster_is_added_tested_and_removed_by_keyboard(
     expect(page.locator(".ro").first).to_have_text("Read-only")
     keys.unfold("by keys")
     keys.link("local")
-    expect(page.locator("h1")).to_have_text("Overview")
+    expect(page).to_have_url(re.compile("/c/local/keys$"))
     keys.open("/clusters/by-keys")
     keys.link("Remove connection")
     keys.button("Remove connection")

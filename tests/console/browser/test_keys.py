@@ -49,6 +49,7 @@ def test_tree_works_with_the_mouse(tab: Visit, keys: Store) -> None:
     expect(page.locator("#listing")).to_contain_text("under /tree/a/")
     expect_state(page, "same-name")
     row(page, "deep/").click()
+    expect(page).to_have_url(re.compile("prefix=/tree/a/deep/$"))
     row(page, "x").click()
     expect(page.locator("h1")).to_have_text("/tree/a/deep/x")
     expect(page.locator("#crumbs")).to_contain_text("/tree/a/deep/x")

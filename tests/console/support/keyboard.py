@@ -87,14 +87,20 @@ class Keyboard:
             steps, _ = target.evaluate(STEPS)
         key = "Tab" if steps > 0 else "Shift+Tab"
         for _ in range(min(abs(steps), TABS_MAX)):
-            self.page.keyboard.press(key)
+            self._tab(key)
         for _ in range(TABS_MAX):
             if target.evaluate(HAS_FOCUS):
                 break
-            self.page.keyboard.press(key)
+            self._tab(key)
         else:
             raise AssertionError(f"{key} never comes to {name!r}")
         assert target.evaluate(FOCUS_STYLE) != unfocused, f"nobody sees that {name!r} has the focus"
+
+    def _tab(self, key: str) -> None:
+        """Move the focus. In the value editor, Tab indents unless it follows Escape."""
+        if self.page.evaluate("!!document.activeElement.shadowRoot"):
+            self.page.keyboard.press("Escape")
+        self.page.keyboard.press(key)
 
     def enter(self, role: Any, name: str, **how: Any) -> None:
         self.to(role, name, **how)
