@@ -536,7 +536,7 @@ def check_database(
 ) -> Iterator[Finding]:
     """Report a member's database file if it is almost full or fragmented."""
     free_bytes = size_bytes - in_use_bytes
-    free = f"{_megabytes(free_bytes)} of it can be reclaimed"
+    free = f"{_mebibytes(free_bytes)} of it are free pages"
     advice, command = "Defragment it.", f"kvctl defrag --endpoints={shlex.quote(endpoint)}"
     is_fragmented = free_bytes > FREE_SHARE_MAX * size_bytes
     if _is_near_quota(size_bytes, quota_bytes):
@@ -557,7 +557,7 @@ def _check_space(rows: Sequence[MemberHealth]) -> list[Finding]:
         sizes = status.db_size_bytes, status.db_in_use_bytes, status.db_quota_bytes
         findings += check_database(member.label, *sizes, member.reached_at)
     if statuses and not findings:
-        largest = _megabytes(max(status.db_size_bytes for _, status in statuses))
+        largest = _mebibytes(max(status.db_size_bytes for _, status in statuses))
         return [Finding("space", Severity.OK, "Space", f"The largest database is {largest}.")]
     return findings
 
@@ -638,5 +638,5 @@ def _names(rows: Iterable[MemberHealth]) -> str:
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
 
 
-def _megabytes(size_bytes: int) -> str:
-    return f"{size_bytes / 1e6:,.1f} MB"
+def _mebibytes(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:,.1f} MiB"

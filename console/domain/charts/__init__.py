@@ -1,1 +1,1 @@
-"""Computes the data series and the SVG geometry of the charts of a cluster's health."""
+"""Computes the data series of the charts of a cluster's health."""

@@ -60,12 +60,21 @@ class Span:
         return range(self.first, self.until, self.slot_seconds)
 
 
-def fitted_span(now: int, seconds: int, oldest: int | None) -> Span:
-    """Return the span of the last `seconds`, shortened to start at the `oldest` sample."""
-    if oldest is not None:
-        seconds = min(seconds, max(now - oldest, SPAN_SECONDS_MIN))
-    slot = next((slot for slot in SLOT_SECONDS if seconds <= slot * SLOTS_MAX), SLOT_SECONDS[-1])
-    return Span((now - seconds) // slot * slot, (now // slot + 1) * slot, slot)
+def fitted_span(first: int, until: int, oldest: int | None, slot_seconds_min: int = 0) -> Span:
+    """Return the span between two Unix times, shortened to start at the `oldest` sample."""
+    first = min(max(first, oldest or 0), until - SPAN_SECONDS_MIN)
+    wanted = max(slot_seconds_min, (until - first) / SLOTS_MAX)
+    slot = next((slot for slot in SLOT_SECONDS if wanted <= slot), SLOT_SECONDS[-1])
+    return Span(first // slot * slot, (until // slot + 1) * slot, slot)
+
+
+def runs(seconds: Iterable[int], slot_seconds: int) -> list[tuple[int, int]]:
+    """Join adjacent slots into periods, as (first, until)."""
+    found: list[tuple[int, int]] = []
+    for second in sorted(seconds):
+        first = found.pop()[0] if found and found[-1][1] == second else second
+        found.append((first, second + slot_seconds))
+    return found
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,10 +87,6 @@ class Line:
     @property
     def largest(self) -> float:
         return max((value for _, value in self.points if value is not None), default=0.0)
-
-    @property
-    def newest(self) -> float | None:
-        return next((value for _, value in reversed(self.points) if value is not None), None)
 
 
 def by_member(

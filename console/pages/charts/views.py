@@ -1,27 +1,35 @@
-"""Views that chart a cluster's recorded health, with markers for audited actions and leader
-changes."""
+"""Views that chart a cluster's recorded health. static/pages/charts.js draws the charts."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from datetime import UTC, datetime
+import json
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
 from time import time
 from typing import Any
 
+from django import forms
 from django.db.models import Min, QuerySet
 from django.http import HttpResponse
 from django.shortcuts import render
-from django.utils.timezone import localtime
 
 from console.domain.byte_size import bytesize
-from console.domain.charts import geometry, series
-from console.domain.charts.series import SlotSample, Span
+from console.domain.charts import series
+from console.domain.charts.series import Line, SlotSample, Span
 from console.domain.cluster.verdict import LINKS, MEMBERS
 from console.domain.roles import Role
-from console.models import AuditRow, Cluster, LeaderChange, Sample
+from console.models import Cluster, Sample
 from console.monitoring.sampler import sampler
-from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS, MAXIMA, by_slot
+from console.monitoring.thinning import (
+    COARSE_SECONDS,
+    FINE_KEPT_SECONDS,
+    FINE_SECONDS,
+    MAXIMA,
+    by_slot,
+)
+from console.pages.charts.events import alert_events, change_events, sample_events
 from console.web.access import ConsoleRequest, allow
+from console.web.forms import Form
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
 
@@ -34,64 +42,105 @@ SPANS = {
 }
 """The time ranges that charts offer: label and duration in seconds."""
 DEFAULT_SPAN = "1h"
-MARKS_MAX = 60
-CHANGES_SHOWN = 8
+TABLE_ROWS = 12
+UNIX_SECONDS_MAX = 2**33
+
+
+class PeriodForm(Form):
+    """The last `span`, or after zooming the Unix times `first` to `until`."""
+
+    span = forms.ChoiceField(choices=[(name, name) for name in SPANS], required=False)
+    first = forms.IntegerField(min_value=1, max_value=UNIX_SECONDS_MAX, required=False)
+    until = forms.IntegerField(min_value=1, max_value=UNIX_SECONDS_MAX, required=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Chart:
+    """`unit` is a key of `FORMATS`, and `limits` are (name, value)."""
+
+    title: str
+    unit: str
+    lines: list[Line]
+    limits: tuple[tuple[str, float], ...] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        return all(value is None for line in self.lines for _, value in line.points)
+
+    @property
+    def as_json(self) -> str:
+        """A limit far above all values is left out, because it would flatten the lines."""
+        largest = max(line.largest for line in self.lines)
+        lines = [(line.name, [v and round(v, 2) for _, v in line.points]) for line in self.lines]
+        limits = [limit for limit in self.limits if 0 < limit[1] <= 4 * largest]
+        return json.dumps({"unit": self.unit, "lines": lines, "limits": limits})
+
+    @property
+    def rows(self) -> list[tuple[int, list[str]]]:
+        """Some points as (Unix time, a text for each line), the newest first."""
+        slots = list(zip(*(line.points for line in self.lines), strict=True))
+        return [
+            (points[0][0], ["–" if v is None else FORMATS[self.unit](v) for _, v in points])
+            for points in slots[:: -1 - len(slots) // TABLE_ROWS]
+        ]
+
+
+FORMATS: dict[str, Callable[[float], str]] = {
+    "bytes": lambda value: bytesize(int(value)),
+    "ms": "{:.1f} ms".format,
+    "%": "{:.0f} %".format,
+    "": lambda value: f"{round(value, 2):,g}",
+}
 
 
 @allow(Role.VIEWER)
 def over_time(request: ConsoleRequest) -> HttpResponse:
-    context = {
-        **page_context("overview", "Health over time", "Over time"),
-        **chart_context(request.cluster, request.GET.get("span", DEFAULT_SPAN)),
-    }
+    context = page_context("overview", "Health over time", "Over time") | chart_context(request)
     return render(request, "charts/page.html", context)
 
 
 @allow(Role.VIEWER)
 def over_time_live(request: ConsoleRequest) -> HttpResponse:
     """Render only the charts, for polling. The overview embeds them below its own diagnosis."""
-    span = request.GET.get("span", DEFAULT_SPAN)
-    context = chart_context(request.cluster, span, is_embedded="embedded" in request.GET)
+    context = chart_context(request) | {"is_embedded": "embedded" in request.GET}
     return render(request, "charts/_charts.html", context)
 
 
-def chart_context(cluster: Cluster, span_name: str, is_embedded: bool = False) -> dict[str, Any]:
-    name = span_name if span_name in SPANS else DEFAULT_SPAN
-    now, seconds = int(time()), SPANS[name][1]
-    oldest = _rows(cluster).filter(second__gte=now - seconds).aggregate(at=Min("second"))["at"]
-    span = series.fitted_span(now, seconds, oldest)
-    seconds = span.until - span.first
-    slot_samples = samples(cluster, span)
-    changes = list(
-        LeaderChange.objects.filter(cluster=cluster, second__gte=span.first)
-        .exclude(before="")
-        .order_by("second")
+def chart_context(request: ConsoleRequest) -> dict[str, Any]:
+    cluster, form, now = request.cluster, PeriodForm(request, request.GET), int(time())
+    chosen = form.cleaned_data if form.is_valid() else {}
+    name = chosen.get("span") or DEFAULT_SPAN
+    until = min(chosen.get("until") or now, now)
+    first = max(chosen.get("first") or until - SPANS[name][1], until - SPANS["90d"][1])
+    is_zoomed = bool(chosen.get("first"))
+    oldest = _rows(cluster).filter(second__gte=first).aggregate(at=Min("second"))["at"]
+    is_coarse = max(first, oldest or 0) < now - FINE_KEPT_SECONDS
+    span = series.fitted_span(
+        first, until, None if is_zoomed else oldest, COARSE_SECONDS * is_coarse
     )
-    size = series.over_members("size", slot_samples, span, lambda sample: sample.db_size_bytes)
+    slot_samples = samples(cluster, span)
+    events = alert_events(cluster, first, until)
+    events += sample_events(slot_samples, span, events) + change_events(cluster, span)
+    events.sort(key=lambda event: -event.first)
+    size = series.over_members("File", slot_samples, span, lambda sample: sample.db_size_bytes)
     quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
-    latest = None if is_embedded else sampler.latest(cluster)
+    latest = None if "embedded" in request.GET else sampler.latest(cluster)
+    change_ages = [now - event.first for event in events if event.kind == "leader"]
     findings = [
         *(latest.health.problems if latest else ()),
-        *series.trend_findings(size, quota, [int(time()) - change.second for change in changes]),
+        *series.trend_findings(size, quota, change_ages),
     ]
     return {
         "span": name,
-        "is_embedded": is_embedded,
+        "is_zoomed": is_zoomed,
+        "period": span,
         "spans": [(key, label) for key, (label, _) in SPANS.items()],
-        "width": geometry.WIDTH,
-        "height": geometry.HEIGHT,
-        "charts": [
-            chart for chart in draw_charts(slot_samples, span, size, quota) if not chart.is_empty
-        ],
-        "times": "|".join(time_label(second, seconds) for second in span.slots),
-        "time_ticks": [
-            geometry.Tick(geometry.x_of(second, span), time_label(second, seconds))
-            for second in geometry.time_ticks(span)
-        ],
-        "marks": marks(cluster, span, changes),
-        "changes": list(reversed(changes))[:CHANGES_SHOWN],
-        "changes_count": len(changes),
-        "findings": [(finding, *LINKS.get(finding.id, MEMBERS)) for finding in findings],
+        "charts": [c for c in charts_of(slot_samples, span, size, quota) if not c.is_empty],
+        "timeline": json.dumps({"span": asdict(span), "events": [asdict(e) for e in events]}),
+        "events": events,
+        "problems": list(dict.fromkeys(event.name for event in events if event.is_problem)),
+        "has_gaps": any(event.kind == "gap" for event in events),
+        "findings": [] if is_zoomed else [(f, *LINKS.get(f.id, MEMBERS)) for f in findings],
         "is_sampled": cluster.is_monitored,
         "has_samples": len({sample.second for sample in slot_samples}) > 1,
     }
@@ -117,127 +166,23 @@ def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
     ]
 
 
-def draw_charts(
-    slot_samples: list[SlotSample], span: Span, size: series.Line, quota: int
-) -> list[geometry.Chart]:
-    slow = {
-        name: [(1000 * limit, f"{1000 * limit:.0f} ms: slow")] for name, limit, *_ in LATENCY_LIMITS
-    }
-    limits = []
-    if quota > 0:
-        limits = [
-            (
-                QUOTA_SHARE_MAX * quota,
-                f"{100 * QUOTA_SHARE_MAX:.0f} % of the quota of {bytesize(quota)}",
-            ),
-            (float(quota), f"quota {bytesize(quota)}"),
-        ]
-    in_use = series.over_members(
-        "in use", slot_samples, span, lambda sample: sample.db_in_use_bytes
-    )
-    revisions = series.over_members("revisions", slot_samples, span, lambda sample: sample.revision)
-    last = max((sample.second for sample in slot_samples), default=0)
-    members = len({sample.member for sample in slot_samples if sample.second == last})
+def charts_of(found: list[SlotSample], span: Span, size: Line, quota: int) -> list[Chart]:
+    def by_member(field: str) -> list[Line]:
+        return series.by_member(found, span, lambda sample: getattr(sample, field))
+
+    slow = {name: (("Slow", 1000 * limit),) for name, limit, *_ in LATENCY_LIMITS}
+    in_use = series.over_members("In use", found, span, lambda sample: sample.db_in_use_bytes)
+    revisions = series.over_members("Revisions", found, span, lambda sample: sample.revision)
+    full = ("Almost full", QUOTA_SHARE_MAX * quota), ("Quota", quota)
+    free = series.by_member(found, span, series.free_percent)
     return [
-        geometry.draw("Largest database", [size, in_use], span, in_bytes, limits, is_binary=True),
-        geometry.draw(
-            "Revisions per second", [series.rate(revisions, span.slot_seconds)], span, plain_number
-        ),
-        geometry.draw(
-            "Apply lag (entries)",
-            series.by_member(slot_samples, span, lambda sample: sample.applied_lag),
-            span,
-            plain_number,
-        ),
-        geometry.draw(
-            "Round trip from the console",
-            series.by_member(slot_samples, span, lambda sample: sample.round_trip_ms),
-            span,
-            in_milliseconds,
-            slow["network"],
-        ),
-        *(
-            geometry.draw(
-                title, series.by_member(slot_samples, span, metric), span, in_milliseconds, limits
-            )
-            for title, metric, limits in (
-                (
-                    "Slowest log writes (fsync, 99th percentile)",
-                    lambda sample: sample.fsync_ms,
-                    slow["fsync"],
-                ),
-                (
-                    "Slowest database commits (99th percentile)",
-                    lambda sample: sample.commit_ms,
-                    slow["commit"],
-                ),
-                (
-                    "Slowest request apply time (99th percentile)",
-                    lambda sample: sample.apply_ms,
-                    [],
-                ),
-            )
-        ),
-        geometry.draw(
-            "Free space in the database file",
-            series.by_member(slot_samples, span, series.free_percent),
-            span,
-            in_percent,
-            [(100 * FREE_SHARE_MAX, f"{100 * FREE_SHARE_MAX:.0f} %: fragmented")],
-        ),
-        geometry.draw(
-            "Reachable members",
-            [series.answering("reached", slot_samples, span)],
-            span,
-            plain_number,
-            [(float(members), f"Expected: {members}")],
-        ),
+        Chart("Largest database", "bytes", [size, in_use], full),
+        Chart("Reachable members", "", [series.answering("Members", found, span)]),
+        Chart("Revisions per second", "", [series.rate(revisions, span.slot_seconds)]),
+        Chart("Apply lag (entries)", "", by_member("applied_lag")),
+        Chart("Round trip from the console", "ms", by_member("round_trip_ms"), slow["network"]),
+        Chart("Log writes (fsync, 99th percentile)", "ms", by_member("fsync_ms"), slow["fsync"]),
+        Chart("Database commits (99th percentile)", "ms", by_member("commit_ms"), slow["commit"]),
+        Chart("Request apply time (99th percentile)", "ms", by_member("apply_ms")),
+        Chart("Free pages in the file", "%", free, (("Fragmented", 100 * FREE_SHARE_MAX),)),
     ]
-
-
-def in_bytes(value: float) -> str:
-    return bytesize(int(value))
-
-
-def in_milliseconds(value: float) -> str:
-    return f"{value:.0f} ms" if value >= 10 or value == 0 else f"{value:.1f} ms"
-
-
-def in_percent(value: float) -> str:
-    return f"{value:.0f} %"
-
-
-def plain_number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 10 or value == int(value) else f"{value:.2g}"
-
-
-def time_label(second: int, span_seconds: int) -> str:
-    """Format a Unix time as an axis label."""
-    at = localtime(datetime.fromtimestamp(second, UTC))
-    return at.strftime("%H:%M") if span_seconds <= 42 * 3600 else at.strftime("%m-%d")
-
-
-def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list[geometry.Mark]:
-    """Return chart markers for audited actions and leader changes."""
-    first = datetime.fromtimestamp(span.first, UTC)
-    rows = AuditRow.objects.filter(cluster=cluster, at__gte=first).order_by("-id")[:MARKS_MAX]
-    markers = [
-        geometry.Mark(
-            geometry.x_of(int(row.at.timestamp()), span),
-            f"{localtime(row.at):%Y-%m-%d %H:%M:%S} {row.account_name}: {row.action}"
-            # With personal etcd users, the target may be a key that this person can't read.
-            + ("" if cluster.asks_sign_in else f" {row.target[:60]}"),
-            "audit",
-        )
-        for row in rows
-    ]
-    markers += [
-        geometry.Mark(
-            geometry.x_of(change.second, span),
-            f"{localtime(datetime.fromtimestamp(change.second, UTC)):%Y-%m-%d %H:%M:%S} leader: "
-            f"{change.before} → {change.after}, term {change.term}",
-            "leader",
-        )
-        for change in changes
-    ]
-    return markers

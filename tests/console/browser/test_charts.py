@@ -38,8 +38,9 @@ def test_charts_update_automatically(served: ServeProcess) -> None:
             # An idle member has no latencies, so only six charts are certain.
             sixth_chart = page.locator("figure.chart").nth(5)
             expect(sixth_chart).to_be_visible(timeout=120_000)
-            line = page.locator(".chart .line").first
-            expect(line).to_have_attribute("d", re.compile("^M"), timeout=120_000)
+            plot = page.locator(".plot .u-over").first
+            plot.hover()
+            expect(page.locator(".u-legend").nth(1)).to_contain_text(re.compile(r"\d\d:\d\d:\d\d"))
             for scheme, width in (("dark", 1280), ("light", 390), ("light", 1280)):
                 page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
                 page.set_viewport_size({"width": width, "height": 844})
@@ -50,4 +51,9 @@ def test_charts_update_automatically(served: ServeProcess) -> None:
                     page.screenshot(path=str(shot), full_page=True)
             page.get_by_role("link", name="24 hours").click()
             expect(sixth_chart).to_be_visible()
+            tab.settle()
+            plot.drag_to(
+                plot, source_position={"x": 20, "y": 50}, target_position={"x": 300, "y": 50}
+            )
+            expect(page).to_have_url(re.compile(r"first=\d+&until=\d+"))
             tab.assert_no_errors()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from time import time
@@ -23,7 +24,7 @@ from console.monitoring.thinning import (
     thin,
 )
 from tests.console.support.health import clear_sampler_cache, health, member
-from tests.console.support.pages import numbers, plain, texts
+from tests.console.support.pages import select, states, texts
 from tests.support.servers import wait_until
 
 NOW = 1_700_000_000 // COARSE_SECONDS * COARSE_SECONDS
@@ -122,15 +123,33 @@ def test_charts_show_samples_and_leader_changes(as_viewer, cluster: Cluster) -> 
     record(cluster, health(member(1, leader=2), member(2, leader=2)), second)
     AuditRow.objects.create(account_name="olga", cluster=cluster, action="compact", target="at 9")
     answer = as_viewer.get(reverse("over_time", args=["one"]), {"span": "1h"})
-    text = plain(answer.text)
-    assert "Largest database" in text and 80 in numbers(texts(answer, ".limit")[0])
-    assert "m1 → m2" in text
-    assert any("olga" in mark and "compact at 9" in mark for mark in texts(answer, ".marks li"))
-    assert answer.text.count('<path class="line') >= 4
-    assert "NaN" not in answer.text and 'd=""' not in answer.text
-    live = as_viewer.get(reverse("over_time_live", args=["one"]), {"span": "24h"})
-    assert "<html" not in live.text and "Round trip" in live.text
-    assert 'd="M0 ' in live.text, "ten minutes of samples start at the left edge"
+    chart = json.loads(select(answer, "#chart-largest-database")[0]["data-chart"])
+    assert chart["limits"][1] == ["Quota", 164_000_000]
+    assert chart["lines"][0][1][0] == 159_000_000, "ten minutes of samples start at the left edge"
+    marks = " ".join(texts(answer, ".marks li"))
+    assert "m1 → m2" in marks and "Compact at 9 olga" in marks
+    zoom = {"first": second - 300, "until": second - 200}
+    zoomed = as_viewer.get(reverse("over_time_live", args=["one"]), zoom)
+    assert "Round trip" in zoomed.text and not select(zoomed, ".marks")
+
+
+@pytest.mark.parametrize("problem", ["", "old alert", "alert", "missed poll"])
+def test_charts_find_no_problems_only_in_a_period_without_any(
+    as_viewer, cluster: Cluster, problem: str, monkeypatch
+) -> None:
+    monkeypatch.setattr(recorder.sampler, "latest", lambda cluster: None)
+    second = int(time()) // 10 * 10
+    for i in range(30):
+        is_up = (problem, i) != ("missed poll", 9)
+        record(cluster, health(member(1), member(2), member(3, up=is_up)), second - 10 * i)
+    if "alert" in problem:
+        at = now() - timedelta(minutes=30 if problem == "alert" else 90)
+        times = {"started_at": at, "fired_at": at, "resolved_at": at + timedelta(minutes=1)}
+        cluster.alerts.create(key="k", kind="quorum-lost", severity=2, title="No quorum", **times)
+    page = as_viewer.get(reverse("over_time", args=["one"]))
+    name = {"alert": "No quorum", "missed poll": "No response from m3"}.get(problem)
+    assert states(page) == ["had-problems" if name else "no-problems"]
+    assert not name or name in texts(page, ".marks li")[0]
 
 
 def test_chart_page_opens_with_an_invalid_time_span_and_no_samples(

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import pytest
 
-from console.domain.charts.geometry import HEIGHT, WIDTH, draw, path_of, scale, time_ticks
 from console.domain.charts.series import (
     GROWTH_WINDOW_SECONDS,
     Line,
@@ -17,6 +16,7 @@ from console.domain.charts.series import (
     over_members,
     predicted,
     rate,
+    runs,
     trend_findings,
 )
 
@@ -48,7 +48,7 @@ def test_unresponsive_member_causes_a_gap_in_the_chart() -> None:
     assert (a.name, values(a)) == ("A", [1, None, None])
     assert (b.name, values(b)) == ("B", [None, None, 9])
     worst = over_members("x", rows, Span(0, 180, 60), lambda item: item.revision)
-    assert values(worst) == [1, None, 9] and worst.newest == 9
+    assert values(worst) == [1, None, 9]
 
 
 def test_growth_rate_is_averaged_over_missing_samples_and_never_negative() -> None:
@@ -56,52 +56,8 @@ def test_growth_rate_is_averaged_over_missing_samples_and_never_negative() -> No
     assert values(rate(line, 10)) == [None, 1.0, None, 2.0, None, 0.0]
 
 
-def test_chart_line_is_split_at_gaps_and_shows_single_points() -> None:
-    span = Span(0, 60, 10)
-    path = path_of([(0, 1.0), (10, 2.0), (20, None), (30, 3.0)], span, lambda v: v)
-    assert path == f"M0 1L{WIDTH / 6:g} 2M{WIDTH / 2:g} 3L{WIDTH / 2 + 1:g} 3"
-    assert path_of([(0, None)], span, lambda v: v) == ""
-
-
-@pytest.mark.parametrize(
-    ("top", "is_binary", "step", "end"),
-    [
-        (1.0, False, 0.5, 1.0),
-        (7.3, False, 2.0, 8.0),
-        (100.0, False, 50.0, 100.0),
-        (0.04, False, 0.01, 0.04),
-        (3 * MIB, True, 1 * MIB, 3 * MIB),
-        (2048 * MIB, True, 512 * MIB, 2048 * MIB),
-    ],
-)
-def test_chart_axes_have_round_steps(top: float, is_binary: bool, step: float, end: float) -> None:
-    found_step, found_end = scale(top, is_binary=is_binary)
-    assert found_end >= top and round(found_end / found_step, 6) == int(found_end / found_step)
-    assert 1 <= found_end / found_step <= 5
-    if not is_binary:
-        assert (found_step, found_end) == pytest.approx((step, end))
-
-
-def test_threshold_far_above_the_values_is_not_drawn() -> None:
-    line = Line("db", tuple((slot, 10.0) for slot in SPAN.slots))
-    near = draw("t", [line], SPAN, str, [(20.0, "near"), (1000.0, "far")])
-    assert [item.text for item in near.thresholds] == ["near"]
-    assert 0 <= near.thresholds[0].y < HEIGHT
-    assert near.lines[0].newest == "10.0"
-    assert len(near.rows) <= 12 and near.rows[0][0] == 540
-
-
-def test_chart_without_values_is_marked_as_empty() -> None:
-    assert draw("t", [Line("x", ((0, None),))], Span(0, 60, 60), str).is_empty
-    assert draw("t", [], SPAN, str).is_empty
-
-
-def test_time_axis_has_a_few_ticks_at_round_times() -> None:
-    for length in (3600, 6 * 3600, 86400, 7 * 86400, 90 * 86400):
-        span = Span(1_000_020, 1_000_020 + length, 60)
-        ticks = time_ticks(span)
-        assert 2 <= len(ticks) <= 8
-        assert all(span.first <= tick < span.until and tick % 600 == 0 for tick in ticks)
+def test_adjacent_slots_are_joined_into_periods() -> None:
+    assert runs([40, 0, 10], 10) == [(0, 20), (40, 50)]
 
 
 def test_database_growth_is_extrapolated_linearly() -> None:

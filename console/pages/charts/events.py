@@ -1,0 +1,90 @@
+"""Finds what the charts mark and name: outages, maintenance and leader changes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from django.db.models import Q
+
+from console.domain.charts.series import SlotSample, Span, runs
+from console.models import Alert, AuditRow, Cluster, LeaderChange
+
+EVENTS_MAX = 60
+"""The most events of each kind; the newest are kept."""
+MAINTENANCE = (
+    Q(action__in=("compact", "disarm alarm", "move leader")) | Q(action__contains=" member")
+) & Q(outcome__in=(AuditRow.Outcome.DONE, AuditRow.Outcome.SENT))
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """A moment or a period, in Unix seconds. `kind` is danger or warn for a problem, info for
+    maintenance, leader, or gap for a time without samples."""
+
+    first: int
+    until: int
+    kind: str
+    name: str
+    detail: str = ""
+    is_ongoing: bool = False
+
+    @property
+    def is_problem(self) -> bool:
+        return self.kind in {"danger", "warn"}
+
+    @property
+    def seconds(self) -> int:
+        return self.until - self.first
+
+
+def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
+    """The alerts that fired at any time between two Unix times."""
+    alerts = cluster.alerts.filter(fired_at__isnull=False, started_at__lte=_time(until + 1))
+    return [
+        Event(
+            int(alert.started_at.timestamp()),
+            int(alert.resolved_at.timestamp()) if alert.resolved_at else until,
+            "danger" if alert.severity == Alert.Severity.CRITICAL else "warn",
+            alert.title,
+            is_ongoing=alert.resolved_at is None,
+        )
+        for alert in alerts.exclude(resolved_at__lt=_time(first)).order_by("-id")[:EVENTS_MAX]
+    ]
+
+
+def sample_events(samples: Sequence[SlotSample], span: Span, alerts: list[Event]) -> list[Event]:
+    """The outages that were too short for an alert, and the times without samples."""
+    names = {sample.member: sample.name for sample in samples if sample.is_up}
+    outages = [
+        Event(first, until, "warn", f"No response from {name}")
+        for member, name in names.items()
+        for first, until in runs(
+            (s.second for s in samples if s.member == member and s.was_down), span.slot_seconds
+        )
+        if not any(abs(alert.first - first) <= 2 * span.slot_seconds for alert in alerts)
+    ]
+    missing = set(span.slots[1:-1]) - {sample.second for sample in samples}
+    gaps = [Event(*run, "gap", "Not measured") for run in runs(missing, span.slot_seconds)]
+    return outages[-EVENTS_MAX:] + gaps[-EVENTS_MAX:]
+
+
+def change_events(cluster: Cluster, span: Span) -> list[Event]:
+    """The maintenance that was done through the console, and the leader changes."""
+    period = _time(span.first), _time(span.until)
+    rows = AuditRow.objects.filter(MAINTENANCE, cluster=cluster, at__range=period)
+    changes = LeaderChange.objects.filter(cluster=cluster, second__range=(span.first, span.until))
+    events = [
+        Event(at, at, "info", f"{row.action.capitalize()} {row.target[:60]}", row.account_name)
+        for row in rows[:EVENTS_MAX]
+        for at in [int(row.at.timestamp())]
+    ]
+    return events + [
+        Event(c.second, c.second, "leader", f"Leader {c.before} → {c.after}", f"term {c.term}")
+        for c in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]
+    ]
+
+
+def _time(second: int) -> datetime:
+    return datetime.fromtimestamp(second, UTC)
