@@ -71,7 +71,9 @@
       ctx.globalAlpha = 1;
       const width = ctx.measureText(`${event.name}   `).width;
       const left = Math.min(start, right - width);
-      const row = taken.findIndex((labels) => labels.every(([a, z]) => left > z || a > left + width));
+      const row = taken.findIndex((labels) =>
+        labels.every(([a, z]) => left > z || a > left + width),
+      );
       if (row < 0) continue;
       taken[row].push([left, left + width]);
       ctx.fillText(event.name, left, bbox.top - (3 + 14 * row) * ratio);

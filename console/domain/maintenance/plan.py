@@ -59,7 +59,7 @@ def problems(health: Health) -> dict[str, str]:
     for row in health.rows:
         if row.member.status is None or row.state is State.BEHIND:
             found[row.member.hex_id] = f"{row.member.label} is {row.state}"
-        elif row.state is State.NO_LEADER:
+        elif row.state is State.NO_LEADER and health.leader:
             found[row.member.hex_id] = f"{row.member.label} has no leader"
     if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
         found["corrupt"] = "the members' data differs"

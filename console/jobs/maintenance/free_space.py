@@ -79,7 +79,8 @@ def space_steps(
 
 
 def _sizes(member: Member) -> list[int] | None:
-    return member.status and [member.status.db_size_bytes, member.status.db_in_use_bytes]
+    status = member.status
+    return [status.db_size_bytes, status.db_in_use_bytes] if status else None
 
 
 def defragment_command(cluster: Cluster, member: Member) -> str:

@@ -140,7 +140,7 @@ def chart_context(request: ConsoleRequest) -> dict[str, Any]:
         "events": events,
         "problems": list(dict.fromkeys(event.name for event in events if event.is_problem)),
         "has_gaps": any(event.kind == "gap" for event in events),
-        "findings": [] if is_zoomed else [(f, *LINKS.get(f.id, MEMBERS)) for f in findings],
+        "findings": [(f, *LINKS.get(f.id, MEMBERS)) for f in findings if span.until > now],
         "is_sampled": cluster.is_monitored,
         "has_samples": len({sample.second for sample in slot_samples}) > 1,
     }

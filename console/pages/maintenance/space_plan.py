@@ -52,7 +52,7 @@ class Usage:
     def space_of(self, row: MemberHealth) -> Space | None:
         """A member's database, as last seen if it doesn't respond."""
         status = row.member.status or self.poll.last_status.get(row.member.id, row.member).status
-        return status and Space.of(status, self.reclaim)
+        return Space.of(status, self.reclaim) if status else None
 
     @cached_property
     def fullest(self) -> Space | None:

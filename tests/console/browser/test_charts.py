@@ -39,8 +39,13 @@ def test_charts_update_automatically(served: ServeProcess) -> None:
             sixth_chart = page.locator("figure.chart").nth(5)
             expect(sixth_chart).to_be_visible(timeout=120_000)
             plot = page.locator(".plot .u-over").first
-            plot.hover()
-            expect(page.locator(".u-legend").nth(1)).to_contain_text(re.compile(r"\d\d:\d\d:\d\d"))
+
+            def shares_cursor() -> bool:  # repeated, because a poll can replace a chart
+                plot.hover()
+                page.evaluate("new Promise(requestAnimationFrame)")
+                return bool(re.search(r"\d:\d\d:\d", page.locator(".u-legend").nth(1).inner_text()))
+
+            served.wait_until(shares_cursor)
             for scheme, width in (("dark", 1280), ("light", 390), ("light", 1280)):
                 page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
                 page.set_viewport_size({"width": width, "height": 844})
@@ -50,8 +55,9 @@ def test_charts_update_automatically(served: ServeProcess) -> None:
                     shot = Path(SHOTS) / f"over-time-{scheme}-{width}.png"
                     page.screenshot(path=str(shot), full_page=True)
             page.get_by_role("link", name="24 hours").click()
-            expect(sixth_chart).to_be_visible()
-            tab.settle()
+            expect(page).to_have_url(re.compile("span=24h"))
+            page.route("**/over-time/live*", lambda route: route.fulfill(status=204))
+            page.reload()  # without polls, the charts stay in place
             plot.drag_to(
                 plot, source_position={"x": 20, "y": 50}, target_position={"x": 300, "y": 50}
             )

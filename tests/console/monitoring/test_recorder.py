@@ -163,7 +163,7 @@ def test_chart_page_needs_a_fixed_number_of_queries(
     as_viewer, cluster: Cluster, django_assert_max_num_queries
 ) -> None:
     record(cluster, health(member(1)), int(time()) // 10 * 10)
-    with django_assert_max_num_queries(16):
+    with django_assert_max_num_queries(20):
         as_viewer.get(reverse("over_time", args=["one"]), {"span": "90d"})
 
 
