@@ -98,7 +98,7 @@ def _check_yaml_events(events: Iterable[yaml.Event]) -> None:
             if isinstance(event, yaml.CollectionStartEvent):
                 levels.append((set(), cycle((isinstance(event, yaml.MappingStartEvent), False))))
         if problem:
-            raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+            raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)  # type: ignore[arg-type]
 
 
 def _yaml(text: str) -> Problem | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -60,3 +62,15 @@ def test_confirmation_repeats_a_time_as_the_previewed_revision(rf, monkeypatch) 
     assert form.is_valid()
     fields = hidden(rendered("{% confirmed form %}", form))
     assert fields == {"csrfmiddlewaretoken": "token", "key": '"k', "at": "42"}
+
+
+def test_posted_values_are_only_read_by_forms() -> None:
+    """`request.POST` may only appear as the data of a form that is being bound."""
+    base = Path(shared.__file__)
+    binding = re.compile(r"Form\(\s*request,\s*request\.POST\b(?![.\[])")
+    readers = [
+        path.name
+        for path in base.parents[1].rglob("*.py")
+        if path != base and re.search(r"\.(POST|FILES)\b", binding.sub("", path.read_text()))
+    ]
+    assert readers == []
