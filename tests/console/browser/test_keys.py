@@ -164,9 +164,9 @@ def test_open_key_follows_writes_and_says_when_it_cannot(tab: Visit, keys: Store
     keys.put(b"/followed", b"three")
     expect(page.locator("pre.value")).to_have_text("three")
     page.route(re.compile("/revisions"), lambda route: route.fulfill(json={"failure": "down"}))
-    expect(page.locator("#live")).to_have_attribute("data-live", "poll")
+    expect(page.locator("#stalled")).to_contain_text("Not updating since")
     page.unroute_all()
-    expect(page.locator("#live")).to_have_attribute("data-live", "on")
+    expect(page.locator("#stalled")).to_be_empty()
 
 
 def test_edit_is_told_about_a_change_and_keeps_its_text(tab: Visit, keys: Store) -> None:
