@@ -234,7 +234,7 @@ def _again(
     change, now = old.change, current[old.change.key]
     if old.origin:
         source = current[old.origin.key]
-        found = source and move(source, change.key, now)
+        found = move(source, change.key, now) if source else None
     elif change.value is None:
         found = difference(None, now, may_attach)
     else:

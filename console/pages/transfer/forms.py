@@ -8,6 +8,7 @@ from django import forms
 from django.utils.timezone import localtime
 
 from console.cluster_api import continuous_backup
+from console.domain.byte_size import bytesize
 from console.domain.roles import Role
 from console.domain.transfer.differences import Caution
 from console.domain.transfer.prefixes import aligned
@@ -15,7 +16,6 @@ from console.jobs.backups.snapshot_job import archive
 from console.models import Cluster, Snapshot
 from console.web.access import ConsoleRequest
 from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField, RevisionField
-from console.web.template_tags import bytesize
 from console.web.visibility import sees_all_results
 from kvserver.admin.batches import OPS_MAX
 
@@ -38,7 +38,7 @@ class ImportForm(Form):
 
 
 class MoveForm(Form):
-    prefix = KeyField(label="Folder")
+    prefix = KeyField(label="Folder")  # type: ignore[assignment]
     target = KeyField(label="New name", widget=CodeInput({"autofocus": True}))
 
     def clean(self) -> None:
@@ -56,7 +56,7 @@ class RestoreForm(Form):
     source = forms.ChoiceField(
         label="From", error_messages={"invalid_choice": "This source is not available."}
     )
-    prefix = KeyField(
+    prefix = KeyField(  # type: ignore[assignment]
         label="Keys under", required=False, widget=CodeInput({"placeholder": "All keys"})
     )
     revision = forms.CharField(label="As of", required=False, widget=RevisionField.widget)
@@ -129,7 +129,7 @@ class PreviousForm(Form):
 class DeleteForm(Form):
     """A prefix, or the keys that are selected in a list."""
 
-    prefix = KeyField(required=False)
+    prefix = KeyField(required=False)  # type: ignore[assignment]
     key = KeysField(required=False)
 
     def clean(self) -> None:
@@ -154,7 +154,7 @@ class ViewForm(Form):
 
     text = forms.CharField(required=False)
     kind = forms.CharField(required=False)
-    caution = forms.TypedChoiceField(choices=CAUTIONS, coerce=int, empty_value=0, required=False)
+    caution = NumberField(required=False)
     page = NumberField(required=False)
 
 

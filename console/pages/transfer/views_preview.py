@@ -119,10 +119,8 @@ def _result(request: ConsoleRequest, plan: Plan) -> HttpResponse:
 def preview(request: WriteRequest, token: str) -> HttpResponse:
     """List a plan. POST writes the selected keys."""
     with _own_plan(request, token) as plan:
-        if plan.is_applied:
-            return _result(request, plan)
         if request.method != "POST":
-            return _render(request, plan)
+            return _result(request, plan) if plan.is_applied else _render(request, plan)
         given = SelectionForm.posted(request).checked()
         plan.tick(given["listed"], given["ticked"])
         if not plan.counts(only_selected=True):

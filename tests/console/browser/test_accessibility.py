@@ -51,7 +51,7 @@ def objects(
     ids["lease"] = f"{served_store.get(b'/app/leased').lease:x}"
     with visit(chromium, served.base, storage_state=signed_in) as tab:
         tab.open("/c/local/maintenance")
-        tab.page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
+        tab.page.get_by_role("link", name="Defragment only").click()
         ids["member"] = url_suffix(tab, "member=")
         tab.page.get_by_role("button", name=re.compile("^Defragment ")).click()
         expect_job(tab.page)
@@ -90,7 +90,7 @@ def import_hostile(tab: Visit) -> str:
     tab.open("/c/local/keys/import")
     tab.page.get_by_label("File", exact=True).set_input_files(file)
     tab.page.get_by_role("button", name="Preview").click()
-    tab.page.get_by_role("button", name="Create 1 key").click()
+    tab.page.get_by_role("button", name="Change 1 key").click()
     expect_job(tab.page)
     return tab.page.url.rpartition("/")[2]
 
