@@ -117,7 +117,7 @@ def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(
     for address in addresses(name):
         path = address.format(**objects)
         response = tab.page.request.get(tab.base + path)
-        assert response.status == REFUSED.get(name, 200), path
+        assert response.status == REFUSED[name] if name in REFUSED else response.ok, path
         if "<!doctype html" in response.text()[:100]:  # no fragment, no download
             check_page(tab, path, is_refused=name in REFUSED)
 

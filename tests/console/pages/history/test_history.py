@@ -52,7 +52,7 @@ def version_rows(page: str) -> list[tuple[str, str, list[str], bool]]:
             texts(row, "th :is(a, .muted), .n"),
             bool(select(row, "a[href$='#compare']")),
         )
-        for row in select(page, "table.held tbody tr")
+        for row in select(page, "table.version-rows tbody tr")
     ]
 
 
