@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
 from kvserver.admin.fan_out import fan_out
 from kvserver.client.client import Client
+from kvserver.platform.clock import SystemClock
 from kvserver.proto import changes_pb2
 
 CLOCK_DIFFERENCE_SECONDS_MAX = 1.0
@@ -19,7 +18,7 @@ def revision_bounds(client: Client, wall_seconds: float, seconds: float) -> tupl
 
     Members record whole seconds. The time is rounded down, so that no later write is included."""
     request = changes_pb2.RevisionAtRequest(time=int(wall_seconds) - 1)
-    sent_at = time.time()
+    sent_at = SystemClock.wall()
     results = fan_out(
         client, client.config.endpoints, lambda stubs: stubs.changes.RevisionAt, request, seconds
     )

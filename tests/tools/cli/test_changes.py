@@ -135,8 +135,8 @@ def test_member_whose_clock_differs_is_not_asked_for_a_time(
     kvctl: Run, done: Done, monkeypatch: pytest.MonkeyPatch, seconds: int
 ) -> None:
     done("put", "clocks/b", "v")
-    clock = SimpleNamespace(time=lambda: time.time() + seconds)
-    monkeypatch.setattr("kvserver.admin.changes_service.time", clock)
+    clock = SimpleNamespace(wall=lambda: time.time() + seconds)
+    monkeypatch.setattr("kvserver.admin.changes_service.SystemClock", clock)
     assert "must agree" in kvctl("get", "clocks/b", "--at=1 second ago").err
 
 
