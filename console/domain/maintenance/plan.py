@@ -58,9 +58,9 @@ def problems(health: Health) -> dict[str, str]:
     found = {} if health.leader else {"leader": "there is no leader"}
     for row in health.rows:
         if row.member.status is None or row.state is State.BEHIND:
-            found[row.member.hex_id] = f"{row.member.label} is {row.state}"
+            found[row.member.hex_id or "unknown"] = f"{row.member.label} is {row.state}"
         elif row.state is State.NO_LEADER and health.leader:
-            found[row.member.hex_id] = f"{row.member.label} has no leader"
+            found[row.member.hex_id or "unknown"] = f"{row.member.label} has no leader"
     if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
         found["corrupt"] = "the members' data differs"
     return found

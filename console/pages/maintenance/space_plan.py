@@ -120,12 +120,6 @@ class SpacePlan:
         return problems(self.usage.health)
 
     @property
-    def identity(self) -> str:
-        """The parts of the plan that follow from the cluster's state instead of from the form."""
-        members = sorted(member.hex_id for member in self.members)
-        return f"{' '.join(members)}/{' '.join(sorted(self.despite))}/{self.disarms:d}"
-
-    @property
     def title(self) -> str:
         count = len(self.members)
         whom = self.members[0].label if count == 1 else f"{count} members"

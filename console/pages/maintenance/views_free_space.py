@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from django import forms
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for
+from console.domain.maintenance.plan import in_order
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.maintenance.free_space import defragment_command, space_steps
@@ -20,9 +23,13 @@ from console.web.key_urls import page_url
 from console.web.layout import page_context
 
 
-class SeenForm(Form):
-    seen = forms.CharField()
-    """The `SpacePlan.identity` of the confirmation that was shown."""
+class ShownForm(Form):
+    """The parts of a confirmation that follow from the cluster's state, as words. The job does what
+    was shown, even if that state has changed since."""
+
+    members = forms.CharField(required=False)
+    despite = forms.CharField(required=False)
+    disarms = forms.BooleanField(required=False)
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -35,18 +42,15 @@ def free_space(request: WriteRequest) -> HttpResponse:
     if plan is None:
         text = " ".join(str(errors[0]) for errors in form.errors.values())
         return plain(request, "Nothing was changed", text, 422, back=back)
+    shown = ShownForm.posted(request)
+    if shown.is_valid() and is_confirmed(request):
+        return _start(request, plan, shown.cleaned_data)
     if not plan.revision and not plan.members:
-        text = "No step was chosen, or the members to defragment are not responding."
-        return plain(request, "Nothing to do", text, 409, back=back)
-    seen = SeenForm.posted(request)
-    has_changed = is_posted and not (seen.is_valid() and seen.cleaned_data["seen"] == plan.identity)
-    if is_posted and is_confirmed(request) and not has_changed:
-        return _start(request, plan)
+        return _nothing_to_do(request)
     context = page_context("maintenance", "Free up space") | {
         "form": form,
         "plan": plan,
-        "has_changed": has_changed,
-        "confirm_error": WRONG_NAME if is_posted and not is_confirmed(request) else "",
+        "confirm_error": WRONG_NAME if is_posted else "",
         "command": _commands(request.cluster, plan),
     }
     return render(request, "maintenance/free_space.html", context, status=422 if is_posted else 200)
@@ -62,13 +66,23 @@ def _commands(cluster: Cluster, plan: SpacePlan) -> str:
     return "\n".join(lines)
 
 
-def _start(request: WriteRequest, plan: SpacePlan) -> HttpResponse:
-    steps = space_steps(plan.members, compacts=bool(plan.revision), disarms=plan.disarms)
+def _nothing_to_do(request: WriteRequest) -> HttpResponse:
+    text = "No step was chosen, or the members to defragment are not responding."
+    return plain(request, "Nothing to do", text, 409, back=page_url(request.cluster, "maintenance"))
+
+
+def _start(request: WriteRequest, plan: SpacePlan, shown: dict[str, Any]) -> HttpResponse:
+    everyone = [row.member for row in in_order(plan.usage.health.rows)]
+    members = [member for member in everyone if member.hex_id in shown["members"].split()]
+    if not plan.revision and not members:
+        return _nothing_to_do(request)
+    steps = space_steps(members, compacts=bool(plan.revision), disarms=shown["disarms"])
+    is_for_all = members and not plan.is_one_member
     result = {
         "revision": plan.revision,
-        "despite": list(plan.despite),
+        "despite": shown["despite"].split(),
         "expected": {member.hex_id: after for member, _, after in plan.sizes},
-        "left_out": [row.member.label for row in plan.left_out],
+        "left_out": [member.label for member in everyone if is_for_all and member not in members],
     }
     try:
         job = worker.create(request, Job.Kind.SPACE, steps, result=result)

@@ -171,7 +171,7 @@ def test_live_updates_keep_the_focus_and_expanded_sections(
     keys: MainContentKeyboard, page: Page
 ) -> None:
     page.clock.install()
-    for path, name in (("/maintenance", "Defragment m1"),):
+    for path, name in (("/maintenance", "Defragment only m1"),):
         keys.open(f"/c/local{path}")
         keys.to("link", name)
         wait_for_refresh(page, 6_000)
@@ -260,15 +260,11 @@ def test_member_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
     expect(page.locator('#steps [aria-current="step"]')).to_contain_text("Remove m2")
 
 
-def test_user_can_start_defragmentations_by_keyboard(keys, page: Page) -> None:
+def test_user_can_defragment_a_member_by_keyboard(keys, page: Page) -> None:
     keys.open("/c/local")
     keys.go("m", "Maintenance")
     keys.link("Defragment only m1")
     keys.confirm("Defragment m1")
-    expect_job(page)
-    keys.link("Maintenance")
-    keys.link("Defragment 3 members…")
-    keys.confirm("Defragment 3 members")
     expect_job(page)
 
 
@@ -307,9 +303,9 @@ def test_user_can_compare_members_analyze_sizes_and_compact_by_keyboard(
     expect(page.locator("#prefixes")).to_contain_text("/keyboard/")
     keys.go("m", "Maintenance")
     keys.field("Keep the history from", str(revision - 1))
-    title = f"Compact at {revision - 1:,} and defragment 3 members"
-    expect(page.locator("#outcome a")).to_have_text(f"{title}…")
-    keys.link(f"{title}…")
+    title = f"Compact at {revision - 1:,}"
+    expect(page.locator("#outcome a")).to_contain_text(title)
+    keys.link(title)
     keys.confirm(title)
     expect_job(page)
 

@@ -22,7 +22,7 @@ from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess
+from tests.support.servers import KEYDECK, ServerProcess, wait_until
 
 MAINTENANCE_URL = "/c/local/maintenance"
 
@@ -79,8 +79,12 @@ def test_writes_succeed_while_all_members_are_defragmented(tab: Visit, store, th
     wait_until_free(store.client, three)
     page = tab.page
     with BackgroundWriter(store) as writer:
-        tab.open(MAINTENANCE_URL)
-        page.get_by_role("link", name="Defragment 3 members").click()
+
+        def is_planned() -> bool:  # a member that responds late is left out
+            tab.open(f"{MAINTENANCE_URL}/free-space?defragment=on")
+            return page.locator("h1").inner_text() == "Defragment 3 members?"
+
+        wait_until(is_planned, 120, "all members are in the plan")
         before = writer.written
         page.get_by_role("button", name="Defragment 3 members").click()
         expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))

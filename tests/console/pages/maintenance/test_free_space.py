@@ -109,9 +109,8 @@ def test_history_is_measured_over_several_requests(as_operator, store, prefix, m
     assert fact(as_operator.get(PAGE, {"revision": revision}), "compacted") == "1.1 KiB"
 
 
-def test_confirmation_of_another_state_of_the_cluster_starts_nothing(as_operator) -> None:
-    response = as_operator.post(CONFIRMATION, {"defragment": "on", "seen": "1 2 3//0"})
-    assert response.status_code == 422 and "changed" in states(response)
+def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator) -> None:
+    assert as_operator.post(CONFIRMATION, {"defragment": "on", "members": "7"}).status_code == 409
     assert as_operator.get(CONFIRMATION, {"member": "<script>"}).status_code == 409
     assert not Job.objects.exists()
 
