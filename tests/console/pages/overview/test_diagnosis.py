@@ -135,7 +135,7 @@ class Tools:
         if "collecting" in states(self.page("over_time")):  # charts need an earlier sample
             record(cluster, health, now - 60)
         record(cluster, health, now)
-        return set(states(self.page("over_time")))
+        return {item["data-state"] for item in select(self.page("over_time"), ".findings li")}
 
     def operator(self) -> set[str]:
         """Return the operator's findings, with all pods ready so that Kubernetes adds no
