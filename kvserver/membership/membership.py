@@ -121,6 +121,8 @@ class Membership:
             raise errors.MemberNotFound
         elif kind == UPDATE:
             self._check_urls(member)
+        elif self.voters() == [known]:  # two removals crossed; etcd crashes here
+            raise errors.MemberNotEnoughStarted
 
     def _check_promote(self, known: Member | None) -> None:
         if known is None:

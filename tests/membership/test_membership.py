@@ -50,6 +50,7 @@ def test_membership_is_restored_from_the_backend() -> None:
         (ADD_VOTER, Member(9), True, errors.MemberNotFound),
         (ADD_VOTER, A, True, errors.MemberNotLearner),
         (REMOVE, Member(9), False, errors.MemberNotFound),
+        (REMOVE, A, False, errors.MemberNotEnoughStarted),
         (UPDATE, Member(9, ("http://x:1",)), False, errors.MemberNotFound),
         (UPDATE, Member(A.id, L.peer_urls), False, errors.PeerURLExist),
     ],
@@ -63,7 +64,13 @@ def test_invalid_membership_change_is_rejected(
 
 @pytest.mark.parametrize(
     ("own_limit", "named_limit", "listed", "is_added"),
-    [(1, 2, (), True), (2, 1, (), False), (1, None, (B,), True), (1, None, (), False)],
+    [
+        (1, 2, (), True),
+        (2, 1, (), False),
+        (1, None, (B,), True),
+        (1, None, (), False),
+        (4, None, (L,), False),
+    ],
 )
 def test_replayed_addition_of_a_learner_has_its_first_effect_under_another_limit(
     own_limit: int, named_limit: int | None, listed: tuple[Member, ...], is_added: bool
@@ -73,7 +80,7 @@ def test_replayed_addition_of_a_learner_has_its_first_effect_under_another_limit
     context = encode_conf_context(B._replace(is_learner=True), learners_max=named_limit)
     with suppress(errors.TooManyLearners):
         change = ConfChange(1, ConfChangeType.ADD_LEARNER_NODE, B.id, context)
-        change_membership(change, 5, membership)
+        change_membership(change, 5, membership, is_before_list=bool(listed))
     assert bool(membership.get(B.id)) == is_added
 
 

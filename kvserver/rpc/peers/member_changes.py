@@ -17,6 +17,7 @@ from kvserver.limits import LEADER_ASK_SECONDS, PEER_READY_SECONDS, PROMOTE_ANSW
 from kvserver.member.loop import TRANSFER_TIMED_OUT, MemberLoop
 from kvserver.membership import Member, Membership, member_id
 from kvserver.membership.codec import encode_conf_context
+from kvserver.membership.membership import REMOVE
 from kvserver.membership.quorum_checks import check_add, check_promote, check_remove, is_in_sync
 from kvserver.platform.clock import Clock
 from kvserver.raft.types import ConfChangeType
@@ -52,7 +53,8 @@ class MemberChanges:
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
         async with self._lock:
             if self._is_strict:
-                check_add(self._membership.members(), is_learner, await self._ready())
+                ready = await self._ready()
+                check_add(self._membership.members(), is_learner, ready)
             limit = self._membership.learners_max if is_learner else None
             await self._propose(kind, number, encode_conf_context(added, learners_max=limit))
         return added
@@ -62,15 +64,15 @@ class MemberChanges:
             if self._membership.get(number) is None:
                 raise errors.MemberNotFound
             if self._is_strict:
+                ready = await self._ready(leaving=number)
                 check_remove(
                     self._membership.members(),
                     number,
                     self._member.member_id,
-                    await self._ready(leaving=number),
+                    ready,
                     self._network.active_since(number) is not None,
                 )
-            elif [voter.id for voter in self._membership.voters()] == [number]:
-                raise errors.MemberNotEnoughStarted  # no voter would be left
+            self._membership.check_change(REMOVE, Member(number))
             await self._propose(ConfChangeType.REMOVE_NODE, number, b"")
 
     async def update(self, number: int, peer_urls: Sequence[str]) -> None:
