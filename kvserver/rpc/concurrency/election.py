@@ -200,29 +200,28 @@ class ElectionService:
         return None
 
     async def _follow(self, stream: AnyStream, key: bytes, revision: int) -> None:
-        """Stream each new value of the election leader's `key`, until the key is deleted."""
-        request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
-        await _drain(stream)
-        with closing(self._client.watch(stream, request)) as watch:
-            while _send_values(stream, await anext(watch, None)):
-                await _drain(stream)
+        """Stream each new value of the election leader's `key`, until the key is deleted. There is
+        no watch while the client doesn't read, because it would collect events."""
+        while revision:
+            await stream.drain()
+            request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
+            with closing(self._client.watch(stream, request)) as watch:
+                while revision := _send_values(stream, await anext(watch, None)):
+                    if not stream.writable:
+                        break
 
 
-def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> bool:
-    """Send the new values in a watch response. Return whether the key and its watch still exist."""
+def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> int:
+    """Send the new values in a watch response. Return the revision of the last one, or 0 if the key
+    or its watch has ended."""
     if response is None:
-        return False
+        return 0
     for event in response.events:
         if event.type == kv_pb2.Event.DELETE:
-            return False
+            return 0
         _send_leader(stream, response.header, event.kv)
-    return True
+    return response.events[-1].kv.mod_revision
 
 
 def _send_leader(stream: AnyStream, header: rpc_pb2.ResponseHeader, kv: kv_pb2.KeyValue) -> None:
     stream.send(election_pb2.LeaderResponse(header=header, kv=kv).SerializeToString())
-
-
-async def _drain(stream: AnyStream) -> None:
-    if not stream.writable:
-        await stream.drain()

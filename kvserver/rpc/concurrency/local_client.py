@@ -89,7 +89,8 @@ class LocalWatch:
 
     def __init__(self, member: MemberLoop, request: rpc_pb2.WatchCreateRequest) -> None:
         self._member = member
-        self._responses: deque[bytes] = deque()
+        self._responses: deque[list[bytes]] = deque()
+        """The parts of each response. Large ones are shared with other watches."""
         self._arrived = asyncio.Event()
         self._is_full = False
         self._bytes = 0
@@ -104,17 +105,17 @@ class LocalWatch:
         return len(self._responses) < WATCH_QUEUE_RESPONSES_MAX and self._bytes < HIGH_WATER_BYTES
 
     def send_parts(self, parts: list[bytes]) -> None:
-        self.send(b"".join(parts))
+        self._responses.append(list(parts))
+        self._bytes += sum(map(len, parts))
+        self._is_full |= not self.writable
+        self._arrived.set()
 
     def send_many(self, bodies: list[bytes]) -> None:
         for body in bodies:
             self.send(body)
 
     def send(self, body: bytes) -> None:
-        self._responses.append(body)
-        self._bytes += len(body)
-        self._is_full |= not self.writable
-        self._arrived.set()
+        self.send_parts([body])
 
     # -- for the reader
 
@@ -126,8 +127,8 @@ class LocalWatch:
             while not self._responses:
                 self._arrived.clear()
                 await self._arrived.wait()
-            self._bytes -= len(self._responses[0])
-            response = rpc_pb2.WatchResponse.FromString(self._responses.popleft())
+            self._bytes -= sum(map(len, self._responses[0]))
+            response = rpc_pb2.WatchResponse.FromString(b"".join(self._responses.popleft()))
             if self._is_full and not self._responses:
                 self._is_full = False
                 self._watches.resume()

@@ -68,14 +68,14 @@ def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
 
 
 def check_txn(request: rpc_pb2.TxnRequest, ops_max: int) -> bool:
-    """Validate a transaction, and return whether it contains only Ranges (T6). Raises an error for
+    """Validate a transaction, and return whether it has no writes (T6). Raises an error for
     too many operations, an invalid operation or a duplicate key (T1 to T4)."""
     check = _LevelCheck(ops_max * NESTED_OPS_FACTOR)
     check.level(request, ops_max)
     if check.changes > 1:
         _changes(request.success)
         _changes(request.failure)
-    return not check.changes and not check.is_nested
+    return not check.changes
 
 
 def txn_parsed_bytes(request: rpc_pb2.TxnRequest) -> int:
@@ -100,7 +100,6 @@ class _LevelCheck:
 
     def __init__(self, ops_max: int) -> None:
         self.changes = 0
-        self.is_nested = False
         self._ops_left = self._compares_left = ops_max
         self._deleted_from: list[bytes] = []
         """The start keys of the Txn's open-ended deletes that could run before the operation being
@@ -149,7 +148,6 @@ class _LevelCheck:
             if delete.range_end == b"\0":
                 self._deleted_from.append(delete.key)
         elif kind == "request_txn":
-            self.is_nested = True
             self.level(op.request_txn, budget)
             return
         else:

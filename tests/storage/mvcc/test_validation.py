@@ -177,8 +177,8 @@ LOCAL = Range(key=b"a", serializable=True)
         (txn(LOCAL, failure=(LOCAL,)), True, True),
         (txn(A, failure=(put(b"a"),)), False, None),
         (txn(A, delete(b"a")), False, None),
-        (txn(txn(A)), False, None),
-        (txn(txn()), False, None),
+        (txn(txn(A)), True, False),
+        (txn(txn(put(b"a"))), False, None),
     ],
 )
 def test_transaction_is_classified_as_read_only_and_serializable(
