@@ -14,7 +14,7 @@ from django.http import HttpRequest
 from django.utils.timezone import now
 
 from console import config
-from console.cluster_api import ClusterError, Denied, OutcomeUnknown, Writer
+from console.cluster_api import ClusterError, Denied, OutcomeUnknown, SignInRejected, Writer
 from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
 from console.domain.values import masking
@@ -161,6 +161,6 @@ def _row(request: HttpRequest, action: str, target: str, cluster: Cluster | None
 def _outcome(error: ClusterError) -> AuditRow.Outcome:
     if isinstance(error, OutcomeUnknown):
         return Outcome.SENT
-    if isinstance(error, Denied) or error.code in REFUSALS:
+    if isinstance(error, Denied | SignInRejected) or error.code in REFUSALS:
         return Outcome.REFUSED
     return Outcome.FAILED

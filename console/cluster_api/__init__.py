@@ -11,6 +11,7 @@ from console.cluster_api.errors import (
     Denied,
     NoLeader,
     OutcomeUnknown,
+    SignInRejected,
     TooLarge,
     Unreachable,
 )
@@ -24,6 +25,7 @@ __all__ = [
     "NoLeader",
     "OutcomeUnknown",
     "Reader",
+    "SignInRejected",
     "TooLarge",
     "Unreachable",
     "Writer",

@@ -9,7 +9,13 @@ from collections.abc import Callable
 from typing import Any
 
 from console.cluster_api.client_pool import client_config
-from console.cluster_api.errors import ClusterError, Denied, Unreachable, cluster_errors
+from console.cluster_api.errors import (
+    ClusterError,
+    Denied,
+    SignInRejected,
+    Unreachable,
+    cluster_errors,
+)
 from console.cluster_api.reader import READ_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, Permission
@@ -21,7 +27,7 @@ from kvserver.proto import auth_pb2, rpc_pb2
 def is_enabled(reader: Reader) -> bool:
     try:
         return reader._read(Client.auth_status).enabled
-    except Denied:
+    except (Denied, SignInRejected):
         return True  # only a cluster with authentication denies access
     except ClusterError as error:
         if error.code != "UNIMPLEMENTED":

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from console.cluster_api.client_pool import clients
-from console.cluster_api.errors import cluster_errors, domain_error
+from console.cluster_api.errors import ClusterError, Unreachable, cluster_errors, domain_error
 from console.models import Cluster
 from kvserver.admin import clients_service
 from kvserver.client import CallFailed
-from kvserver.errors import Code
+from kvserver.errors import Code, UserEmpty
 from kvserver.proto.clients_pb2 import BusyKey, ConnectedClient
 
 __all__ = [
@@ -31,7 +31,7 @@ def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClie
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             return None
-        raise domain_error(error) from None
+        raise _error(cluster, error) from None
 
 
 def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
@@ -42,7 +42,14 @@ def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             return None
-        raise domain_error(error) from None
+        raise _error(cluster, error) from None
+
+
+def _error(cluster: Cluster, error: CallFailed) -> ClusterError:
+    """These calls are sent without a token if signing in timed out, as it does without a quorum."""
+    if error.message == UserEmpty.message and cluster.user_name:
+        return Unreachable("UNAVAILABLE", "signing in needs a quorum", error.endpoint)
+    return domain_error(error)
 
 
 def disconnect(cluster: Cluster, address: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvserver.client import CallFailed, errors
-from kvserver.errors import Code, NoSpace
+from kvserver.errors import AuthFailed, Code, NoSpace
 
 
 class ClusterError(Exception):
@@ -36,7 +36,11 @@ class Compacted(ClusterError):
 
 
 class Denied(ClusterError):
-    """The connection's etcd user lacks permission for the request, or could not sign in."""
+    """The connection's etcd user lacks permission for the request, or it has no etcd user."""
+
+
+class SignInRejected(ClusterError):
+    """The cluster rejected the name or the password of the connection's etcd user."""
 
 
 class TooLarge(ClusterError):
@@ -69,6 +73,8 @@ def domain_error(error: CallFailed) -> ClusterError:
     kind = KINDS.get(type(error), ClusterError)
     if kind is ClusterError and _is_too_large(error):
         kind = TooLarge
+    elif error.message == AuthFailed.message:
+        kind = SignInRejected
     return kind(error.code.name, error.message, error.endpoint)
 
 

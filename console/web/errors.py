@@ -18,6 +18,7 @@ from console.cluster_api import (
     Denied,
     NoLeader,
     OutcomeUnknown,
+    SignInRejected,
     TooLarge,
     Unreachable,
 )
@@ -46,7 +47,12 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Denied: (
         "Access denied by the cluster",
         403,
-        "This connection's etcd user doesn't have permission, or couldn't sign in.",
+        "This connection's etcd user doesn't have permission.",
+    ),
+    SignInRejected: (
+        "Credentials rejected",
+        403,
+        "The cluster doesn't accept the name or the password of the etcd user.",
     ),
     TooLarge: (
         "The response is too large",
@@ -144,7 +150,7 @@ def cluster_error(
             # Only a GET gets a retry link, so that no write is repeated.
             "retry": request.get_full_path() if request.method in {"GET", "HEAD"} else None,
             "is_revision_absent": isinstance(error, Compacted) or status == 404,
-            "is_denied": isinstance(error, Denied),
+            "is_denied": isinstance(error, Denied | SignInRejected),
             "is_without_quorum": isinstance(error, NoLeader | Unreachable),
             "stale_url": _stale_url(request) if isinstance(error, NoLeader) else "",
             **context,
@@ -172,7 +178,7 @@ def form_again(
     context = context | {
         "failure": error,
         **texts,
-        "is_denied": isinstance(error, Denied),
+        "is_denied": isinstance(error, Denied | SignInRejected),
     }
     return render(request, template, context, status=status)
 

@@ -13,6 +13,7 @@ from django.db.models import Min, QuerySet
 from django.http import HttpResponse
 from django.shortcuts import render
 
+from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.byte_size import bytesize
 from console.domain.charts import series
 from console.domain.charts.series import Line, SlotSample, Span
@@ -124,7 +125,8 @@ def chart_context(request: ConsoleRequest) -> dict[str, Any]:
     events.sort(key=lambda event: -event.first)
     size = series.over_members("File", slot_samples, span, lambda sample: sample.db_size_bytes)
     quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
-    latest = None if "embedded" in request.GET else sampler.latest(cluster)
+    recorded = with_stored_user(cluster) if cluster.is_monitored else cluster
+    latest = None if "embedded" in request.GET else sampler.latest(recorded)
     change_ages = [now - event.first for event in events if event.kind == "leader"]
     findings = [
         *(latest.health.problems if latest else ()),

@@ -95,12 +95,15 @@ def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse
     def wrapper(request: ConsoleRequest) -> HttpResponse:
         health = health_of(request)
         row = row_of(request, health)
-        return no_such_member(request) if row is None else view(request, health, row)
+        return no_such_member(request, health) if row is None else view(request, health, row)
 
     return wrapper
 
 
-def no_such_member(request: ConsoleRequest) -> HttpResponse:
+def no_such_member(request: ConsoleRequest, health: Health) -> HttpResponse:
+    if not health.has_member_list:
+        text = f"The member list can't be read. {health.findings[0].summary}"
+        return plain(request, "Member not available", text, 503)
     text = "This member was not found in the cluster. It may have been removed."
     return plain(request, "Member not available", text, 404)
 

@@ -80,7 +80,7 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
         "label": label,
         "name": name,
         "form": form,
-        "is_named": bool(old_id and name and urls),
+        "is_named": bool(old_id and name and urls and health.has_member_list),
         "found": progress,
         "live_url": page_url(cluster, "replace_live", **params),
         "links": {

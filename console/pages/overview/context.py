@@ -1,12 +1,10 @@
-"""Builds the template context and the live-updated HTML fragments of a cluster's overview page."""
+"""Builds the template context of a cluster's overview page."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
-
-from django.template.loader import render_to_string
 
 from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
@@ -15,7 +13,6 @@ from console.monitoring.summary import verdict_of
 from kvserver.admin.diagnosis import Health, MemberHealth, State
 
 INCIDENTS_SHOWN = 5
-PARTS = ("verdict", "sentence", "figures", "incidents", "updated_at")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +81,7 @@ def account_context(cluster: Cluster, account: Account) -> dict[str, Any]:
     is_operator = role is not None and role >= Role.OPERATOR
     return {
         "cluster": cluster,
+        "is_admin": account.is_admin,
         "is_operator": is_operator,
         "may_act": is_operator and not cluster.is_read_only,
         "incidents": [
@@ -107,23 +105,3 @@ def member_row(row: MemberHealth, poll: Poll) -> MemberRow:
     shown = row.member.status or (last.status if last else None)
     is_behind_tunnel = poll.is_tunnel and row.state is State.UNREACHABLE
     return MemberRow(row, shown, poll.seen_seconds.get(row.member.id), is_behind_tunnel)
-
-
-def fragments(context: dict[str, Any]) -> dict[str, str]:
-    """Render the overview's changing parts as htmx out-of-band fragments, by a unique name."""
-    context = context | {"oob": True}
-    html_by_id: dict[str, str] = {
-        name: render_to_string(f"overview/_{name}.html", context) for name in PARTS
-    }
-    html_by_id["firing-count"] = render_to_string("_firing_count.html", context)
-    for row in context["rows"]:
-        # The links are a separate fragment, so that changing figures don't replace them.
-        for name in ("member", "member_links"):
-            html = render_to_string(f"overview/_{name}.html", context | {"row": row})
-            html_by_id[f"{row.element_id} {name}"] = html
-    return html_by_id
-
-
-def table(context: dict[str, Any]) -> str:
-    """Render all member rows as one fragment, for use after a membership change."""
-    return render_to_string("overview/_members.html", context | {"oob": True})

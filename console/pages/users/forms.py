@@ -83,9 +83,8 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
 def refused(request: ConsoleRequest, error: Denied) -> HttpResponse:
     """Render the error page for a user without etcd's root role, with links to pages they can
     use."""
-    context = users_context(
-        request, "users", "You don't have permission to view this", "Refused"
-    ) | {"denied": error}
+    route = str(request.resolver_match and request.resolver_match.url_name)
+    context = users_context(request, route if route in TABS else "users") | {"denied": error}
     return render(request, "users/refused.html", context, status=403)
 
 

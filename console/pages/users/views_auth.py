@@ -15,7 +15,7 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import Outcome, note, recorded
-from console.cluster_api import Denied, Reader, auth
+from console.cluster_api import Denied, Reader, SignInRejected, auth
 from console.cluster_api.own_access import own_access
 from console.cluster_api.personal_credentials import with_stored_user
 from console.commands import users as commands
@@ -126,7 +126,7 @@ def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
     _switch(request, "enable", form)
     try:
         auth.user_names(Reader(with_stored_user(cluster)))
-    except Denied as error:  # another client has changed the console's user in the meantime
+    except (Denied, SignInRejected) as error:  # another client has changed the console's user
         user, detail = cluster.etcd_user, error.message
         note(
             request,

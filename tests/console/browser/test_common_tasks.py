@@ -98,7 +98,7 @@ def test_overview_updates_while_open(tab: Visit, served_store: Store) -> None:
     expect(page.locator("#live-chip")).to_have_text("live")
     revision = served_store.put(b"/live", b"v")
     expect(page.locator("#figures")).to_contain_text(str(revision))
-    expect(page.locator("#member-rows tr")).to_have_count(1)
+    expect(page.locator("#member-rows th")).to_have_count(1)
     expect(page.locator("#member-rows td[data-label=Revision]")).to_have_text(str(revision))
     tab.assert_accessible()
 

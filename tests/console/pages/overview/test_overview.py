@@ -14,6 +14,7 @@ import grpc
 import pytest
 from django.test import Client as Browser
 from django.urls import reverse
+from django.utils.timezone import now
 
 from console.cluster_api import maintenance
 from console.cluster_api import reader as reading
@@ -21,7 +22,7 @@ from console.cluster_api.client_pool import clients
 from console.cluster_api.maintenance import COMPARISON_SECONDS_MAX
 from console.cluster_api.reader import STATUS_SECONDS
 from console.domain.roles import Role
-from console.models import AuditRow, Cluster
+from console.models import Alert, AuditRow, Cluster
 from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
 from kvserver.admin.observer import Observer
@@ -30,7 +31,7 @@ from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
-from tests.console.support.pages import cell, fact, plain
+from tests.console.support.pages import cell, fact, plain, select, text_of, texts
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import ClusterMember, running_cluster
 from tests.support.observations import health_of, responding
@@ -44,6 +45,27 @@ def test_overview_shows_a_healthy_single_member_cluster(as_viewer, store) -> Non
     assert "1 of 1 healthy" in plain(text)
     assert "Leader m0, term" in plain(text)
     assert "No alarms." in plain(text)
+
+
+def test_overview_lists_alerts_and_the_sidebar_counts_those_that_fire(as_viewer, cluster) -> None:
+    other = Cluster.objects.create(slug="other", name="other", endpoints=cluster.endpoints)
+    for kind, target, times in (
+        ("firing", cluster, {"fired_at": now()}),
+        ("past", cluster, {"fired_at": now(), "resolved_at": now()}),
+        ("pending", cluster, {}),
+        ("foreign", other, {"fired_at": now()}),
+    ):
+        Alert.objects.create(
+            key=kind, kind=kind, cluster=target, scope=target.pk, severity=1, **times
+        )
+    page = as_viewer.get(reverse("overview", args=["one"]))
+    assert [row["data-kind"] for row in select(page, "#incidents li")] == ["firing", "past"]
+    assert text_of(page, "#firing-count") == "1 firing"
+
+
+def test_sidebar_has_at_most_eleven_entries_and_begins_with_the_overview(as_admin) -> None:
+    entries = texts(as_admin.get(reverse("alerts")), ".sidebar a")
+    assert entries[0] == "Overview" and len(entries) <= 11
 
 
 def test_revision_is_read_from_status_and_not_from_the_member_list(as_viewer, store, prefix):
@@ -382,6 +404,5 @@ def test_overview_shows_placeholders_while_members_are_slow(
         may_respond.set()
     assert "Loading the state of the members" in text
     assert cluster.endpoints in text
-    for region in ("health-sentence", "figures", "member-rows"):
-        assert f'id="{region}"' in text  # placeholders for the WebSocket
+    assert 'id="state"' in text  # the WebSocket replaces it
     assert "1 of 1 healthy" in as_viewer.get(reverse("overview_live", args=["one"])).text

@@ -13,39 +13,26 @@ from console.models import Account
 from console.pages.overview import consumer
 from console.web import live
 from tests.console.support.accounts import make_account
+from tests.console.support.pages import cell
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-async def test_overview_socket_sends_updates_to_a_viewer(server: ServerProcess) -> None:
-    communicator = socket(await viewer(server))
-    await communicator.connect(timeout=SECONDS_MAX)
-    blocks = await communicator.receive_from(timeout=SECONDS_MAX)
-    rows = await communicator.receive_from(timeout=SECONDS_MAX)
-    assert 'id="health-sentence" hx-swap-oob="morph"' in blocks
-    assert 'id="figures" hx-swap-oob="morph"' in blocks
-    assert '<tbody id="member-rows" hx-swap-oob="morph">' in rows
-    await communicator.disconnect(timeout=SECONDS_MAX)
-
-
-async def test_overview_socket_sends_only_changed_fragments(
+async def test_overview_socket_sends_updates_to_a_viewer(
     server: ServerProcess, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(consumer, "TICK_SECONDS", 0.01)
     monkeypatch.setattr("console.monitoring.sampler.SHARED_SECONDS", 0.0)
     communicator = socket(await viewer(server))
     await communicator.connect(timeout=SECONDS_MAX)
-    await communicator.receive_from(timeout=SECONDS_MAX)
-    assert "<tbody" in await communicator.receive_from(timeout=SECONDS_MAX)
+    assert 'id="state" hx-swap-oob="morph"' in await communicator.receive_from(timeout=SECONDS_MAX)
     revision = await sync_to_async(store.put)(prefix, b"v")
     frame = ""
     async with asyncio.timeout(SECONDS_MAX):
-        while "figures" not in frame or str(revision)[-3:] not in frame:  # 12,345 or 87
+        while cell(frame, "Revision") != [str(revision)]:
             frame = await communicator.receive_from(timeout=SECONDS_MAX)
-            assert "health-sentence" not in frame  # the sentence stayed as it was
-            assert "<tbody" not in frame
     await communicator.disconnect(timeout=SECONDS_MAX)
 
 
