@@ -225,7 +225,7 @@ def test_stopped_member_does_not_delay_pages(
     os.kill(process.pid, signal.SIGSTOP)
     try:
         for page in DATA_PAGES:
-            response = browser.get(f"/c/three/{page.format(revision=revision)}")
+            response = browser.get(f"/c/three/{page.format(revision=revision)}", follow=True)
             assert response.status_code == 200, page
             if response.streaming:
                 assert b"/app/a" in b"".join(response.streaming_content)
