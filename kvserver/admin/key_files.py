@@ -203,7 +203,7 @@ def _lease(text: Any, line: int) -> int:
     try:
         lease = int(str(text), 16) if text else 0
     except ValueError:
-        lease = -1
-    if not 0 <= lease <= INT64_MAX:
+        lease = None
+    if lease is None or not -INT64_MAX - 1 <= lease <= INT64_MAX:
         raise KeyFileError(f"line {line}: a lease is an id in hexadecimal")
     return lease

@@ -31,7 +31,7 @@ BYTES = st.one_of(
 
 
 @settings(max_examples=200, deadline=None, derandomize=True)
-@given(st.lists(st.tuples(BYTES.filter(bool), BYTES, st.integers(0, 2**63 - 1))))
+@given(st.lists(st.tuples(BYTES.filter(bool), BYTES, st.integers(-(2**63), 2**63 - 1))))
 @pytest.mark.parametrize("kind", key_files.FORMATS)
 def test_exported_keys_are_imported_unchanged(kind, items) -> None:
     keys = [Key(key, value, 2, 2**62 + 1, 1, lease) for key, value, lease in items]
