@@ -58,7 +58,6 @@ class Moment:
     time: float
     """A Unix time at which the cluster had this state."""
     changes: tuple[ChangesFile, ...] = ()
-    compact_revision: int = 0
     series: Series | None = None
     """The series that has recorded the users, if any, and the `point` in it."""
     point: Point = format.BEGINNING
@@ -68,6 +67,18 @@ class Moment:
     @property
     def target(self) -> Target:
         return self.period.target
+
+    def compact_revision(self) -> int:
+        """Return how far the cluster was compacted. Raises `TargetError`."""
+        found = [file.compact_revision for file in self.changes]
+        found += [
+            compaction.revision
+            for series in self.period.series
+            if self.series and self.snapshot.series <= series.name <= self.series.name
+            for compaction in format.list_compactions(self.target, series.name)
+            if series is not self.series or compaction.since <= self.point
+        ]
+        return max([self.snapshot.compact_revision, *(n for n in found if n <= self.revision)])
 
     def users_file(self) -> UsersFile | None:
         """Return None if the users are the snapshot's. Raises `Damaged` or `TargetError`."""
@@ -184,8 +195,9 @@ class Period:
         if earlier := list(takewhile(is_earlier, self.changes_after(revision))):
             times_ms = format.read_changes(self.target, earlier[-1]).times_ms
             revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
-        # Only the next revision proves that it came later.
-        if revision < series.head.revision and not any(self.changes_after(revision)):
+        # Only the head or the next revision proves that no other change came before `time`.
+        last = series.head.revision if time <= series.head.time else series.end.revision
+        if revision < last and not any(self.changes_after(revision)):
             raise self._missing(revision + 1)
         known_until, series = series.end.time, self.series[position + (time > series.end.time)]
         moment = self._moment(snapshot, series, Point(revision, math.floor(time * 1000)))
@@ -206,11 +218,7 @@ class Period:
             files = tuple(takewhile(lambda file: file.first <= revision, changes))
             if (reached := files[-1].last if files else snapshot.revision) < revision:
                 raise self._missing(reached + 1)
-        compactions = [file.compact_revision for file in files]
-        if revision == series.head.revision:
-            compactions.append(series.head.compact_revision)
-        compacted = max((found for found in compactions if found <= revision), default=0)
-        return Moment(self, snapshot, revision, snapshot.time, files, compacted, series, point)
+        return Moment(self, snapshot, revision, snapshot.time, files, series, point)
 
     def _missing(self, revision: int) -> Damaged:
         return Damaged(
@@ -233,7 +241,7 @@ class Catalog:
 
     target: Target
     periods: tuple[Period, ...]
-    """The newest one is last. Periods overlap if two runners have used the target."""
+    """The newest one is last. Periods overlap if a runner was replaced while it was writing."""
     series: Mapping[str, Series]
     """All series in the order of their numbers, also those that can't be restored."""
 

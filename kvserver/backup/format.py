@@ -3,6 +3,7 @@
     snapshots/<series>-<index>-<time>-<compact revision>-<revision>-<bytes>-<digest>.db
     changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
     users/<series>/<index>-<since: revision>-<time>-<until: revision>-<time>
+    compactions/<series>/<since: revision>-<time>-<compact revision>
     heads/<series>-<start: revision>-<time>[-<parent series>-<its end: revision>-<time>]
 
 A *series* is one uninterrupted recording, named `<number>-<history>-<cluster ID>-<random>`. Numbers
@@ -10,8 +11,9 @@ and indexes give the order; times never do. Series whose revisions mean the same
 *history*, which is the number of the first of them. A series begins with a snapshot, or continues a
 *parent*. A snapshot that was saved alone is a series without a head.
 
-Only the process that started a series writes to it. Its *head* says how far it is complete, and is
-the only object that is ever overwritten. Times in names are Unix milliseconds, except a snapshot's.
+Only the process that started a series writes to it, and only until a later series has a head. The
+*head* says how far a series is complete, and is the only object that is ever overwritten. Times in
+names are Unix milliseconds, except a snapshot's. A compaction has only a name.
 
 A snapshot is etcd's file, unchanged; its name has the start of the SHA-256 that ends it. The other
 objects are `MAGIC`, the format number, a newline, the SHA-256 of the object's name and the rest,
@@ -44,6 +46,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 MAGIC = b"keydeck-backup "
 FORMAT = b"1"
 SNAPSHOTS, CHANGES, USERS, HEADS = "snapshots", "changes", "users", "heads"
+COMPACTIONS = "compactions"
 NAME_DIGEST_BYTES = 8
 DIGEST_BYTES = hashlib.sha256().digest_size
 
@@ -53,6 +56,7 @@ _TWO = r"(\d+)-(\d+)"
 _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/{_SERIES}-(\d+)-{_TIME}-{_TWO}-(\d+)-([0-9a-f]{{16}})\.db")
 _CHANGES = re.compile(rf"{CHANGES}/{_SERIES}/(\d{{19}})-(\d{{19}})-{_TWO}-(\d+)")
 _USERS = re.compile(rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO}-{_TWO}")
+_COMPACTION = re.compile(rf"{COMPACTIONS}/{_SERIES}/{_TWO}-(\d+)")
 _HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO}(?:-{_SERIES}-{_TWO})?")
 
 
@@ -170,14 +174,16 @@ class Head:
     """The SHA-256 of the events of `revision`, if a watch has sent them."""
     users_files: int = 0
     source: str = ""
-    """A digest of the recording machine's name and of the endpoints."""
+    """Digests of the cluster's addresses, separated by spaces."""
     surplus_min: int = 2**63
     """That of the sample at `time`."""
+    is_stopped: bool = False
+    """Whether its runner has stopped in order."""
 
 
-def list_origins(target: Target) -> list[Origin]:
+def list_origins(target: Target, number_min: int = 0) -> list[Origin]:
     found = []
-    for name, _ in target.list(HEADS):
+    for name, _ in target.list(HEADS, after=f"{HEADS}/{number_min:08}"):
         if parts := _HEAD.fullmatch(name):
             series, revision, time_ms, parent, *end = parts.groups()
             start = Point(int(revision), int(time_ms))
@@ -258,6 +264,31 @@ def write_changes(
 def read_changes(target: Target, file: ChangesFile) -> Changes:
     header, body = _read(target, file.name)
     return Changes(body, header["times_ms"], dict(header["leases"]))
+
+
+# Compactions
+
+
+class Compaction(NamedTuple):
+    """A compaction to `revision`. `since` is the earliest point at which it can have happened."""
+
+    series: str
+    since: Point
+    revision: int
+
+    @property
+    def name(self) -> str:
+        return f"{COMPACTIONS}/{self.series}/{self.since}-{self.revision}"
+
+
+def list_compactions(target: Target, series: str) -> Iterator[Compaction]:
+    for name, _ in target.list(f"{COMPACTIONS}/{series}"):
+        if parts := _COMPACTION.fullmatch(name):
+            yield Compaction(series, Point(int(parts[2]), int(parts[3])), int(parts[4]))
+
+
+def write_compaction(target: Target, compaction: Compaction) -> None:
+    _write(target, compaction.name, _compressed({}))
 
 
 # Users

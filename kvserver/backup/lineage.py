@@ -5,13 +5,14 @@ history continues only on proof: all keys are equal at its newest revision. In d
 begins, and retention keeps the last state of the old one. HashKV usually gives the proof; only if
 it doesn't is a snapshot downloaded and compared.
 
-Content can't tell a restored cluster from a copy that runs next to the original. Such a cluster is
-accepted only from the same *source*: the same machine, with the same endpoints.
+Content can't tell a restored cluster from a copy that runs next to the original. So a cluster also
+needs an *address* that the backup knows.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 import socket
 import threading
 from contextlib import suppress
@@ -28,7 +29,7 @@ from kvserver.backup.users import Users, read_users, users_in
 from kvserver.client import CallFailed, Client
 from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
-from kvserver.storage.backend.tables import KEY
+from kvserver.storage.backend.tables import KEY, LEASE
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 
@@ -37,6 +38,7 @@ NEW_CLUSTER_SURPLUS_MIN = 3
 """A cluster that has started empty has at least this `Sample.surplus_max`; a restored one lacks the
 entries of its first revisions. The former may repeat the first writes of the original, so it counts
 as restored only if it has had the keys of a stored snapshot."""
+LOCAL_URL = re.compile(r"unixs?:|\w+://(localhost|127\.[\d.]+|0\.0\.0\.0|\[::1?\]):")
 
 Summary = tuple[int, int, int]
 """The create revision, the mod revision and a hash of a record."""
@@ -55,9 +57,13 @@ class Place:
     """The cluster's, when it was compared with the parent."""
 
 
-def source_of(client: Client) -> str:
-    endpoints = sorted(map(str, client.transport.config.endpoints))
-    return hashlib.sha256(repr([socket.gethostname(), endpoints]).encode()).hexdigest()[:16]
+def addresses_of(client: Client) -> set[str]:
+    """Return digests of the endpoints and of the members' client URLs. A local URL means another
+    member on each machine. Raises `CallFailed`."""
+    urls = [url for member in client.list_members().members for url in member.clientURLs]
+    urls += map(str, client.transport.config.endpoints)
+    found = (f"{socket.gethostname()} {url}" if LOCAL_URL.match(url) else url for url in urls)
+    return {hashlib.sha256(address.encode()).hexdigest()[:16] for address in found}
 
 
 def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
@@ -76,7 +82,12 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
         return Place(catalog.next_number)
     period = catalog.periods[-1]
     last, revision = period.series[-1], period.last_revision
-    is_same_source = last.head.source == source_of(client)
+    known = {address for one in catalog.series.values() for address in one.head.source.split()}
+    if known and known.isdisjoint(addresses_of(client)):
+        raise ForeignBackup(
+            f"{catalog.target.url} has backups of a cluster with the same ID at other addresses, "
+            "and this one may be a copy of it: use another URL"
+        )
     is_readable = sample.compact_revision <= revision <= sample.revision
 
     def new_history(reason: str) -> Place:
@@ -94,27 +105,45 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
             raise BackupError("the cluster was compacted while it was compared with the backup")
         users = users_in(SnapshotFile("", file.fileno()).image)
         found = compare(snapshot, file, period, revision)
-        differs = found.differs
-        may_be_new = differs and sample.surplus_max >= NEW_CLUSTER_SURPLUS_MIN
-        firsts = [(one, one.snapshots[0].revision) for one in catalog.periods]
-        is_new = may_be_new and all(
-            first == 1 or compare(snapshot, file, one, first).differs for one, first in firsts
-        )
-    if is_readable and not (differs or found.is_damaged):
+        if found.differs:
+            check_restored(catalog, snapshot, file, found, source.read_sample(client))
+    if is_readable and not (found.differs or found.is_damaged):
         is_reported = sample.auth.revision >= 0
         return continued(users if is_reported else replace(users, version=sample.auth))
-    # Each revision takes a Raft entry, unless a restore has bumped it.
-    if found.shares_past and not differs and sample.surplus_max + revision >= 0:
-        return new_history(f"the changes after revision {revision} are compacted")
-    if is_same_source and not differs:
-        return new_history("the cluster can't be compared with it")
-    if is_same_source and not is_new and (found.shares_past or _has_record(catalog, found.oldest)):
+    if found.differs:
         return new_history("the cluster was restored")
-    raise ForeignBackup(
-        f"{catalog.target.url} has backups of a cluster with the same ID but other data, up to "
-        f"revision {revision} at {format.time_text(period.end)}. If this one has lost its data, "
-        "restore it from there; otherwise use another URL"
-    )
+    # Each revision takes a Raft entry, unless a restore has bumped it.
+    if found.shares_past and sample.surplus_max + revision >= 0:
+        return new_history(f"the changes after revision {revision} are compacted")
+    return new_history("the cluster can't be compared with it")
+
+
+def check_restored(
+    catalog: Catalog,
+    snapshot: StoredSnapshot,
+    file: BinaryIO,
+    found: Comparison,
+    sample: Sample | None,
+    every: int = 1,
+) -> None:
+    """Raise `ForeignBackup` unless a cluster that differs from the backup's newest state comes from
+    an earlier one. `sample` is later than the cluster's `snapshot`."""
+
+    def has_had_a_snapshot(period: Period) -> bool:
+        firsts = [stored.revision for stored in period.snapshots if stored.revision > 1][:1]
+        return any(not compare(snapshot, file, period, first, every).differs for first in firsts)
+
+    tables = dict(SnapshotFile("", file.fileno()).image.tables())
+    grants = sum(map(len, tables.get(LEASE.encode(), ())))  # each has taken a Raft entry
+    may_be_new = sample is not None and sample.surplus_max - grants >= NEW_CLUSTER_SURPLUS_MIN
+    is_new = may_be_new and not any(map(has_had_a_snapshot, catalog.periods))
+    if is_new or not (found.shares_past or _has_record(catalog, found.oldest)):
+        period = catalog.newest()
+        raise ForeignBackup(
+            f"{catalog.target.url} has backups of a cluster with the same ID but other data, up to "
+            f"revision {period.last_revision} at {format.time_text(period.end)}. If this one has "
+            "lost its data, restore it from there; otherwise use another URL"
+        )
 
 
 def _users_if_unchanged(client: Client, period: Period, sample: Sample) -> Users | None:
@@ -177,10 +206,10 @@ def compare(
         for position, record in pairs:
             if not is_readable or main_of(position) <= last:
                 kv = kv_pb2.KeyValue.FromString(record)
+                first = first or (_summary(kv) if kv.mod_revision and kv.key else None)
                 if hash(kv.key) % every:
                     continue
                 live[kv.key] = _summary(kv)
-                first = first or (live[kv.key] if kv.mod_revision and kv.key else None)
                 if is_tombstone(position) or not kv.key or kv.create_revision > last:
                     del live[kv.key]
     try:
@@ -193,7 +222,7 @@ def compare(
             if is_tombstone(position) or not kv.key:
                 del stored[kv.key]
     except Damaged:
-        return Comparison(is_damaged=True, differs=snapshot.revision < last)
+        return Comparison(is_damaged=True, differs=snapshot.revision < last, oldest=first)
 
     def contradicts(key: bytes) -> bool:
         ours, theirs = stored.get(key), live[key]

@@ -159,13 +159,13 @@ class _State:
         """The lease of each key that exists, or 0."""
         self._moment = moment
         self._image = image
-        self._ttl_seconds: dict[int, int] = {}
+        self._ttls: dict[int, set[int]] = {}
+        """The TTLs in seconds that were recorded for each lease ID."""
 
     def tables(self, *, drops_history: bool) -> Iterator[tuple[bytes, Iterable[list[Pair]]]]:
         """Yield the buckets in the order of their names, so the keys come before the leases."""
         moment, users = self._moment, self._users()
-        compacted = moment.revision if drops_history else moment.compact_revision
-        compacted = max(compacted, moment.snapshot.compact_revision)
+        compacted = moment.revision if drops_history else moment.compact_revision()
         for name, slices in self._image.tables():
             table = name.decode(errors="replace")
             if table == tables.KEY:
@@ -175,7 +175,7 @@ class _State:
             if table == tables.ALARM:
                 rows = self._without_alarms(rows)
             elif table == tables.LEASE:
-                rows |= self._leases(rows)
+                rows = self._leases(rows)
             elif table == tables.META and compacted > 0:
                 marks = (tables.SCHEDULED_COMPACT_REVISION, tables.FINISHED_COMPACT_REVISION)
                 rows |= dict.fromkeys(marks, revision_key(compacted, 0))
@@ -191,7 +191,7 @@ class _State:
         reached = self._moment.snapshot.revision
         for file, changes in zip(files, self._changes(files), strict=True):
             for lease, ttl in changes.ttl_seconds.items():
-                self._ttl_seconds[lease] = ttl or self._ttl_seconds.get(lease, 0)
+                self._ttls.setdefault(lease, set()).add(ttl)
             yield list(_records(changes.events, reached + 1, last))
             reached = file.last
 
@@ -233,25 +233,34 @@ class _State:
     # The other tables
 
     def _leases(self, stored: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Return the leases that keys need. A key whose lease is missing would never expire."""
-        rows = {}
-        ended: list[int] = []
-        unknown: list[int] = []
-        for lease in sorted(set(self.lease_of.values()) - {0}):
-            row, ttl = lease.to_bytes(8, signed=True), self._ttl_seconds.get(lease)
-            if not ttl and row in stored:
-                continue
-            if not ttl:
-                (unknown if ttl is None else ended).append(lease)
-                ttl = UNKNOWN_TTL_SECONDS if ttl is None else ENDED_TTL_SECONDS
-            rows[row] = lease_pb2.Lease(ID=lease, TTL=ttl).SerializeToString()
-        unused = stored.keys() - {n.to_bytes(8, signed=True) for n in self.lease_of.values()}
+        """Return the snapshot's leases, and those that keys need: a key whose lease is missing
+        would never expire. A checkpoint of the remaining TTL is dropped, because renewals aren't
+        recorded."""
+        leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
+        used = set(self.lease_of.values()) - {0}
+        unused = leases.keys() - used
+        ended, unknown, reused = [], [], []
+        for lease in sorted(used):
+            ttls = {*self._ttls.get(lease, ()), leases.get(lease, 0)} - {0}
+            if ttls:
+                leases[lease] = max(ttls)
+                reused += [lease] if len(ttls) > 1 else []
+            elif lease in self._ttls:
+                leases[lease] = ENDED_TTL_SECONDS
+                ended.append(lease)
+            else:
+                leases[lease] = UNKNOWN_TTL_SECONDS
+                unknown.append(lease)
         if unused and self._moment.time > self._moment.snapshot.time:
             taken = time_text(self._moment.snapshot.time)
             self.notes.append(f"Leases without keys are those of {taken}: {len(unused)}.")
         self._note_leases(ended, "ended seconds later, and get a TTL of 60 s")
         self._note_leases(unknown, "have an unknown TTL, and last a year unless you revoke them")
-        return rows
+        self._note_leases(reused, "were granted with several TTLs, and get the longest")
+        return {
+            lease.to_bytes(8, signed=True): lease_pb2.Lease(ID=lease, TTL=ttl).SerializeToString()
+            for lease, ttl in leases.items()
+        }
 
     def _note_leases(self, leases: list[int], text: str) -> None:
         if leases:

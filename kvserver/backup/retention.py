@@ -61,14 +61,14 @@ def apply_retention(target: Target, retention: Retention, now: float) -> list[St
         when = time_text(snapshot.time)
         log.info("deleted the snapshot of revision %d from %s", snapshot.revision, when)
     catalog = read_catalog(target) if old else catalog
-    needed_after: dict[str, int] = {}
+    needed_after: dict[str, tuple[int, int]] = {}
     for period in catalog.periods:
         for series in period.series:
-            first = period.snapshots[0].revision
+            first = period.snapshots[0].revision, period.snapshots[0].compact_revision
             needed_after[series.name] = min(first, needed_after.get(series.name, first))
     for name, series in catalog.series.items():
         if name in needed_after:
-            _delete_before(target, name, needed_after[name])
+            _delete_before(target, name, *needed_after[name])
         elif name in listed or (series.head.time < now - ABANDONED_SECONDS and not series.problems):
             delete_series(target, series)
     for folder in (format.SNAPSHOTS, format.HEADS):
@@ -101,17 +101,18 @@ def delete_series(target: Target, series: Series) -> None:
     for snapshot in format.list_snapshots(target):
         if snapshot.series == series.name:
             target.delete(snapshot.name)
-    _delete_before(target, series.name, math.inf)
+    _delete_before(target, series.name, math.inf, math.inf)
     for file in format.list_users(target, series.name):
         target.delete(file.name)
-    for folder in (format.CHANGES, format.USERS):
+    for folder in (format.CHANGES, format.COMPACTIONS, format.USERS):
         _delete_partial_files(target, f"{folder}/{series.name}", before=math.inf)
     if series.origin:
         target.delete(series.origin.name)
 
 
-def _delete_before(target: Target, series: str, revision: float) -> None:
-    """Delete the changes and users that no moment from `revision` on needs."""
+def _delete_before(target: Target, series: str, revision: float, compacted: float) -> None:
+    """Delete the changes, compactions and users that no moment needs, from a snapshot on that has
+    `revision` and the compact revision `compacted`."""
     deleted = []
     for file in format.list_changes(target, series, also_damaged=True):
         if file.last > revision:
@@ -120,6 +121,9 @@ def _delete_before(target: Target, series: str, revision: float) -> None:
         deleted.append(file)
     if deleted:
         log.info("deleted the changes of revisions %d to %d", deleted[0].first, deleted[-1].last)
+    for compaction in list(format.list_compactions(target, series)):
+        if compaction.revision < compacted:
+            target.delete(compaction.name)
     for users in [f for f in format.list_users(target, series) if f.until.revision < revision][:-1]:
         target.delete(users.name)
 

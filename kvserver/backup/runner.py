@@ -46,6 +46,7 @@ class Runner:
         self.progress = Progress()
         self._leases = LeaseReader()
         self._writer: SeriesWriter | None = None
+        self._own_series: set[str] = set()
         self._clock_offset = clock.wall() - clock.monotonic()
         self._leaps: list[tuple[float, float]] = []
         self._thread = threading.Thread(target=self._run_in_thread, name="backup", daemon=True)
@@ -114,14 +115,15 @@ class Runner:
             series = [one for one in catalog.series.values() if one.origin or one.snapshots]
             for before, after in pairwise(series):
                 self._note_leap(after.start - before.end.time, clock.wall() - after.start)
+        self._refuse_second_writer(catalog)
         sample = source.read_sample(client)
         source.check_watch(client)
         place = lineage.find_place(client, catalog, sample)
-        self._refuse_second_writer(catalog)
         if place.reason:
             self.progress.gaps += 1
             log.warning("a new period begins, because %s", place.reason)
         name = format.new_series(catalog.next_number, place.history, sample.cluster_id)
+        self._own_series.add(name)
         earlier = self._writer.unread_leases if self._writer else []
         self._writer = SeriesWriter(
             client, self.target, self.policy, self.progress, self._leases, earlier
@@ -131,18 +133,18 @@ class Runner:
             log.warning("the recording is interrupted, because %s", reason)
 
     def _refuse_second_writer(self, catalog: Catalog) -> None:
-        """Fail while a runner with another source is writing: its cluster may be a copy."""
-        newest = [period.series[-1] for period in catalog.periods[-1:]]
-        for series in [*newest, *list(catalog.series.values())[-1:]]:
-            if series.origin and series.head.source != lineage.source_of(self.client):
+        """Fail while another runner is writing. One that merely stalls is replaced: it sees the
+        next series before its next upload, and then fails here."""
+        for series in [one for one in catalog.series.values() if one.origin][-1:]:
+            if series.origin and not (series.head.is_stopped or series.name in self._own_series):
+                self._writer = None  # the other's retention applies
                 self.stopping.wait(2.5 * self.policy.upload_seconds)
                 with suppress(Damaged):
                     if format.read_head(self.target, series.origin) != series.head:
                         raise BackupError(
-                            f"a backup on another machine or with other endpoints is writing to "
-                            f"{self.target.url}: stop it, or use another URL"
+                            f"another backup is writing to {self.target.url}: stop it, or use "
+                            "another URL"
                         )
-                return
 
     def _read_leases(self, ended: threading.Event) -> None:
         pause = LEASE_SECONDS

@@ -12,7 +12,17 @@ from dataclasses import dataclass, replace
 from kvserver.backup import format, leases, lineage, source
 from kvserver.backup.catalog import Period, Series, period_up_to, read_catalog
 from kvserver.backup.errors import Damaged, TargetError
-from kvserver.backup.format import BEGINNING, Changes, ChangesFile, Head, Origin, Point, UsersFile
+from kvserver.backup.format import (
+    BEGINNING,
+    Changes,
+    ChangesFile,
+    Compaction,
+    Head,
+    Origin,
+    Point,
+    StoredSnapshot,
+    UsersFile,
+)
 from kvserver.backup.recording import Recording, Revision, Sample
 from kvserver.backup.retention import Retention, delete_series
 from kvserver.backup.source import clock
@@ -136,6 +146,8 @@ class SeriesWriter:
         self._has_snapshot = False
         self._unstored_users: deque[tuple[UsersFile, Users]] = deque()
         self._users_files = 0
+        self._unstored_compactions: deque[Compaction] = deque()
+        self._addresses: set[str] = set()
         self._batch: list[Revision] = []
         self._head = Head()
 
@@ -165,6 +177,7 @@ class SeriesWriter:
         parent = place.parent
         # Before the first sample: reading many users takes longer than a series may be unobserved.
         users = place.users if parent and place.users else read_users(self._client, seen.auth)
+        self._addresses = lineage.addresses_of(self._client)
         first = source.read_sample(self._client, seen.compact_revision)
         is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
         if first.cluster_id != seen.cluster_id or is_behind:
@@ -182,17 +195,15 @@ class SeriesWriter:
             if users != self._users:  # a restored cluster repeats versions
                 self._change_users(users, since, self._origin.start)
             self._follow_users(first, since)
+            self._follow_compaction(first, parent.head.compact_revision, since)
         else:
             self._add_users(users)
             self._follow_users(first, self._origin.start)
 
     def _announce(self) -> None:
-        name = self._origin.series
         try:
             self._write_head()
-            # Of two runners that begin at once, at least one sees the other here.
-            others = {origin.series for origin in format.list_origins(self._target)} - {name}
-            if any(format.number_of(other) >= format.number_of(name) for other in others):
+            if self._is_replaced():  # of two runners that begin at once, one sees the other here
                 raise BackupError(f"another backup has just begun to write to {self._target.url}")
         except BackupError:
             self._withdraw()
@@ -200,6 +211,14 @@ class SeriesWriter:
         self._progress.note_success("start", "watch", "sample", "snapshot")
         if self._origin.parent:
             log.info("continuing after revision %d", self._origin.parent_end.revision)
+
+    def _is_replaced(self) -> bool:
+        """Whether another runner has begun a series. If so, this one ends."""
+        name = self._origin.series
+        origins = format.list_origins(self._target, format.number_of(name))
+        if is_replaced := any(origin.series != name for origin in origins):
+            self._recording.end("another backup has begun to write to the target")
+        return is_replaced
 
     def _withdraw(self) -> None:
         with suppress(TargetError):
@@ -248,6 +267,7 @@ class SeriesWriter:
                 sample = source.read_sample(self._client, last.compact_revision)
                 if not self._recording.discontinuity(sample):
                     self._follow_users(sample, since)
+                    self._follow_compaction(sample, last.compact_revision, since)
             except Denied as error:  # the watch would go on, and store keys without their users
                 if not self._recording.ended.is_set():
                     self._add_users(self._users.enabled(), since, since)
@@ -255,6 +275,11 @@ class SeriesWriter:
                 raise
             self._recording.add_sample(sample)
         return sample.revision
+
+    def _follow_compaction(self, sample: Sample, before: int, since: Point) -> None:
+        if (revision := sample.compact_revision) > before and not self._recording.ended.is_set():
+            since = Point(max(since.revision, revision), since.time_ms)
+            self._unstored_compactions.append(Compaction(self._origin.series, since, revision))
 
     # Users
 
@@ -302,6 +327,8 @@ class SeriesWriter:
 
     def _snapshot_if_due(self) -> float:
         """Store a snapshot unless a recent one leads to the present. Return the seconds to wait."""
+        with suppress(CallFailed):
+            self._addresses = lineage.addresses_of(self._client)
         series = read_catalog(self._target).series
         period = period_up_to(self._target, series, self._origin.series)
         self._has_snapshot = period is not None and self._is_restorable(period)
@@ -336,10 +363,20 @@ class SeriesWriter:
                 if version.revision < 0 and version == self._users.version:
                     users = replace(users, version=version)
                 self._add_users(users if users.version == self._users.version else self._users)
-            if index is not None and not ended.is_set():
+            if index is not None and self._wait_for_changes(snapshot):
                 self._target.write(snapshot.name, file)
                 self._has_snapshot, self._progress.snapshot_time = True, snapshot.time
                 log.info("stored a snapshot of revision %d", snapshot.revision)
+
+    def _wait_for_changes(self, snapshot: StoredSnapshot) -> bool:
+        """Wait until the stored changes lead to a snapshot, so that no kill leaves a gap before it.
+        Return False if the series has ended."""
+        ended = self._recording.ended
+        while self._has_snapshot and not ended.is_set():
+            if self._head.revision >= snapshot.revision and self._head.time >= snapshot.time:
+                break
+            ended.wait(self._policy.upload_seconds / 10)
+        return not ended.is_set()
 
     # Changes
 
@@ -373,10 +410,13 @@ class SeriesWriter:
             self._upload()
         if (stored := recording.head().revision) < last:
             log.warning("the backup ends at revision %d, but the cluster has %d", stored, last)
+        format.write_head(self._target, self._origin, replace(self._head, is_stopped=True))
 
     def _upload(self) -> None:
         """Store the revisions received so far. A failed batch is repeated with the same revisions,
         because its upload may still succeed."""
+        if self._is_replaced():
+            return
         recording, last = self._recording, self._recording.received
         deadline = clock.monotonic() + self._policy.upload_seconds / 4
         while recording.head().revision < last and not self._fatal:
@@ -411,7 +451,12 @@ class SeriesWriter:
         while self._unstored_users:
             format.write_users(self._target, *self._unstored_users[0])
             self._users_files = self._unstored_users.popleft()[0].index + 1
-        head = replace(head, users_files=self._users_files, source=lineage.source_of(self._client))
+        while self._unstored_compactions:
+            format.write_compaction(self._target, self._unstored_compactions[0])
+            self._unstored_compactions.popleft()
+        head = replace(
+            head, users_files=self._users_files, source=" ".join(sorted(self._addresses))
+        )
         if head != self._head:
             format.write_head(self._target, self._origin, head)
             self._head = head

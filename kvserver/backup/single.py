@@ -9,7 +9,8 @@ from typing import BinaryIO
 from kvserver.backup import format, source
 from kvserver.backup.catalog import read_catalog
 from kvserver.backup.format import StoredSnapshot
-from kvserver.backup.lineage import check_cluster_id, compare
+from kvserver.backup.lineage import check_cluster_id, check_restored, compare
+from kvserver.backup.recording import Sample
 from kvserver.backup.target import Target
 from kvserver.client import Client
 from kvserver.client.key_ranges import FROM_NUL
@@ -22,24 +23,28 @@ def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
     """Store one snapshot of a cluster. Also raises `CallFailed`."""
     header = client.range(FROM_NUL, count_only=True).header
     with source.download(client, "", 0, header.revision, threading.Event()) as (snapshot, file):
-        return _store(target, snapshot, file, header.cluster_id)
+        return _store(target, snapshot, file, header.cluster_id, source.read_sample(client))
 
 
 def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float) -> StoredSnapshot:
     """Store a snapshot file that was taken at the Unix time `time`."""
-    return _store(target, source.describe(file, "", 0, time), file, cluster_id)
+    return _store(target, source.describe(file, "", 0, time), file, cluster_id, None)
 
 
 def _store(
-    target: Target, snapshot: StoredSnapshot, file: BinaryIO, cluster_id: int
+    target: Target, snapshot: StoredSnapshot, file: BinaryIO, cluster_id: int, sample: Sample | None
 ) -> StoredSnapshot:
-    """A snapshot that contradicts the newest begins a history, so retention keeps that one."""
+    """A restored cluster begins a history, so retention keeps the last snapshot of the old one.
+    Another cluster is refused."""
     catalog = read_catalog(target)
     check_cluster_id(catalog, cluster_id)
     number = history = catalog.next_number
     every = snapshot.size_bytes // COMPARED_BYTES_MAX + 1
     for period in catalog.periods[-1:]:
-        if not compare(snapshot, file, period, period.last_revision, every).differs:
+        found = compare(snapshot, file, period, period.last_revision, every)
+        if found.differs:
+            check_restored(catalog, snapshot, file, found, sample, every)
+        else:
             history = period.history
     file.seek(0)
     snapshot = replace(snapshot, series=format.new_series(number, history, cluster_id))

@@ -123,9 +123,10 @@ def download(
     endpoint = next(client.transport.reachable_endpoints())
     with temporary_file() as file:
         chunks = SnapshotDownload(client.transport, endpoint, DOWNLOAD_SECONDS)
-        time = clock.wall()
+        time = 0.0
         try:
             for chunk in chunks:
+                time = time or clock.wall()  # the snapshot has no later change
                 if cancelled.is_set():
                     raise BackupError("the snapshot was cancelled")
                 file.write(chunk)

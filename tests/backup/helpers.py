@@ -16,7 +16,7 @@ from kvserver.backup import Policy, Retention, Runner, Target, TargetError, form
 from kvserver.backup.format import Changes, Head, Origin, Point, StoredSnapshot
 from kvserver.backup.target import Directory
 from kvserver.client import Client
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto import kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.bbolt.tables import BUCKETS
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.storage.mvcc.revision import revision_key
@@ -109,6 +109,7 @@ def write_series(
     *,
     history: int = 1,
     continues: bool = False,
+    lease: lease_pb2.Lease | None = None,
 ) -> str:
     """Write a series that begins at the time `start` with the first of `revisions`, and has a
     revision every 10 s, two in each file. The snapshots are compacted. It ends 5 s after the last
@@ -126,7 +127,7 @@ def write_series(
         )
     times = {number: start + 10 * index for index, number in enumerate(revisions)}
     for index, number in enumerate(snapshots):
-        data = _image(number, value)
+        data = _image(number, value, lease)
         size, digest = len(data), data[-32:-24].hex()
         snapshot = StoredSnapshot(series, index, times[number], number, number, size, digest)
         target.write(snapshot.name, io.BytesIO(data))
@@ -139,12 +140,14 @@ def write_series(
     return series
 
 
-def _image(revision: int, value: str) -> bytes:
+def _image(revision: int, value: str, lease: lease_pb2.Lease | None) -> bytes:
     writer = ImageWriter()
     for bucket in BUCKETS:
         writer.begin(bucket.encode())
         if bucket == "key":
             writer.add([(revision_key(revision, 0), put(revision, value).kv.SerializeToString())])
+        elif bucket == "lease" and lease:
+            writer.add([(lease.ID.to_bytes(8), lease.SerializeToString())])
         writer.end()
     metas = writer.finish()
     data = metas + writer.take()[len(metas) :]

@@ -24,10 +24,13 @@ from kvserver.backup import (
     open_target,
     read_catalog,
     read_keys,
+    snapshot_file,
     verify,
 )
 from kvserver.backup.retention import ABANDONED_SECONDS
 from kvserver.client.key_ranges import prefix_range
+from kvserver.proto import lease_pb2
+from kvserver.storage.bbolt.digest import open_snapshot_file
 from tests.backup.helpers import files_in, write_series
 
 T = 1_800_000_000
@@ -132,6 +135,34 @@ def test_missing_changes_are_not_taken_for_an_idle_time(target, tmp_path: Path, 
     for moment in ({}, {"time": T + 235}):
         with pytest.raises(Damaged, match=f"the changes of revision {first} are missing"):
             value(target, **moment)
+
+
+def test_time_between_the_head_and_a_later_snapshot_is_refused(target: Target) -> None:
+    origin = format.list_origins(target)[0]
+    format.write_head(target, origin, format.Head(6, T + 45, 6))
+    assert (value(target, time=T + 45), value(target, time=T + 60)) == ("v6", "v8")
+    with pytest.raises(Damaged, match="the changes of revision 7 are missing"):
+        value(target, time=T + 55)
+
+
+def test_lease_is_restored_without_its_checkpoint(tmp_path: Path) -> None:
+    target, lease = open_target(str(tmp_path)), lease_pb2.Lease(ID=7, TTL=325, RemainingTTL=25)
+    write_series(target, T, range(2, 3), snapshots=[2], lease=lease)
+    with snapshot_file(read_catalog(target).find()) as (path, _), open_snapshot_file(path) as file:
+        [[(_, row)]] = dict(file.image.tables())[b"lease"]
+        assert lease_pb2.Lease.FromString(row) == lease_pb2.Lease(ID=7, TTL=325)
+
+
+def test_retention_deletes_the_compactions_before_the_first_snapshot(target: Target) -> None:
+    [series, _] = read_catalog(target).series
+    for revision in (4, 9):
+        format.write_compaction(
+            target, format.Compaction(series, format.Point(revision, 0), revision)
+        )
+    apply_retention(target, Retention(snapshots=2), T + 250)
+    assert [found.revision for found in format.list_compactions(target, series)] == [9]
+    apply_retention(target, Retention(snapshots=1), T + 250)
+    assert not any(format.list_compactions(target, series))
 
 
 def test_deleting_a_damaged_snapshot_makes_its_time_restorable(target: Target, tmp_path: Path):

@@ -21,6 +21,7 @@ from kvserver.backup import (
     TargetError,
     apply_retention,
     find_problems,
+    format,
     open_target,
     read_catalog,
     read_keys,
@@ -105,15 +106,24 @@ def write_history(client: Client) -> None:
     client.delete("a")
 
 
-def restore_over(member: ServerProcess, moment: Moment, tool: Path | None = None) -> None:
-    """Replace a stopped member's data. The cluster keeps its ID."""
+def restore_over(
+    member: ServerProcess,
+    moment: Moment,
+    tool: Path | None = None,
+    *,
+    name: str = "",
+    peer_url: str = "",
+) -> None:
+    """Replace a stopped member's data. The cluster keeps its ID, or gets that of the member with
+    `name` and `peer_url`."""
     shutil.rmtree(member.data_dir, ignore_errors=True)
     member.allocate_ports()
     with tempfile.NamedTemporaryFile() as file:
         write_snapshot(moment, file)
         words = ["snapshot", "restore", file.name, f"--data-dir={member.data_dir}"]
-        words += [f"--name={member.name}", f"--initial-cluster={member.name}={member.peer_url}"]
-        words += [f"--initial-advertise-peer-urls={member.peer_url}"]
+        name, peer_url = name or member.name, peer_url or member.peer_url
+        words += [f"--name={name}", f"--initial-cluster={name}={peer_url}"]
+        words += [f"--initial-advertise-peer-urls={peer_url}"]
         assert (run_tool([tool, *words]).returncode if tool else kvutl(words)) == 0
 
 
@@ -219,19 +229,78 @@ def test_series_outlasts_a_slow_first_read_of_the_users(client, target, monkeypa
     assert len(delays) == 1
 
 
-def test_runner_on_another_machine_continues_only_after_the_first_has_stopped(
-    client: Client, server: ServerProcess, target
-) -> None:
-    with client_of(server, server) as other:
-        with backing_up(client, target) as first, pytest.raises(BackupError, match="is writing to"):
-            second = Runner(other, target, QUICK)
-            second.stopping.wait = lambda _: wait_restorable(first)
-            run_briefly(second)
-        client.put("k", "v")
-        with backing_up(other, target):
-            pass
+def test_second_runner_continues_only_after_the_first_has_stopped(client: Client, target) -> None:
+    with backing_up(client, target) as first, pytest.raises(BackupError, match="is writing to"):
+        second = Runner(client, target, QUICK)
+        second.stopping.wait = lambda _: wait_restorable(first)
+        run_briefly(second)
+    client.put("k", "v")
+    with backing_up(client, target):
+        pass
     assert len(read_catalog(target).snapshots) == 1
     assert_equal(client, read_catalog(target).find())
+
+
+def test_stalled_runner_that_was_replaced_continues_after_the_other(client, target) -> None:
+    with backing_up(client, stalled := Unreliable(Path(target.url))) as first:
+        stalled.is_down = True
+        wait_until(lambda: first.progress.error, SECONDS_MAX, "the error")
+        client.compact(client.put("k", "unseen").header.revision)
+        with backing_up(client, target):
+            pass
+        stalled.is_down = False
+        wait_until(lambda: len(first._own_series) > 1, SECONDS_MAX, "a series")
+        client.put("k", "later")
+        later = wait_restorable(first)
+    catalog = read_catalog(target)
+    assert catalog.find(time=later).revision == catalog.find().revision == client.revision()
+
+
+def test_snapshot_is_stored_only_after_the_changes_before_it(client, target, monkeypatch) -> None:
+    ends, write = [], target.write
+
+    def note_end(name: str, file) -> None:
+        if name.startswith(format.SNAPSHOTS):
+            ends.extend(period.series[-1].end for period in read_catalog(target).periods)
+        write(name, file)
+
+    monkeypatch.setattr(target, "write", note_end)
+    with backing_up(client, target, snapshot_seconds=0.1):
+        wait_until(
+            lambda: client.put("k", "v") and read_catalog(target).snapshots[1:],
+            SECONDS_MAX,
+            "a second snapshot",
+            0.05,
+        )
+    second = read_catalog(target).snapshots[1]
+    assert ends[0].revision >= second.revision and ends[0].time >= second.time
+
+
+def test_damaged_backup_of_the_same_members_is_continued_from_other_endpoints(
+    client: Client, server: ServerProcess, target
+) -> None:
+    with backing_up(client, target):
+        client.put("k", "v")
+    shutil.rmtree(Path(target.url, "changes"))
+    url = server.client_url.replace("127.0.0.1", "localhost")
+    with Client([url], timeout_seconds=30) as other, backing_up(other, target):
+        pass
+    assert_equal(client, read_catalog(target).find())
+
+
+@pytest.mark.parametrize("writes", [0, 3])
+def test_copy_at_another_address_is_refused(client: Client, server, target, tmp_path, writes: int):
+    with backing_up(client, target):
+        for _ in range(20):
+            client.put("k", "original")
+    copy = ServerProcess(program(KEYDECK), tmp_path / "copy")
+    copy.allocate_ports()
+    restore_over(copy, read_catalog(target).find(), peer_url=server.peer_url, name=server.name)
+    with running(copy), client_of(copy) as other:
+        for _ in range(writes):
+            other.compact(other.put("k", "copy").header.revision)
+        with pytest.raises(ForeignBackup, match="may be a copy"):
+            run_briefly(Runner(other, target, QUICK))
 
 
 @pytest.mark.parametrize("has_old_key", [True, False])
@@ -261,6 +330,31 @@ def test_restore_repeats_the_compactions(client: Client, target) -> None:
     assert 1_000_000 < verify(moment).size_bytes < 1_400_000
     with snapshot_file(moment, drops_history=True) as (_, restored):
         assert (restored.keys, restored.size_bytes < 600_000) == (2, True)
+
+
+def test_compaction_counts_from_its_time_and_not_from_the_next_write(client, target) -> None:
+    with backing_up(client, target) as runner:
+        revision = client.put("first", "2").header.revision
+        before = wait_restorable(runner)
+        wait_restorable(runner)
+        client.compact(revision)
+        after = wait_restorable(runner)
+        client.compact(client.put("first", "3").header.revision)
+    found = [read_catalog(target).find(time=time).compact_revision() for time in (before, after)]
+    assert found == [revision - 1, revision]
+
+
+def test_reused_lease_id_gets_its_longest_ttl(client: Client, target) -> None:
+    client.put("k", "first", lease=client.grant_lease(9000, lease=-7).ID)
+    with backing_up(client, target):
+        pass
+    revision = client.put("k", "second", lease=-7).header.revision
+    client.revoke_lease(-7)
+    client.grant_lease(3000, lease=-7)
+    with backing_up(client, target):
+        pass
+    ttls, notes = restored_ttls(read_catalog(target).find(revision=revision))
+    assert ttls[-7] == 9000 and "several TTLs" in notes
 
 
 def restored_ttls(moment: Moment) -> tuple[dict[int, int], str]:
@@ -390,16 +484,6 @@ def test_emptied_target_gets_a_new_snapshot(client: Client, target, monkeypatch)
     assert_equal(client, read_catalog(target).find(revision=client.revision()))
 
 
-def test_two_runners_share_a_target(client: Client, target) -> None:
-    with backing_up(client, target), backing_up(client, target):
-        for number in range(20):
-            client.put("k", str(number))
-    catalog = read_catalog(target)
-    assert [period.last_revision for period in catalog.periods] == [client.revision()] * 2
-    assert list(find_problems(catalog)) == []
-    assert_equal(client, catalog.find())
-
-
 def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_path: Path) -> None:
     ours = save_snapshot(client, open_target(str(tmp_path / "ours")))
     with (tmp_path / "ours" / ours.name).open("rb") as file:
@@ -430,7 +514,22 @@ def test_other_cluster_with_the_same_id_and_address_is_refused(target, tmp_path,
             client.put(*(("last", "1") if number else ("who", who)))
         with pytest.raises(ForeignBackup, match="the same ID but other data, up to revision 3"):
             run_briefly(Runner(client, target, replace(QUICK, retention=Retention(seconds=0.001))))
+        with pytest.raises(ForeignBackup, match="the same ID but other data"):
+            save_snapshot(client, target)
         assert files_in(Path(target.url)) == before
+
+
+def test_cluster_that_was_backed_up_from_its_start_is_recognized_after_a_restore(target, tmp_path):
+    with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
+        with backing_up(client, target):
+            for number in range(8):
+                client.put(f"k{number}", "v")
+        member.kill()
+        restore_over(member, read_catalog(target).find(revision=8))
+        member.start()
+        wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
+        for _ in range(12):
+            client.grant_lease(3000)
         for _ in range(2):
             save_snapshot(client, target)
     apply_retention(target, Retention(snapshots=1), time.time())

@@ -1,6 +1,6 @@
 """The directory of backups. `kvserver.backup` writes its files, which only the console can read.
 
-<connection>/<cluster ID>/             a target with the saved snapshots
+<connection>/<cluster ID>[-<number>]/  a target with the saved snapshots of one cluster
 <connection>/continuous/<number>/      a target with the continuous backup
 <connection>/*.db                      uploads, copied files, and snapshots of earlier versions
 """

@@ -173,9 +173,15 @@ class SnapshotJob(Worker):
         return stream
 
     def _store(self, snapshot: Snapshot, stream: Stream, file: BinaryIO) -> str:
-        folder = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
-        time = snapshot.taken_at.timestamp()
-        stored = backup.store_snapshot(_target(folder), file, stream.cluster_id, time)
+        first = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
+        folders = [first, f"{first}-2"]
+        while self.archive.path(folders[-1]).exists():
+            folders.append(f"{first}-{len(folders) + 1}")
+        folder, details = folders[-2], (file, stream.cluster_id, snapshot.taken_at.timestamp())
+        try:
+            stored = backup.store_snapshot(_target(folder), *details)
+        except backup.ForeignBackup:  # the connection leads to another cluster with this ID
+            stored = backup.store_snapshot(_target(folder := folders[-1]), *details)
         snapshot.file = f"{folder}/{stored.name}"
         status = backup_status(str(self.archive.path(snapshot.file)))
         snapshot.state = Snapshot.State.VERIFIED
@@ -216,7 +222,7 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
 def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     """Apply the schedule's retention to the target in `folder`, and return the number of deleted
     snapshots. Those outside it are deleted as soon as a newer one is, except the last of each
-    earlier cluster ID."""
+    earlier cluster."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     count, days = (schedule.keep_count, schedule.keep_days) if schedule else (0, 0)
     retention = backup.Retention(seconds=days * 86400.0, snapshots=count)

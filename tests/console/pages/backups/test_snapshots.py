@@ -37,6 +37,7 @@ from kvserver.backup import open_target, read_catalog
 from kvserver.client import CallFailed
 from kvserver.errors import BackupError, Code
 from kvserver.proto import rpc_pb2
+from tests.backup.helpers import write_series
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, errors, numbers, states
@@ -351,6 +352,17 @@ def test_snapshots_of_earlier_versions_and_cluster_ids_stay_usable_until_they_ex
         save(cluster, olga, valid)
     assert kept(cluster) == [False, True, False, True, True]  # the last of the old ID stays
     assert sum(name.endswith(".db") for name in files(directory)) == 3
+
+
+def test_other_cluster_with_the_same_id_gets_its_own_folder(cluster, olga, valid, tmp_path) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=1)
+    for value in ("first", "other", "other"):
+        target = open_target(str(tmp_path / value))
+        write_series(target, 1_800_000_000, range(2, 3), [2], value)
+        valid.chunks = [(tmp_path / value / read_catalog(target).snapshots[0].name).read_bytes()]
+        assert save(cluster, olga, valid).state == "done"
+    assert kept(cluster) == [True, False, True]
+    assert "-2/snapshots/" in cluster.snapshots.latest("pk").file
 
 
 def test_retention_deletes_files_only_after_a_successful_snapshot(
