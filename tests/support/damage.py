@@ -39,7 +39,7 @@ def damage_file(path: Path, kind: str, rng: random.Random) -> None:
         path.unlink()
         return
     offset, data = change(content, kind, rng, BLOCK_BYTES)
-    if path.name == "keydeck.format" and data.strip().isdigit():
+    if path.name == "keydeck.format" and any(byte in b"0123456789" for byte in data):
         data = b"?"  # another number is the format of another release, which is refused
     with path.open("r+b", buffering=0) as file:
         if kind == TRUNCATION:

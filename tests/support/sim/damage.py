@@ -177,7 +177,7 @@ def damage(machine: Machine, path: str, kind: str, rng: random.Random) -> None:
     offset, data = change(bytes(inode.live), kind, rng, SECTOR)
     if name.endswith("db"):
         offset, data, kind = 0, DAMAGED_NUMBER, ""
-    elif name == "keydeck.format" and data.strip().isdigit():
+    elif name == "keydeck.format" and any(byte in b"0123456789" for byte in data):
         data = b"?"
     inode.live[offset : len(inode.live) if kind == TRUNCATION else offset + len(data)] = data
     inode.disk = bytearray(inode.live)
