@@ -336,7 +336,7 @@ def test_snapshot_is_saved_downloaded_opened_and_scheduled_by_keyboard(
     expect(page.locator(".toasts")).to_contain_text("Restored /keyboard/key")
     keys.open("/c/local/maintenance/snapshots")
     keys.tick("Take snapshots automatically")
-    keys.field("Snapshots to keep", "3")
+    keys.field("Snapshots to keep", "3", role="spinbutton")
     keys.button("Save schedule")
     expect(page.locator(".toasts")).to_contain_text("keep 3")
     keys.tick("Take snapshots automatically")

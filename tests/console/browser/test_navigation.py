@@ -203,7 +203,7 @@ def test_error_message_is_scrolled_into_view(
     with visit(chromium, served.base, storage_state=signed_in, viewport=window) as tab:
         tab.page.route("**/maintenance/free-space*", inject_error)
         tab.open("/c/local/maintenance/free-space?defragment=on")
-        expect(tab.page.get_by_role("alert")).to_be_in_viewport(ratio=1)
+        expect(tab.page.locator("main [role=alert]")).to_be_in_viewport(ratio=1)
         expect(tab.page.locator("#last")).to_be_focused()
 
 
