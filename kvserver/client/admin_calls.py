@@ -11,7 +11,7 @@ from kvserver.client.calls import Calls
 from kvserver.client.key_ranges import Text, bounds
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.stubs import MethodSelector
-from kvserver.client.waiting import SECONDS_MAX, in_thread, result_of
+from kvserver.client.waiting import SECONDS_MAX, deadline_in, in_thread, result_of
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 
@@ -82,8 +82,9 @@ class ClusterCalls(Calls):
     async def snapshot(self, file: BinaryIO, *, timeout_seconds: float = 3600.0) -> None:
         """Write a backup of one member's database to `file`, and verify its digest. After an
         exception the file is incomplete."""
+        deadline = deadline_in(min(self._seconds, SECONDS_MAX))
         await self.status()  # waits for a reachable member
-        endpoint = self._endpoint or await self.transport.reachable()
+        endpoint = self._endpoint or await self.transport.reachable((), deadline)
         start = partial(
             SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )

@@ -38,8 +38,11 @@ GIVE_UP_SECONDS = 0.5
 class _Use:
     """One acquisition of a lease or lock, from the first wait to the release."""
 
-    session: Session | None = None
-    is_over = False
+    def __init__(self) -> None:
+        self.session: Session | None = None
+        self.is_over = False
+        self.turn = Inbox[bool]()
+        """Gets an item when this may have become the first of its object's uses."""
 
 
 class _Holder:
@@ -58,11 +61,13 @@ class _Holder:
         """The result of `acquire`, until a `release` takes it."""
         self._block: object = None
         """The thread or task whose `with` block holds this. It only serves to report a deadlock."""
-        self._use: dict[None, _Use] = {}
-        """The only current use, which `setdefault` claims in one step. With two, a holder that has
-        lost the lock would see the state of its successor."""
-        self._vacancy = Inbox[bool]()
-        """Wakes a block that waits for the end of the current use."""
+        self._uses: list[_Use] = []
+        """The current use, and the blocks that wait for it in order. With two current ones, a
+        holder that has lost the lock would see the state of its successor."""
+
+    @property
+    def _current(self) -> _Use | None:
+        return next(iter(self._uses[:1]), None)
 
     @property
     def _session(self) -> Session:
@@ -106,8 +111,17 @@ class _Holder:
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()
-        may_wait = is_block and not self._acquired
-        while self._use.setdefault(None, use) is not use:
+        has_turn = False
+        try:
+            has_turn = await self._wait_for_turn(use, is_block and not self._acquired, deadline)
+        finally:
+            if not has_turn:
+                await self._end(use, 0.0)
+        return has_turn and await self._hold(use, is_block, deadline)
+
+    async def _wait_for_turn(self, use: _Use, may_wait: bool, deadline: float) -> bool:
+        self._uses.append(use)
+        while self._current is not use:
             if not may_wait:
                 raise RuntimeError(
                     "this object is in use until its `release`, even if it is lost: threads and "
@@ -115,9 +129,9 @@ class _Holder:
                 )
             if self._block is _caller() and deadline == math.inf:
                 raise RuntimeError("this is already held, and isn't reentrant")
-            if not await self._vacancy.take(deadline):
+            if not await use.turn.take(deadline):
                 return False
-        return await self._hold(use, is_block, deadline)
+        return True
 
     async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
@@ -168,11 +182,12 @@ class _Holder:
             if use.session:
                 await use.session.release(seconds)
         finally:
-            if self._use.get(None) is use:
+            if self._current is use:
                 self._block = None
-                del self._use[None]
-            if not self._vacancy.items:
-                self._vacancy.put(True)
+            with suppress(ValueError):
+                self._uses.remove(use)
+            if following := self._current:
+                following.turn.put(True)
         use.is_over = True
         return was_held
 
@@ -187,7 +202,7 @@ class _Holder:
         if self._block is None:  # a child process has used the object inside its parent's block
             return
         was_held = await self._end(
-            self._use[None], seconds if is_interrupted else self._client._seconds
+            self._uses[0], seconds if is_interrupted else self._client._seconds
         )
         if not was_held and error is None:
             self._report_loss()
@@ -206,7 +221,8 @@ class Lease(_Holder):
     """A lease that is renewed in the background from `acquire` to `release`, during a `with` block,
     or during each call of a function that it decorates. It can be acquired again.
 
-    Blocks and calls of several threads take turns. `acquire` is for one caller at a time."""
+    Blocks and calls of several threads take turns, in the order of their arrival.
+    `acquire` is for one caller at a time."""
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
         """Wait until this is held, and return True; False if another holder has it for longer than
@@ -231,7 +247,7 @@ class Lease(_Holder):
         return self._run(use := _Use(), self._enter(use))
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._run(self._use.get(None), self._exit(error))
+        self._run(self._current, self._exit(error))
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction

@@ -3,9 +3,10 @@
 The next endpoint is tried when the previous ones have failed or haven't answered within
 `hedge_seconds`. The first response wins.
 
-A member that doesn't answer also gets a reachability check (a probe). If the probe fails, the read
-on that member is cancelled. If the probe succeeds, the read is resent after `retry_seconds`,
-because an etcd 3.4 follower never answers a read during which its leader stopped."""
+A member that doesn't answer first gets a reachability check (a probe). If that succeeds, the member
+may be sending a large response, with which copies of the read would compete. The next copy is then
+sent only after `retry_seconds`, which doubles each time. It is needed because an etcd 3.4 follower
+never answers a read during which its leader stopped."""
 
 from __future__ import annotations
 
@@ -37,7 +38,8 @@ class _Attempt:
 
 class HedgedRead:
     """One read that is sent to several endpoints. Take results in one thread, and close it at the
-    first usable one. `probe` starts a reachability check."""
+    first usable one. `probe` starts a reachability check. If that fails, the read on that member is
+    cancelled, unless `is_patient` is set: on a slow link the check can be late too."""
 
     def __init__(
         self,
@@ -47,13 +49,16 @@ class HedgedRead:
         hedge_seconds: float,
         probe: StartCall | None = None,
         retry_seconds: float = RETRY_SECONDS,
+        is_patient: bool = False,
     ) -> None:
+        self._is_patient = is_patient
         self._start_call = start_call
         self._probe = probe
         self._hedge_seconds = hedge_seconds
         self._retry_seconds = retry_seconds
         self._waiting = deque(endpoints)
         self._retries: list[tuple[float, Endpoint]] = []
+        self._optional: set[Endpoint] = set()
         self._running: dict[Any, _Attempt] = {}
         self._probes: dict[Any, Any] = {}
         """The running reachability checks, each with the unanswered read that caused it."""
@@ -63,8 +68,7 @@ class HedgedRead:
     async def next(self) -> tuple[Endpoint, Any] | None:
         """Return the next (endpoint, finished call), or None when all have finished. For a member
         that fails its reachability check, the failed check takes the place of the read."""
-        self._next_at = monotonic()  # the last result was unusable: try the next endpoint at once
-        while self._waiting or self._running or self._retries:
+        while self._waiting or self._running or {e for _, e in self._retries} - self._optional:
             self._start_due_calls()
             if outcome := self._outcome(await self._ended.take(self._next_event_at())):
                 return outcome
@@ -79,16 +83,17 @@ class HedgedRead:
         with closing(self):
             yield from iter(lambda: run(self.next()), None)
 
-    def retry(self, endpoint: Endpoint, seconds: float) -> None:
-        """Schedule the read to be sent to `endpoint` again in `seconds`, after a temporary
-        error."""
+    def retry(self, endpoint: Endpoint, seconds: float, *, is_optional: bool = False) -> None:
+        """Schedule the read to be sent to `endpoint` again in `seconds`, after a temporary error.
+        With `is_optional`, that happens only if another member's answer is still awaited."""
         self._retries.append((monotonic() + seconds, endpoint))
+        (self._optional.add if is_optional else self._optional.discard)(endpoint)
 
     def _start_due_calls(self) -> None:
         now = monotonic()
         if self._waiting and (not self._running or now >= self._next_at):
-            self._next_at = now + self._hedge_seconds
-            self._start(_Attempt(self._waiting.popleft(), self._next_at))
+            self._next_at = now + self._hedge_seconds * (2 if self._probe else 1)
+            self._start(_Attempt(self._waiting.popleft(), now + self._hedge_seconds))
         due = [endpoint for at, endpoint in self._retries if now >= at]
         self._retries = [(at, endpoint) for at, endpoint in self._retries if now < at]
         for endpoint in due:
@@ -109,14 +114,25 @@ class HedgedRead:
 
     def _outcome(self, ended: Any) -> tuple[Endpoint, Any] | None:
         if ended in self._running:
+            if self._running[ended].endpoint not in self._optional:
+                self._next_at = monotonic()  # if the result is unusable, try the next endpoint
             return self._running.pop(ended).endpoint, ended
         call = self._probes.pop(ended, None)
         if call not in self._running:
             return None
         if ended.cancelled() or probe_succeeded(ended):
-            self.retry(self._running[call].endpoint, self._retry_seconds)
+            endpoint = self._running[call].endpoint
+            if ended.cancelled() or ended.exception() or getattr(ended.result(), "leader", True):
+                self._waiting.append(endpoint)
+                self._next_at = monotonic() + self._retry_seconds
+                self._retry_seconds *= 2
+            else:  # a member without a leader has nothing to send
+                self.retry(endpoint, RETRY_SECONDS)
+            return None
+        if self._is_patient:
             return None
         call.cancel()
+        self._next_at = monotonic()
         return self._running.pop(call).endpoint, ended
 
     def _next_event_at(self) -> float:

@@ -9,7 +9,7 @@ from kvserver.client.calls import Calls
 from kvserver.client.errors import CallFailed, Denied, Unavailable
 from kvserver.client.key_ranges import FROM_NUL, Text, after, bounds, to_bytes
 from kvserver.client.txn import Compare, Get, Operation, Txn, txn_request
-from kvserver.client.waiting import in_thread, result_of, run
+from kvserver.client.waiting import in_thread, monotonic, result_of, run
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.kv_pb2 import KeyValue
@@ -17,6 +17,7 @@ from kvserver.proto.kv_pb2 import KeyValue
 SortField = Literal["key", "version", "create", "mod", "value"]
 
 PAGE_BYTES = 4 * 1024 * 1024
+PAGE_SECONDS = 10.0
 FIRST_PAGE_KEYS = 20
 """With etcd's limit for values, this many keys always fit into a response."""
 
@@ -160,7 +161,8 @@ class KeyCalls(Calls):
 
 
 class Pages:
-    """Reads a range at one revision. The size of each page decides the limit of the next."""
+    """Reads a range at one revision. The size of each page, and the time that it took, decide the
+    limit of the next."""
 
     def __init__(
         self,
@@ -182,6 +184,7 @@ class Pages:
     async def next(self) -> Sequence[KeyValue]:
         """Return the next keys; none at the end."""
         while self._limit:
+            began_at = monotonic()
             try:
                 page = await self._client.range(
                     self._start,
@@ -198,6 +201,9 @@ class Pages:
             self._limit = 0
             if page.more:
                 fitting = PAGE_BYTES * len(page.kvs) // page.ByteSize()
+                seconds = max(monotonic() - began_at, 0.001)
+                in_time = len(page.kvs) * min(self._client._seconds / 4, PAGE_SECONDS) / seconds
+                fitting = min(fitting, max(int(in_time), min(len(page.kvs), FIRST_PAGE_KEYS)))
                 self._limit = max(1, min(fitting, self._limit_max))
                 self._start = after(page.kvs[-1].key)
                 self._revision = self._revision or page.header.revision

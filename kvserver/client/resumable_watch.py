@@ -32,7 +32,7 @@ from kvserver.client.errors import (
     is_token_expired,
 )
 from kvserver.client.transport import Transport
-from kvserver.client.waiting import Inbox, in_thread, monotonic, run
+from kvserver.client.waiting import SECONDS_MAX, Inbox, in_thread, log, monotonic, run
 from kvserver.client.watch_stream import (
     FIRST_CHOSEN_ID,
     WatchStream,
@@ -41,14 +41,14 @@ from kvserver.client.watch_stream import (
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
-log = logging.getLogger("kvserver.client")
-
 PAUSE_SECONDS = 0.2
 PAUSE_SECONDS_MAX = 3.0
 PROGRESS_SECONDS = 2.0
 """The interval of progress requests, which advance idle watches and show that the member runs. A
 stream without watches is closed after that time."""
 CHECK_SECONDS = 5.0
+DENIED_SECONDS_MAX = 30.0
+"""For how long new tokens are tried for a watch that is refused although its keys can be read."""
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
 """The memory for a watch's unread events, not counting the last response."""
 EVENT_BYTES = 200
@@ -207,7 +207,9 @@ class _Subscription:
         self.created_revision = self.earlier_requests = 0
         """The member's revision at the watch's creation, and the progress requests before that."""
         self.unread_bytes = 0
-        self.is_paused = self.is_ended = self.was_denied = self.wants_progress = False
+        self.is_paused = self.is_ended = self.wants_progress = False
+        self.denied_at = math.inf
+        """Since when the watch has been refused although its keys can be read."""
         self.updates = updates
         self._on_change = on_change
         self._delivered = self._skipped = 0
@@ -498,25 +500,38 @@ class _SharedStream:
                 raise cancellation_error(response, endpoint)
             self._check_history(watch, response.header)
         except CallFailed as error:
-            # The stream has the token of its beginning. etcd 3.4 reports an expired one as a
-            # missing permission.
-            is_doubtful = isinstance(error, Denied) and not watch.was_denied
-            if self._transport.config.user and (is_doubtful or is_token_expired(error)):
-                watch.was_denied = True
+            if self._transport.config.user and self._needs_new_token(watch, error):
                 raise _NewToken from None
             if is_member_at_fault(error) or (self._may_recover(error) and not response.canceled):
                 raise
             return self._end(watch, error)
         self._pause = PAUSE_SECONDS
-        watch.was_denied, watch.created_revision = False, response.header.revision
+        watch.denied_at, watch.created_revision = math.inf, response.header.revision
         watch.deliver(Progress(watch.position))
+
+    def _needs_new_token(self, watch: _Subscription, error: CallFailed) -> bool:
+        """The stream has the token of its beginning. etcd 3.4 reports an outdated one as a missing
+        permission, so a read of the same keys decides."""
+        if is_token_expired(error) or not isinstance(error, Denied):
+            return is_token_expired(error)
+        key, end = watch.request.key or b"\0", watch.request.range_end
+        try:
+            self._count(rpc_pb2.RangeRequest(key=key, range_end=end, serializable=True))
+        except Denied:
+            return False
+        watch.denied_at = min(watch.denied_at, monotonic())
+        return monotonic() < watch.denied_at + DENIED_SECONDS_MAX
+
+    def _count(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
+        request.count_only = True
+        seconds = min(max(self._transport.config.timeout_seconds, CHECK_SECONDS), SECONDS_MAX)
+        return run(self._transport.read(lambda s: s.kv.Range, request, seconds))
 
     def _check_history(self, watch: _Subscription, header: rpc_pb2.ResponseHeader) -> None:
         """Raise `Rewound` unless the member continues the history that the watch has seen."""
         seen = watch.seen
         if header.revision < seen.revision:  # the member may only be behind the others
-            request = rpc_pb2.RangeRequest(key=watch.request.key or b"\0", count_only=True)
-            header = run(self._transport.read(lambda s: s.kv.Range, request, CHECK_SECONDS)).header
+            header = self._count(rpc_pb2.RangeRequest(key=watch.request.key or b"\0")).header
         if header.revision < seen.revision:
             text = f"the cluster's revision went back from {seen.revision} to {header.revision}"
         elif seen.cluster_id and header.cluster_id not in (0, seen.cluster_id):

@@ -1,19 +1,15 @@
-"""Keeps a client's leases alive, and revokes them. A few threads do this for all leases, so that it
-continues while an event loop is blocked or a task is cancelled."""
+"""Keeps a client's leases alive, and revokes them. One thread does this for all leases, so that it
+continues while an event loop is blocked or a task is cancelled. No request waits for another."""
 
 from __future__ import annotations
 
-import heapq
-import logging
 import math
 import os
 import secrets
 import sys
-import threading
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from itertools import count
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from kvserver.client.errors import (
     CallFailed,
@@ -26,21 +22,18 @@ from kvserver.client.key_calls import KeyCalls
 from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.transport import Transport
 from kvserver.client.txn import Compare, Get
-from kvserver.client.waiting import Inbox, in_thread, monotonic, run, sleep
+from kvserver.client.waiting import Background, Inbox, log, monotonic, sleep
 from kvserver.errors import Code, NoSpace
 from kvserver.proto import rpc_pb2
 
 T = TypeVar("T")
 
-log = logging.getLogger("kvserver.client")
-
 RETRY_SECONDS = 0.2
 ATTEMPT_SECONDS = 2.0
 """The timeout of the first attempt of a request. A member holds a request for seven seconds if its
 leader has failed, and there is a new one much earlier."""
-THREADS_MAX = 4
-IDLE_SECONDS = 2.0
-"""How long the threads wait for a new lease after the last one."""
+RETRIES_PER_SECOND = 200
+"""How often all leases of a client together are retried, if their time to live allows that."""
 
 
 def is_temporary(failure: CallFailed) -> bool:
@@ -100,7 +93,7 @@ class Session:
         self._keeper = client.transport.shared(Keeper)
         self._process = os.getpid()
         self._may_exist = self._must_check_key = False
-        self._failures = 0
+        self._caller_gave_up = Inbox[None]()
         self._watch: ResumableWatch | None = None
 
     @property
@@ -136,7 +129,7 @@ class Session:
             self.ttl_seconds, self.expires_at = ttl or self.ttl_seconds, sent_at + ttl
 
         await repeat(self._client, request, deadline)
-        self._keeper.schedule(self, self.expires_at - self.ttl_seconds * 2 / 3)
+        self._keeper.start(self._keep_alive)
 
     def watch_key(self, revision: int) -> None:
         """End the session if its key is deleted after `revision`."""
@@ -172,132 +165,88 @@ class Session:
             return
         self.end()
         if self._may_exist and not self.revoked.items and not self._client.transport.is_closed:
-            self.released_at, self._failures = monotonic(), 0
-            self._keeper.schedule(self, 0.0)
+            self.released_at = monotonic()
+            self._keeper.start(self._keep_revoking)
+            try:
+                if seconds:
+                    await self._revoke(min(seconds, ATTEMPT_SECONDS))
+            finally:
+                self._caller_gave_up.put(None)
             await self.revoked.wait(self.released_at + seconds)
 
-    def step(self) -> float | None:
-        """Renew or revoke the lease once. Return when to do so again, or None."""
-        seconds = _attempt_seconds(self._client, self._failures)
-        try:
-            if self.released_at is not None:
-                return run(self._revoke(self._client.with_options(timeout_seconds=seconds)))
-            seconds = min(seconds, max(self.ttl_seconds / 3, 1.0))
-            return run(self._renew(self._client.with_options(timeout_seconds=seconds)))
-        except CallFailed as failure:
-            self._failures += 1
-            if self._failures == 2:
-                verb = "renewed" if self.released_at is None else "revoked"
-                log.warning("The lease %x can't be %s yet: %s", self.id, verb, failure)
-            return monotonic() + RETRY_SECONDS
+    async def _keep_alive(self) -> None:
+        failures, due_at = 0, self.expires_at - self.ttl_seconds * 2 / 3
+        while not await self.wait_lost(due_at):
+            seconds = min(_attempt_seconds(self._client, failures), max(self.ttl_seconds / 3, 1.0))
+            try:
+                due_at = await self._renew(self._client.with_options(timeout_seconds=seconds))
+                failures = 0
+            except CallFailed as failure:
+                failures, due_at = failures + 1, self._retry_at()
+                if failures == 2:
+                    log.warning("The lease %x can't be renewed yet: %s", self.id, failure)
 
-    async def _renew(self, client: KeyCalls) -> float | None:
-        if self.is_lost:
-            return None
+    async def _renew(self, client: KeyCalls) -> float:
+        """Renew the lease once, and return when to do so again."""
         sent_at = monotonic()
-        ttl = (await client.renew_lease(self.id)).TTL
+        ttl: int = (await client.renew_lease(self.id)).TTL
         if not self.is_lost:  # the member counts from a later moment, so the client gives up first
-            self.expires_at, self._failures = sent_at + ttl, 0
+            self.expires_at = sent_at + ttl
         if self._must_check_key and not (await client.txn([self.guard], [Get(self.key)])).succeeded:
             self.end()
-        return None if self.is_lost else sent_at + ttl / 3
+        return sent_at + ttl / 3
 
-    async def _revoke(self, client: KeyCalls) -> float | None:
+    async def _keep_revoking(self) -> None:
         """The lease's expiry is no reason to stop, because a new leader extends all leases."""
+        await self._caller_gave_up.wait(monotonic() + ATTEMPT_SECONDS)
+        failures = 0
+        while not self.revoked.items:
+            if failure := await self._revoke(_attempt_seconds(self._client, failures)):
+                if (failures := failures + 1) == 2:
+                    log.warning("The lease %x can't be revoked yet: %s", self.id, failure)
+                await self.revoked.wait(self._retry_at())
+
+    async def _revoke(self, seconds: float) -> CallFailed | None:
+        """Revoke the lease once. Return the error if that must be repeated."""
         try:
-            await client.revoke_lease(self.id)
+            await self._client.with_options(timeout_seconds=seconds).revoke_lease(self.id)
         except CallFailed as failure:
-            if is_temporary(failure) and not client.transport.is_closed:
-                raise
+            if is_temporary(failure) and not self._client.transport.is_closed:
+                return failure
             if failure.code is not Code.NOT_FOUND:
                 log.warning("The lease %x stays until it expires: %s", self.id, failure)
         self.revoked.put(None)
         return None
 
+    def _retry_at(self) -> float:
+        seconds = min(len(self._keeper.jobs) / RETRIES_PER_SECOND, self.ttl_seconds / 10)
+        return monotonic() + max(seconds, RETRY_SECONDS)
 
-class Keeper:
-    """Runs the steps of a transport's sessions when they are due."""
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
-        self._changed = threading.Condition()
-        self._turns: dict[Session, int] = {}
-        """The number of each session's current entry in `_queue`, or of its running step."""
-        self._queue: list[tuple[float, int, Session]] = []
-        self._numbers = count()
-        self._threads = self._busy = 0
-        self._used_at = 0.0
+class Keeper(Background):
+    """Runs the jobs of a transport's sessions, which are methods of `Session`."""
 
-    def schedule(self, session: Session, at: float) -> None:
-        with self._changed:
-            number = self._turns[session] = next(self._numbers)
-            heapq.heappush(self._queue, (at, number, session))
-            if len(self._queue) > 2 * len(self._turns) + 16:
-                self._queue = sorted(e for e in self._queue if self._turns.get(e[2]) == e[1])
-            self._staff()
+    def __init__(self, _: Transport) -> None:
+        super().__init__()
 
     async def finish_revocations(self, seconds: float) -> None:
         """Wait for each released lease until `seconds` after its release."""
-        for session in [*self._turns]:
+        for session in self._sessions():
             if session.released_at is not None:
                 await session.revoked.wait(session.released_at + seconds)
 
     def end_all(self) -> None:
-        """End the sessions and the threads, after the transport was closed."""
-        for session in [*self._turns]:
+        """End the sessions and the thread, after the transport was closed."""
+        for session in self._sessions():
             session.end()
             session.revoked.put(None)
-        with self._changed:
-            self._changed.notify_all()
+        self.stop_waiting()
 
     def stop_if_idle(self) -> bool:
-        """Let the threads end now and return True, unless a lease is still renewed or revoked."""
-        with self._changed:
-            self._used_at = -math.inf
-            self._changed.notify_all()
-            return all(session.revoked.items for session in self._turns)
+        """Let the thread end now and return True, unless a lease is still renewed or revoked."""
+        self.stop_waiting()
+        return all(session.revoked.items for session in self._sessions())
 
-    def _staff(self) -> None:
-        """Make sure that a thread waits for the next step."""
-        if self._threads > self._busy:
-            self._changed.notify()
-        elif self._threads < THREADS_MAX:
-            with suppress(RuntimeError):  # the interpreter exits
-                in_thread(self._work)
-                self._threads += 1
-
-    def _work(self) -> None:
-        while turn := self._next_turn():
-            number, session = turn
-            again_at = None
-            try:
-                again_at = session.step()
-            except Exception:
-                log.exception("The lease %x is given up", session.id)
-            with self._changed:
-                self._busy, self._used_at = self._busy - 1, monotonic()
-                if self._turns.get(session) != number:
-                    continue  # it was released meanwhile
-                if again_at is None:
-                    del self._turns[session]
-                else:
-                    self.schedule(session, again_at)
-
-    def _next_turn(self) -> tuple[int, Session] | None:
-        with self._changed:
-            while not self._transport.is_closed:
-                while self._queue and self._turns.get(self._queue[0][2]) != self._queue[0][1]:
-                    heapq.heappop(self._queue)
-                due_at = self._queue[0][0] if self._queue else self._used_at + IDLE_SECONDS
-                if (left := due_at - monotonic()) > 0:
-                    self._changed.wait(min(left, IDLE_SECONDS))
-                elif not self._queue:
-                    break
-                else:
-                    _, number, session = heapq.heappop(self._queue)
-                    self._busy += 1
-                    if len(self._turns) > self._busy:
-                        self._staff()
-                    return number, session
-            self._threads -= 1
-            return None
+    def _sessions(self) -> list[Session]:
+        methods: list[Any] = self.jobs
+        return [method.__self__ for method in methods]

@@ -17,14 +17,15 @@ from google.protobuf.descriptor_pb2 import MethodDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.waiting import in_thread, is_blocking
+from kvserver.client.waiting import in_thread, is_blocking, wake_job
 from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
 OPTIONS: tuple[tuple[str, Any], ...] = (
     # A member that comes back is found again within seconds, not within gRPC's two minutes.
     ("grpc.initial_reconnect_backoff_ms", 200),
-    ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 2000),
+    # Keepalive pings also continue on a stream that only receives.
+    ("grpc.http2.max_pings_without_data", 0),
     # Connect to members directly, ignoring HTTP proxies configured in the environment.
     ("grpc.enable_http_proxy", 0),
     # Two clients with different credentials for one address never share a connection.
@@ -41,7 +42,9 @@ def grpc_loop() -> asyncio.AbstractEventLoop | None:
     further loops wait for the futures of an ordinary channel. So does a process whose parent has
     used it, because its thread doesn't survive a fork."""
     global _grpc_loop, _grpc_loop_process
-    if is_blocking.get() or _grpc_loop_process not in (0, process := os.getpid()):
+    if is_blocking.get() or wake_job.get():
+        return None
+    if _grpc_loop_process not in (0, process := os.getpid()):
         return None
     loop = asyncio.get_running_loop()
     if _grpc_loop is not loop and _grpc_loop is not None and _grpc_loop.is_running():
@@ -56,6 +59,9 @@ class Stubs:
     def __init__(self, endpoint: Endpoint, config: ClientConfig, is_asyncio: bool = False) -> None:
         self.endpoint = endpoint
         self.channel = _open_channel(grpc.aio if is_asyncio else grpc, endpoint, config)
+        self.side_channel = _open_channel(grpc.aio if is_asyncio else grpc, endpoint, config)
+        """For renewals and for checks of a silent member, which must not queue behind a large
+        message. It connects at its first call."""
         self.well_until = 0.0
         """The time until which a write needs no probe, because the member has just answered."""
         self.kv = self._service(rpc_pb2, "KV")
@@ -66,33 +72,38 @@ class Stubs:
         self.auth = self._service(rpc_pb2, "Auth")
         self.changes = self._service(changes_pb2, "Changes")
         self.clients = self._service(clients_pb2, "Clients")
-        keep_alive = rpc_pb2.DESCRIPTOR.services_by_name["Lease"].methods_by_name["LeaseKeepAlive"]
-        self.keep_alive_once = self._method(keep_alive, is_unary=True)
+        services = rpc_pb2.DESCRIPTOR.services_by_name
+        status = services["Maintenance"].methods_by_name["Status"]
+        keep_alive = services["Lease"].methods_by_name["LeaseKeepAlive"]
+        self.side_status = _method(self.side_channel, status)
+        self.keep_alive_once = _method(self.side_channel, keep_alive, is_unary=True)
         """A stream with one request and one response is a plain call, which needs no thread."""
-        self.keep_alive_at_proxy = _FirstResponse(self.lease.LeaseKeepAlive)
+        self.keep_alive_at_proxy = _FirstResponse(_method(self.side_channel, keep_alive))
 
     @property
     def has_background_calls(self) -> bool:
         """Whether a thread of gRPC still serves a stream or a future, even a cancelled one."""
-        return bool(getattr(getattr(self.channel, "_call_state", None), "managed_calls", 0))
+        states = (getattr(c, "_call_state", None) for c in (self.channel, self.side_channel))
+        return any(getattr(state, "managed_calls", 0) for state in states)
 
     def _service(self, module: Any, name: str) -> Any:
         """Create a stub. The generated ones refuse to work with older releases of gRPC."""
         service = module.DESCRIPTOR.services_by_name[name]
-        return SimpleNamespace(**{method.name: self._method(method) for method in service.methods})
+        return SimpleNamespace(**{m.name: _method(self.channel, m) for m in service.methods})
 
-    def _method(self, method: Any, is_unary: bool = False) -> Any:
-        described = MethodDescriptorProto()
-        if not is_unary:
-            method.CopyToProto(described)
-        sides = described.client_streaming, described.server_streaming
-        create = getattr(self.channel, "_".join("stream" if s else "unary" for s in sides))
-        return create(
-            f"/{method.containing_service.full_name}/{method.name}",
-            GetMessageClass(method.input_type).SerializeToString,
-            GetMessageClass(method.output_type).FromString,
-            _registered_method=True,
-        )
+
+def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:
+    described = MethodDescriptorProto()
+    if not is_unary:
+        method.CopyToProto(described)
+    sides = described.client_streaming, described.server_streaming
+    create = getattr(channel, "_".join("stream" if s else "unary" for s in sides))
+    return create(
+        f"/{method.containing_service.full_name}/{method.name}",
+        GetMessageClass(method.input_type).SerializeToString,
+        GetMessageClass(method.output_type).FromString,
+        _registered_method=True,
+    )
 
 
 MethodSelector = Callable[[Stubs], Any]
@@ -149,6 +160,8 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         init_gevent()  # without it, a call stops all greenlets
     options = (
         *OPTIONS,
+        # Despite its name, this is the time for connecting, including the TLS handshake.
+        ("grpc.min_reconnect_backoff_ms", 5000 if config.waits_for_ready else 1000),
         ("grpc.max_receive_message_length", config.receive_bytes_max),
         ("grpc.max_send_message_length", config.send_bytes_max),
         ("grpc.keepalive_time_ms", round(config.keepalive_seconds * 1000)),

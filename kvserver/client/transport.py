@@ -12,11 +12,13 @@ import math
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from itertools import count
 from typing import Any, TypeVar
 
 import grpc
@@ -32,13 +34,16 @@ from kvserver.client.errors import (
     Unavailable,
     is_member_at_fault,
     is_token_expired,
-    is_unreachable,
 )
-from kvserver.client.hedged_read import HedgedRead, probe_succeeded
+from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, probe_succeeded
 from kvserver.client.stubs import MethodSelector, Stubs, grpc_loop
 from kvserver.client.tls import explained, may_be_tls
 from kvserver.client.waiting import (
+    FORK_SECONDS_MAX,
+    SECONDS_MAX,
     THREAD_NAME,
+    callers,
+    forks,
     has_ended,
     in_thread,
     is_blocking,
@@ -56,7 +61,10 @@ Loop = asyncio.AbstractEventLoop | None
 
 REQUIRE_LEADER = (("hasleader", "true"),)
 """With this metadata, a member without a leader refuses a call instead of holding it."""
-SIGN_IN_SECONDS_MAX = 3.0
+SIGN_IN_SECONDS = 3.0
+"""The time for signing in, unless the client waits for the cluster."""
+PATIENCE_SECONDS_MAX = 15.0
+"""The longest wait for a reachable member before the first copy of a read is sent."""
 HEDGE_SECONDS = 0.5
 """The delay before a read is sent to the next endpoint. Nearly all responses are faster, and users
 don't notice it."""
@@ -64,8 +72,6 @@ WELL_SECONDS = 3.0
 """For how long after its last response a member gets writes without a probe."""
 CALL_SECONDS_MIN = 0.05
 CLOSE_SECONDS = 2.0
-FORK_SECONDS_MAX = 5.0
-"""How long a fork waits for threads that have no work left."""
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
 FAILED_ENDPOINT_SECONDS = 5.0
@@ -74,8 +80,9 @@ FAILED_PROBE_SECONDS = 1.0
 """The timeout for checking whether a recently failed endpoint is reachable again. It applies only
 if the client has other endpoints."""
 UNUSABLE_AFTER_FORK = (
-    "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, or "
-    "held a lease or lock: end them before the fork, or start the child with `spawn`"
+    "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, "
+    "held a lease or lock, or was in a long call: end them before the fork, or start the child "
+    "with `spawn`"
 )
 
 
@@ -115,15 +122,8 @@ class Transport:
             self.is_closed = True
             opened, self._stubs = self._stubs, {}
         for (_, loop), stubs in opened.items():
-            if loop is None:
-                try:  # gRPC waits for ever for a call whose start was interrupted
-                    await has_ended(in_thread(stubs.channel.close), monotonic() + CLOSE_SECONDS)
-                except RuntimeError:  # the interpreter exits
-                    stubs.channel.close()
-            elif not loop.is_running() or loop is asyncio._get_running_loop():
-                await stubs.channel.close()
-            else:
-                asyncio.run_coroutine_threadsafe(stubs.channel.close(), loop)
+            for channel in (stubs.channel, stubs.side_channel):
+                await _close_channel(channel, loop)
 
     def stubs(self, endpoint: Endpoint, loop: Loop = None) -> Stubs:
         """Return the stubs of an ordinary channel, or those of `grpc.aio` for the running loop."""
@@ -254,7 +254,8 @@ class Transport:
             if self.is_closed and (task := asyncio.current_task()) and not task.cancelling():
                 raise _closed(endpoint, is_sent_write=is_write) from None
             raise
-        stubs.well_until = monotonic() + WELL_SECONDS
+        if method is not stubs.keep_alive_once:  # that has another connection
+            stubs.well_until = monotonic() + WELL_SECONDS
         return response
 
     async def _first_response(
@@ -291,11 +292,11 @@ class Transport:
         endpoints: list[Endpoint],
         failures: dict[Endpoint, CallFailed],
     ) -> tuple[Endpoint, Any]:
-        loop = grpc_loop()
+        loop, is_patient = grpc_loop(), self._is_patient(deadline)
 
         def start(endpoint: Endpoint) -> Any:
             seconds = _left(deadline)
-            if select_method is _status:
+            if select_method is _status and not is_patient:
                 seconds = min(seconds, self._probe_seconds(endpoint))
             return self.start_call(endpoint, select_method, request, seconds, metadata, loop)
 
@@ -305,6 +306,8 @@ class Transport:
             start,
             hedge_seconds=0.0 if all(map(self._has_failed, endpoints)) else HEDGE_SECONDS,
             probe=partial(self._probe, loop=loop) if needs_probes else None,
+            retry_seconds=max(RETRY_SECONDS, min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)),
+            is_patient=is_patient,
         )
         with closing(read):
             while not (failures and monotonic() >= deadline) and (outcome := await read.next()):
@@ -327,7 +330,13 @@ class Transport:
                     read.retry(endpoint, LEADER_CHANGE_RETRY_SECONDS)
                 else:
                     self.mark_failed(endpoint)
+                    if is_patient:
+                        read.retry(endpoint, HEDGE_SECONDS, is_optional=True)
         raise await self._explained(failures, deadline) if failures else self.unavailable()
+
+    def _is_patient(self, deadline: float) -> bool:
+        """Whether only the caller's deadline ends the wait for a silent member."""
+        return self.config.waits_for_ready and deadline < math.inf
 
     async def _first_acceptance(
         self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
@@ -359,14 +368,13 @@ class Transport:
 
     async def _when_ready(self, send: Callable[[Metadata], Awaitable[T]], deadline: float) -> T:
         """Repeat `send` until the deadline while there is no leader, and with `waits_for_ready`
-        also while no member is reachable."""
+        also while no member answers."""
         while True:
             try:
                 return await self.with_token(send, deadline)
             except Unavailable as failure:
                 may_recover = failure.message == NO_LEADER or (
                     self.config.waits_for_ready
-                    and is_unreachable(failure)
                     and not (isinstance(failure, TlsFailed) and failure.affects_all)
                 )
                 if not may_recover or monotonic() + RECONNECT_SECONDS >= deadline:
@@ -395,7 +403,7 @@ class Transport:
         self, skipped: Collection[Endpoint] = (), deadline: float = math.inf
     ) -> Endpoint:
         """Return an endpoint that responds to a probe, if possible the last working one."""
-        if len(self.config.endpoints) == 1:
+        if len(self.config.endpoints) == 1 and not self._is_patient(deadline):
             deadline = min(deadline, monotonic() + self.config.connect_seconds)
         request, metadata = rpc_pb2.StatusRequest(), self._token_metadata()
         try:
@@ -416,9 +424,18 @@ class Transport:
                 yield found[-1]
                 found.append(run(self.reachable(found)))
 
-    def is_reachable(self, endpoint: Endpoint) -> bool:
-        """Whether the endpoint responds to a probe."""
-        return probe_succeeded(self._probe(endpoint))
+    def has_better_than(self, endpoint: Endpoint) -> bool:
+        """Whether the endpoint fails a probe and another one doesn't. If all fail, the link may be
+        busy; gRPC's keepalive, which sees each byte that arrives, then decides."""
+        if {*self.config.endpoints} <= {endpoint}:
+            return False
+        try:
+            if probe_succeeded(self._probe(endpoint)):
+                return False
+            run(self.reachable([endpoint]))
+        except CallFailed:
+            return False
+        return True
 
     def unavailable(self, text: str = "no endpoint answers") -> CallFailed:
         """The error for a request that wasn't sent to any endpoint."""
@@ -449,7 +466,8 @@ class Transport:
     def _probe(self, endpoint: Endpoint, loop: Loop = None) -> Any:
         """Start a Status call to check whether `endpoint` is reachable, and return its future."""
         request, seconds = rpc_pb2.StatusRequest(), self._probe_seconds(endpoint)
-        return self.start_call(endpoint, _status, request, seconds, self._token_metadata(), loop)
+        metadata = self._token_metadata()
+        return self.start_call(endpoint, lambda s: s.side_status, request, seconds, metadata, loop)
 
     def _probe_seconds(self, endpoint: Endpoint) -> float:
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
@@ -474,20 +492,31 @@ class Transport:
     async def with_token(
         self, send: Callable[[Metadata], Awaitable[T]], deadline: float = math.inf
     ) -> T:
-        """Call `send`, and again with a new auth token if the member rejects the old one. That is
-        safe for writes too, because a rejected request wasn't executed."""
-        metadata = self._token_metadata()
-        if self.config.user and not metadata and monotonic() >= self._auth_is_off_until:
-            metadata = await self._signed_in(deadline)
-        try:
-            return await send(metadata)
-        except CallFailed as error:
-            if not self.config.user or not is_token_expired(error):
-                raise
-        with self._lock:
-            if metadata == self._token_metadata():  # no other call has replaced it
-                self.forget_token()
-        return await send(await self._signed_in(deadline))
+        """Call `send`, and again with a new auth token for as long as the member rejects the old
+        one, which each change of a user or role can cause. That is safe for writes too, because a
+        rejected request wasn't executed. Raises `Unavailable` at the deadline."""
+        if not self.config.user:
+            return await send(self._token_metadata())
+        limit = deadline if deadline < math.inf else monotonic() + self.config.timeout_seconds
+        for rejections in count():
+            metadata = self._token_metadata()
+            try:
+                if not metadata and monotonic() >= self._auth_is_off_until:
+                    metadata = await self._signed_in(deadline)
+                return await send(metadata)
+            except CallFailed as error:
+                if not is_token_expired(error):
+                    raise
+                with self._lock:
+                    if metadata == self._token_metadata():  # no other call has replaced it
+                        self._token, self._auth_is_off_until = None, 0.0
+                pause = min(rejections * 0.02, 1.0)
+                if rejections and monotonic() + pause + RECONNECT_SECONDS >= limit:
+                    raise Unavailable(
+                        Code.UNAVAILABLE, error.message, error.endpoint, was_sent=False
+                    ) from None
+            await sleep(pause)
+        raise AssertionError
 
     def _token_metadata(self) -> Metadata:
         token = self.config.token or self._token
@@ -500,19 +529,22 @@ class Transport:
             if metadata := self._token_metadata():
                 return metadata
             if self._sign_in is None or self._sign_in.done():
-                self._sign_in = in_thread(self._authenticate)
+                self._sign_in = in_thread(partial(self._authenticate, deadline))
             sign_in = self._sign_in
         if not await has_ended(sign_in, deadline):
             raise self.unavailable("signing in takes too long")
         return (("token", token),) if (token := sign_in.result()) else ()
 
-    def _authenticate(self) -> str | None:
+    def _authenticate(self, needed_by: float) -> str | None:
         """Log in at any member and return the auth token, which all members accept; None while
         authentication is off."""
         request = rpc_pb2.AuthenticateRequest(
             name=self.config.user or "", password=self.config.password or ""
         )
-        deadline = monotonic() + SIGN_IN_SECONDS_MAX + HEDGE_SECONDS * len(self.config.endpoints)
+        deadline = monotonic() + SIGN_IN_SECONDS + HEDGE_SECONDS * len(self.config.endpoints)
+        if self.config.waits_for_ready:  # later calls may wait for the same sign-in
+            usual = monotonic() + min(self.config.timeout_seconds, SECONDS_MAX)
+            deadline = max(deadline, usual, needed_by if needed_by < math.inf else 0.0)
         try:
             _, response = run(
                 self._first_response(lambda s: s.auth.Authenticate, request, deadline, ())
@@ -531,6 +563,18 @@ def _status(stubs: Stubs) -> Any:
     return stubs.maintenance.Status
 
 
+async def _close_channel(channel: Any, loop: Loop) -> None:
+    if loop is None:
+        try:  # gRPC waits for ever for a call whose start was interrupted
+            await has_ended(in_thread(channel.close), monotonic() + CLOSE_SECONDS)
+        except RuntimeError:  # the interpreter exits
+            channel.close()
+    elif not loop.is_running() or loop is asyncio._get_running_loop():
+        await channel.close()
+    else:
+        asyncio.run_coroutine_threadsafe(channel.close(), loop)
+
+
 def _left(deadline: float) -> float:
     return max(deadline - monotonic(), CALL_SECONDS_MIN)
 
@@ -544,36 +588,48 @@ def _closed(endpoint: Endpoint, *, is_sent_write: bool = False) -> CallFailed:
 
 _transports = weakref.WeakSet[Transport]()
 _inherited: list[object] = []
-_is_unusable = _was_busy_at_fork = False
+_is_unusable = False
 
 
 def _before_fork() -> None:
-    """End the threads that only wait for more work, and record whether others remain. gRPC skips
-    its own preparation for a fork if another thread is in a call."""
-    global _was_busy_at_fork
-    _was_busy_at_fork = True
-    in_use = [transport for transport in _transports if not transport.is_closed]
-    stubs = [item for transport in in_use for item in transport._stubs.copy().items()]
-    shared = [part for transport in in_use for part in [*transport._shared.values()]]
-    if _is_unusable or any(loop for (_, loop), _ in stubs):
-        return
+    """Hold back new calls, wait for running ones, end the threads that only wait for more work, and
+    close the connections if that has succeeded. gRPC skips its own preparation for a fork if
+    another thread is in a call, and in older releases an inherited connection can break the
+    child's."""
+    forks[threading.get_ident()] = True
     deadline = monotonic() + FORK_SECONDS_MAX
-    while all(part.stop_if_idle() for part in shared) and monotonic() < deadline:
-        has_threads = any(thread.name == THREAD_NAME for thread in threading.enumerate())
-        if not has_threads and not any(found.has_background_calls for _, found in stubs):
-            _was_busy_at_fork = False
+    while not _is_unusable and monotonic() < deadline:
+        has_calls = callers or any(thread.name == THREAD_NAME for thread in threading.enumerate())
+        in_use = [transport for transport in _transports if not transport.is_closed]
+        stubs = [item for transport in in_use for item in transport._stubs.copy().items()]
+        shared = [part for transport in in_use for part in [*transport._shared.values()]]
+        if any(loop for (_, loop), _ in stubs) or not all(part.stop_if_idle() for part in shared):
             return
-        run(sleep(0.005))
+        if not has_calls and not any(found.has_background_calls for _, found in stubs):
+            for transport in in_use:
+                transport._stubs = {}
+            for _, found in stubs:
+                found.channel.close()
+                found.side_channel.close()
+            forks[threading.get_ident()] = False
+            return
+        time.sleep(0.002)
 
 
 def _after_fork() -> None:
-    """Give a child process new connections. The parent's are kept, because closing them hangs."""
+    """Give a child process new connections. Inherited ones are kept: closing them hangs."""
     global _is_unusable
-    _is_unusable = _was_busy_at_fork
+    _is_unusable = forks.get(threading.get_ident(), True)
+    forks.clear()
+    callers.clear()
     for transport in _transports:
         _inherited.append((transport._stubs, [*transport._shared.values()]))
         transport._begin_in_process()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
+    os.register_at_fork(
+        before=_before_fork,
+        after_in_parent=lambda: forks.pop(threading.get_ident(), None),
+        after_in_child=_after_fork,
+    )

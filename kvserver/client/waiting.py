@@ -3,26 +3,32 @@
 The client's logic is written once, as coroutines that wait only for an `Inbox` or a gRPC call.
 Awaited on an event loop, they suspend there. Started by `run`, they block the thread instead, and
 need no event loop. `run` can't drive an asynchronous generator, because a running loop would adopt
-the generator and close it.
+the generator and close it. As jobs of a `Background`, any number of them share one thread.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import threading
+import time
 import traceback
+import types
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
 from kvserver.platform.clock import SystemClock
 
 T = TypeVar("T")
+Job = Callable[[], Coroutine[Any, Any, None]]
+
+log = logging.getLogger("kvserver.client")
 
 monotonic: Callable[[], float] = partial(SystemClock.monotonic)
 """The clock. It is wrapped so that freezegun doesn't find and stop it."""
@@ -34,6 +40,20 @@ THREAD_NAME = "kvserver.client"
 
 is_blocking = ContextVar("is_blocking", default=False)
 """Whether the current coroutine was started by `run`."""
+wake_job = ContextVar[Callable[[], object] | None]("wake_job", default=None)
+"""The function that continues the current coroutine, if it is a job of a `Background`."""
+
+IDLE_SECONDS = 2.0
+"""How long a `Background` keeps its thread after the last job."""
+TIMER_SECONDS = 0.02
+"""The precision of the timeouts of jobs."""
+FORK_SECONDS_MAX = 5.0
+"""How long a fork waits for running calls, and for threads that have no work left."""
+
+callers: set[int | None] = set()
+"""The threads that are in `run`."""
+forks: dict[int, bool] = {}
+"""The threads that are about to fork, and whether gRPC is still in use. New calls wait for them."""
 
 
 def deadline_in(seconds: float | None) -> float:
@@ -59,6 +79,10 @@ class Inbox(Generic[T]):
         while not self.items and (left := deadline - monotonic()) > 0:
             if is_blocking.get():
                 self._block(min(left, SECONDS_MAX))
+            elif wake := wake_job.get():
+                with self._waking(wake):
+                    if not self.items:
+                        await _pause(deadline)
             else:
                 await self._suspend(min(left, SECONDS_MAX))
         return bool(self.items)
@@ -94,6 +118,77 @@ class Inbox(Generic[T]):
             yield
         finally:
             self._waiters.discard(wake)
+
+
+@types.coroutine
+def _pause(deadline: float) -> Generator[float, None, None]:
+    yield deadline
+
+
+class Background:
+    """Runs any number of jobs at the same time, in one thread that exists while there are any.
+
+    An event loop would do the same, but its clock can be frozen by tests, and under gevent it would
+    appear to run in all greenlets."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # a finalizer may run while it is held
+        self._jobs: dict[Job, None] = {}
+        self._ready = Inbox[Job | None]()
+        self._runner: object = None
+        """Identifies the thread. Another one, whose start was interrupted, ends."""
+        self._idle_until = 0.0
+
+    @property
+    def jobs(self) -> list[Job]:
+        return [*self._jobs]
+
+    def start(self, job: Job) -> None:
+        """Start a job unless an equal one is running."""
+        with self._lock:
+            self._jobs[job] = None
+            self._ready.put(job)
+            if self._runner is None:
+                runner = object()
+                with suppress(RuntimeError):  # the interpreter exits
+                    in_thread(lambda: self._work(runner))
+                    self._runner = runner
+
+    def stop_waiting(self) -> None:
+        """Let the thread end now if there are no jobs."""
+        self._idle_until = 0.0
+        self._ready.put(None)
+
+    def _work(self, runner: object) -> None:
+        started: dict[Job, Callable[[], float]] = {}
+        due: dict[Job, float] = {}
+        check_at = math.inf
+        while True:
+            with self._lock:
+                if self._runner is runner and not self._jobs and monotonic() >= self._idle_until:
+                    self._runner = None
+                if self._runner is not runner:
+                    return
+            if (now := monotonic()) >= check_at:
+                self._ready.items.extend(job for job, at in due.items() if at <= now)
+                due = {job: at for job, at in due.items() if at > now}
+                check_at = max(min(due.values(), default=math.inf), now + TIMER_SECONDS)
+            job = run(self._ready.take(check_at if started else self._idle_until))
+            if job is None or job not in self._jobs:
+                continue
+            try:
+                if job not in started:
+                    context = Context()
+                    context.run(wake_job.set, partial(self._ready.put, job))
+                    started[job] = partial(context.run, job().send, None)
+                due[job] = started[job]()
+                check_at = min(check_at, due[job])
+            except Exception as end:
+                if not isinstance(end, StopIteration):
+                    log.exception("A background job has failed")
+                due.pop(job, None)
+                del started[job], self._jobs[job]
+                self._idle_until = monotonic() + IDLE_SECONDS
 
 
 async def sleep(seconds: float) -> None:
@@ -135,7 +230,12 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run one of the client's coroutines to its end in this thread."""
     context = copy_context()  # an interrupt could prevent resetting the caller's
     context.run(is_blocking.set, True)
+    thread = None if is_blocking.get() else threading.get_ident()
     try:
+        if thread:
+            callers.add(thread)
+            if forks:
+                _wait_for_forks(thread)
         context.run(coroutine.send, None)
     except StopIteration as end:
         result: T = end.value
@@ -143,7 +243,20 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     except BaseException as error:
         _release_interrupted_conditions(error)
         raise
+    finally:
+        callers.discard(thread)
     raise AssertionError("a coroutine of the client waited for something other than an Inbox")
+
+
+def _wait_for_forks(thread: int) -> None:
+    """The wait is limited, because this thread may hold a lock that the fork needs."""
+    if thread in forks or threading.current_thread().name == THREAD_NAME:
+        return
+    deadline = monotonic() + 2 * FORK_SECONDS_MAX
+    while forks and monotonic() < deadline:
+        callers.discard(thread)
+        time.sleep(0.002)
+        callers.add(thread)
 
 
 def _release_interrupted_conditions(error: BaseException) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Any
 
 import grpc
@@ -58,8 +58,8 @@ class WatchStream:
         probes_idle: bool = False,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """Open the stream. With `probes_idle`, it fails if it is idle and a probe gets no
-        response. `on_tick` is called in a thread of gRPC, at least every `PROGRESS_SECONDS`."""
+        """Open the stream. With `probes_idle`, it fails if it is idle and only other members
+        answer a probe. A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`."""
         self._on_tick = on_tick
         self.endpoint = endpoint
         self._transport = transport
@@ -139,10 +139,11 @@ class WatchStream:
     def _check_member(self) -> bool:
         if monotonic() - self._last_response_at < IDLE_SECONDS:
             return True
-        self._last_response_at = monotonic()
-        with suppress(CallFailed):  # the client is closed
-            if self._transport.is_reachable(self.endpoint):
-                return True
+        checked_at = self._last_response_at = monotonic()
+        if not self._transport.has_better_than(self.endpoint):
+            return True
+        if self._last_response_at != checked_at:  # the probe was only late
+            return True
         self._is_lost = True
         self._call.cancel()
         return False

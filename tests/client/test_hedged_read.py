@@ -85,26 +85,53 @@ def test_call_to_an_unreachable_member_is_cancelled() -> None:
 def test_read_is_retried_on_a_slow_member_that_answers_the_probe(probe_result: object) -> None:
     """An error response to the probe also shows that the member is running."""
     members, probes = Members(), Members(a=probe_result)
-    read = iter(
-        HedgedRead([A], members.begin, hedge_seconds=0.0, probe=probes.begin, retry_seconds=0.0)
+
+    def begin(endpoint: Endpoint) -> Future[object]:
+        members.outcomes = {"a": "late"} if members.calls else {}
+        return members.begin(endpoint)
+
+    read = HedgedRead([A], begin, hedge_seconds=0.0, probe=probes.begin, retry_seconds=0.0)
+    assert next(iter(read))[1].result() == "late"
+    assert members.called == [A, A]
+
+
+def test_read_is_not_copied_while_its_member_answers_the_probe(monkeypatch) -> None:
+    """On a slow link, the copies of a large response would delay each other."""
+    members, now = Members(), [0.0]
+    monkeypatch.setattr("kvserver.client.hedged_read.monotonic", lambda: now[0])
+    read = HedgedRead(
+        [A, B], members.begin, hedge_seconds=1, probe=Members(a="ok").begin, retry_seconds=10
     )
-    found: list[object] = []
-    thread = threading.Thread(target=lambda: found.append(next(read)[1].result()))
-    thread.start()
-    wait_until(lambda: len(members.calls) == 2)
-    members.calls[1].set_result("late")
-    thread.join(WAIT_SECONDS_MAX)
-    assert found == ["late"]
-    assert (members.called, probes.called) == ([A, A], [A])
+
+    async def take(deadline: float) -> object:
+        if read._ended.items:
+            return read._ended.items.popleft()
+        now[0] = min(deadline, 5)
+        if now[0] == 5:
+            members.calls[0].set_result("large")
+        return None
+
+    monkeypatch.setattr(read._ended, "take", take)
+    assert next(iter(read))[1].result() == "large"
+    assert members.called == [A]
 
 
-def wait_until(condition) -> None:  # type: ignore[no-untyped-def]
-    turn = threading.Event()
-    for _ in range(int(WAIT_SECONDS_MAX / 0.01)):
-        if condition():
-            return
-        turn.wait(0.01)
-    raise AssertionError("timed out waiting for the condition")
+def test_patient_read_outlasts_a_failed_probe_and_retries_other_members() -> None:
+    members, probes = Members(b=Failed()), Members(a=Failed())
+    read = HedgedRead([A, B], members.begin, hedge_seconds=0.0, probe=probes.begin, is_patient=True)
+    outcomes = iter(read)
+    assert next(outcomes)[0] == B
+    read.retry(B, 0.0, is_optional=True)
+    assert next(outcomes)[0] == B
+    read.retry(B, FOREVER, is_optional=True)
+    members.calls[0].set_result("late")
+    assert [(endpoint, call.result()) for endpoint, call in outcomes] == [(A, "late")]
+
+
+def test_watch_stays_if_no_other_member_answers_either() -> None:
+    """Its probes may only be queued behind its events."""
+    with Client([f"127.0.0.1:{port}" for port in (1, 2)]) as client:
+        assert not client.transport.has_better_than(client.config.endpoints[0])
 
 
 def with_timeout(call) -> object:  # type: ignore[no-untyped-def]

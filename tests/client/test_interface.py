@@ -419,6 +419,34 @@ with etcd.lock({key!r}, ttl_seconds=60) as lock:
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
+def test_fork_waits_for_calls_of_other_threads(server, key: str) -> None:
+    """The call ends only once the fork has begun, and the next one begins only after it."""
+    program = f"""
+import os, threading, time
+from kvserver.client import Client, transport, waiting
+transport.FORK_SECONDS_MAX = waiting.FORK_SECONDS_MAX = 60
+etcd, began, steps = Client({server.client_url!r}, timeout_seconds=60), threading.Event(), []
+def select(stubs):
+    began.set()
+    while not steps and not waiting.forks:
+        time.sleep(0.01)
+    steps.append(bool(waiting.forks))
+    return stubs.kv.Range
+def work():
+    etcd.read(select, transport.rpc_pb2.RangeRequest(key=b"k"))
+    etcd.put({key!r}, "parent")
+(thread := threading.Thread(target=work)).start()
+began.wait()
+if os.fork() == 0:
+    etcd.put({key!r}, "child")
+    os._exit(0 if steps else 1)
+assert os.wait()[1] == 0
+thread.join()
+assert etcd.get({key!r}).version == 2
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+
+
 def test_error_has_the_servers_code_and_text(etcd: Client, key: str) -> None:
     with pytest.raises(CallFailed) as caught:
         etcd.put(key, "v", lease=77)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 import uuid
@@ -14,8 +15,9 @@ import grpc
 import pytest
 
 from kvserver.client import AsyncClient, CallFailed, Client, Code, LockLost, Unavailable
+from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import Transport
-from kvserver.client.waiting import in_thread
+from kvserver.client.waiting import Inbox, in_thread, monotonic
 from kvserver.testing import Member, running_member
 from tests.support.servers import wait_until
 
@@ -109,6 +111,44 @@ def test_threads_that_share_a_lock_or_a_decorator_take_turns(other: Client, name
     with ThreadPoolExecutor(4) as pool:
         for call in [pool.submit(function) for function in [lock(work), in_block] * 4]:
             call.result()
+
+
+async def test_blocks_of_a_shared_lock_run_in_the_order_of_arrival(member, name: str) -> None:
+    async def work(worker: str) -> None:
+        for _ in range(2):
+            async with lock:
+                order.append(worker)
+
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        lock, order = etcd.lock(name, ttl_seconds=600), []
+        tasks = [asyncio.create_task(work(worker)) for worker in "abcd"]
+        await asyncio.sleep(0)
+        tasks.pop(1).cancel()
+        await asyncio.gather(*tasks)
+    assert "".join(order) == "acdacd"
+
+
+async def test_lease_is_renewed_while_revocations_hang(member: Member, monkeypatch) -> None:
+    real, may_revoke, renewed = Transport._call, Inbox[None](), Inbox[None]()
+
+    async def call(self, endpoint, method, request, *rest):
+        if type(request).__name__ == "LeaseRevokeRequest":
+            await may_revoke.wait()
+        elif type(request).__name__ == "LeaseKeepAliveRequest":
+            renewed.put(None)
+        return await real(self, endpoint, method, request, *rest)
+
+    monkeypatch.setattr(Transport, "_call", call)
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        kept, *others = sessions = [Session(etcd, 600) for _ in range(9)]
+        for session in others:
+            await session.grant(math.inf)
+            await session.release(0.0)
+        kept.expires_at = monotonic() + 300  # its renewal is due
+        etcd.transport.shared(Keeper).start(kept._keep_alive)
+        is_renewed = await renewed.wait(monotonic() + SECONDS_MAX)
+        may_revoke.put(None)
+    assert is_renewed and all(session.is_lost for session in sessions)
 
 
 def test_only_its_end_releases_a_block(etcd: Client, name: str) -> None:

@@ -9,7 +9,8 @@ from threading import Barrier
 
 import pytest
 
-from kvserver.client import Client, Denied
+from kvserver.client import CallFailed, Client, Code, Denied
+from kvserver.client.transport import Transport
 from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -62,6 +63,31 @@ def test_watch_that_resumes_renews_the_token(server: ServerProcess, root: Client
         events._updates._shared.stream.close()  # as if the connection had failed
         other.put("key", "after")
         assert events.get(SECONDS_MAX).kv.value == b"after"
+
+
+@pytest.mark.parametrize(
+    ("refused", "code", "text"),
+    [
+        ("PutRequest", Code.INVALID_ARGUMENT, "revision of auth store is old"),
+        ("LeaseRevokeRequest", Code.INVALID_ARGUMENT, "revision of auth store is old"),
+        ("AuthenticateRequest", Code.UNAVAILABLE, "request timed out"),
+    ],
+)
+def test_sign_in_is_repeated_until_the_timeout(
+    root: Client, refused: str, code: Code, text: str, monkeypatch
+) -> None:
+    real, refusals = Transport._call, [text] * 3
+
+    async def call(self, endpoint, method, request, *rest):
+        if type(request).__name__ == refused and refusals:
+            raise CallFailed(code, f"etcdserver: {refusals.pop()}", "", was_sent=True)
+        return await real(self, endpoint, method, request, *rest)
+
+    monkeypatch.setattr(Transport, "_call", call)
+    root.get("leased")
+    with root.lease(600) as lease:
+        root.put("leased", "", lease=lease.id)
+    assert len(refusals) < 3 and root.get("leased") is None
 
 
 def test_concurrent_calls_share_one_sign_in(server: ServerProcess, root: Client) -> None:
