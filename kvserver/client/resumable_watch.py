@@ -43,6 +43,7 @@ from kvserver.proto import rpc_pb2
 
 PAUSE_SECONDS = 0.2
 PAUSE_SECONDS_MAX = 3.0
+TOKEN_PAUSE_SECONDS_MAX = 0.5
 PROGRESS_SECONDS = 2.0
 """The interval of progress requests, which advance idle watches and show that the member runs. A
 stream without watches is closed after that time."""
@@ -279,6 +280,9 @@ class _SharedStream:
         """Identifies the stream's thread. Another one, whose start was interrupted, ends."""
         self._pause = PAUSE_SECONDS
         self._tick_at = self._used_at = 0.0
+        self._new_token_at = math.inf
+        """When the stream is replaced because a watch was refused with its token. Until then the
+        other watches receive events, so that all advance even if each token is soon outdated."""
         self._trusts_progress: bool | None = None
         self._progress_responses = 0
 
@@ -348,6 +352,10 @@ class _SharedStream:
             return
         if not self._watches and monotonic() >= self._used_at + PROGRESS_SECONDS:
             stream.close()  # `_run` opens another if a watch is added meanwhile
+        if monotonic() >= self._new_token_at:
+            self._new_token_at = math.inf
+            self._transport.forget_token()
+            return stream.close()
         if not self._watches or monotonic() < self._tick_at:
             return
         self._tick_at = monotonic() + PROGRESS_SECONDS
@@ -423,6 +431,7 @@ class _SharedStream:
     def _read_stream(self) -> None:
         self._transport.metadata()
         endpoint = self.endpoint = run(self._transport.reachable())
+        self._new_token_at = math.inf
         # A member without a leader receives no new events: an error is better, so that another
         # member is tried (spec/watch.md §7).
         stream = WatchStream(
@@ -493,6 +502,9 @@ class _SharedStream:
                 self.stream.create(self._uncreated[0].create_request(next(self._ids)))
             if not response.canceled:
                 watch.id, self._by_id[response.watch_id] = response.watch_id, watch
+                if watch in self._watches:  # on the next stream, those that still wait come first
+                    del self._watches[watch]
+                    self._watches[watch] = None
             if watch.is_ended:
                 return self._cancel(watch)
         try:
@@ -500,8 +512,12 @@ class _SharedStream:
                 raise cancellation_error(response, endpoint)
             self._check_history(watch, response.header)
         except CallFailed as error:
-            if self._transport.config.user and self._needs_new_token(watch, error):
-                raise _NewToken from None
+            is_refusal = response.canceled and self._transport.config.user
+            if is_refusal and self._needs_new_token(watch, error):
+                if self._new_token_at == math.inf:
+                    self._new_token_at = monotonic() + self._pause
+                    self._pause = min(self._pause * 2, TOKEN_PAUSE_SECONDS_MAX)
+                return None
             if is_member_at_fault(error) or (self._may_recover(error) and not response.canceled):
                 raise
             return self._end(watch, error)
@@ -522,7 +538,7 @@ class _SharedStream:
         watch.denied_at = min(watch.denied_at, monotonic())
         return monotonic() < watch.denied_at + DENIED_SECONDS_MAX
 
-    def _count(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
+    def _count(self, request: rpc_pb2.RangeRequest) -> Any:
         request.count_only = True
         seconds = min(max(self._transport.config.timeout_seconds, CHECK_SECONDS), SECONDS_MAX)
         return run(self._transport.read(lambda s: s.kv.Range, request, seconds))

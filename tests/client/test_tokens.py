@@ -65,6 +65,17 @@ def test_watch_that_resumes_renews_the_token(server: ServerProcess, root: Client
         assert events.get(SECONDS_MAX).kv.value == b"after"
 
 
+def test_new_watch_on_a_stream_with_an_old_token_disturbs_no_other(server, root: Client) -> None:
+    with root.watch("first") as first:
+        root.put("first", "before")
+        assert first.get(SECONDS_MAX).kv.value == b"before"
+        invalidate_tokens(server)
+        with root.watch("second") as second:
+            for key, events in (("second", second), ("first", first)):
+                root.put(key, "after")
+                assert events.get(SECONDS_MAX).kv.value == b"after"
+
+
 @pytest.mark.parametrize(
     ("refused", "code", "text"),
     [
