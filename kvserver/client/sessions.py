@@ -237,6 +237,7 @@ class Keeper(Background):
 
     def end_all(self) -> None:
         """End the sessions and the thread, after the transport was closed."""
+        self._idle_seconds = 0.0
         for session in self._sessions():
             session.end()
             session.revoked.put(None)

@@ -495,14 +495,14 @@ class Transport:
         """Call `send`, and again with a new auth token for as long as the member rejects the old
         one, which each change of a user or role can cause. That is safe for writes too, because a
         rejected request wasn't executed. Raises `Unavailable` at the deadline."""
-        if not self.config.user:
+        if self.config.token or not self.config.user:
             return await send(self._token_metadata())
         limit = deadline if deadline < math.inf else monotonic() + self.config.timeout_seconds
         for rejections in count():
             metadata = self._token_metadata()
+            if not metadata and monotonic() >= self._auth_is_off_until:
+                metadata = await self._signed_in(deadline)
             try:
-                if not metadata and monotonic() >= self._auth_is_off_until:
-                    metadata = await self._signed_in(deadline)
                 return await send(metadata)
             except CallFailed as error:
                 if not is_token_expired(error):
@@ -606,13 +606,14 @@ def _before_fork() -> None:
         if any(loop for (_, loop), _ in stubs) or not all(part.stop_if_idle() for part in shared):
             return
         if not has_calls and not any(found.has_background_calls for _, found in stubs):
+            if not stubs:
+                forks[threading.get_ident()] = False
+                return
             for transport in in_use:
                 transport._stubs = {}
-            for _, found in stubs:
-                found.channel.close()
-                found.side_channel.close()
-            forks[threading.get_ident()] = False
-            return
+            for _, found in stubs:  # in threads, because it can hang
+                in_thread(found.channel.close)
+                in_thread(found.side_channel.close)
         time.sleep(0.002)
 
 

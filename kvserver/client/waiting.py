@@ -138,6 +138,7 @@ class Background:
         self._runner: object = None
         """Identifies the thread. Another one, whose start was interrupted, ends."""
         self._idle_until = 0.0
+        self._idle_seconds = IDLE_SECONDS
 
     @property
     def jobs(self) -> list[Job]:
@@ -146,8 +147,8 @@ class Background:
     def start(self, job: Job) -> None:
         """Start a job unless an equal one is running."""
         with self._lock:
+            self._ready.put(job)  # first, because a signal handler may raise
             self._jobs[job] = None
-            self._ready.put(job)
             if self._runner is None:
                 runner = object()
                 with suppress(RuntimeError):  # the interpreter exits
@@ -174,8 +175,9 @@ class Background:
                 due = {job: at for job, at in due.items() if at > now}
                 check_at = max(min(due.values(), default=math.inf), now + TIMER_SECONDS)
             job = run(self._ready.take(check_at if started else self._idle_until))
-            if job is None or job not in self._jobs:
-                continue
+            with self._lock:
+                if job is None or job not in self._jobs:
+                    continue
             try:
                 if job not in started:
                     context = Context()
@@ -188,7 +190,7 @@ class Background:
                     log.exception("A background job has failed")
                 due.pop(job, None)
                 del started[job], self._jobs[job]
-                self._idle_until = monotonic() + IDLE_SECONDS
+                self._idle_until = monotonic() + self._idle_seconds
 
 
 async def sleep(seconds: float) -> None:
