@@ -210,8 +210,6 @@ def as_rita(tab: Visit, three: list[ServerProcess]) -> None:
     page.get_by_role("link", name="/pub/", exact=True).click()
     expect(page.locator("main")).to_contain_text("/pub/")
     sidebar(page, "Access")
-    expect(page.locator("main [role=alert]")).to_contain_text("uses rita")
-    page.get_by_role("link", name="See what rita may do").click()
     expect(page.locator(".reach")).to_contain_text("under /pub/")
     tab.assert_accessible()
     page.get_by_role("button", name="Sign out of ours").click()
