@@ -394,7 +394,9 @@ def read_catalog(target: Target) -> Catalog:
         if origin.parent in series and series[origin.parent].end <= origin.parent_end
     }
     found = (period_up_to(target, series, name) for name in series if name not in continued)
-    periods = sorted(filter(None, found), key=lambda period: (period.history, period.last_revision))
+    paths = list(filter(None, found))
+    newest = {period.history: period.series[-1].name for period in paths}
+    periods = sorted(paths, key=lambda period: (newest[period.history], period.last_revision))
     return Catalog(target, tuple(periods), series)
 
 

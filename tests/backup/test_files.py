@@ -90,6 +90,12 @@ def test_repeated_revisions_come_from_the_latest_period_or_by_time(target: Targe
     assert value(target, time=T + 40) == "v6"
 
 
+def test_history_of_a_replaced_runner_does_not_hide_later_series(target: Target) -> None:
+    write_series(target, T + 250, range(24, 25), snapshots=[24], history=3)
+    write_series(target, T + 300, range(24, 27), snapshots=[24])
+    assert value(target) == value(target, time=T + 322) == "v26"
+
+
 def test_every_damaged_byte_of_changes_is_noticed(target: Target, tmp_path: Path) -> None:
     path = changes_file(tmp_path, 23)
     data, moment = path.read_bytes(), read_catalog(target).find()
