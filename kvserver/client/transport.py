@@ -12,7 +12,6 @@ import math
 import os
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
@@ -614,7 +613,7 @@ def _before_fork() -> None:
             for _, found in stubs:  # in threads, because it can hang
                 in_thread(found.channel.close)
                 in_thread(found.side_channel.close)
-        time.sleep(0.002)
+        threading.Event().wait(0.002)
 
 
 def _after_fork() -> None:

@@ -12,7 +12,6 @@ import asyncio
 import logging
 import math
 import threading
-import time
 import traceback
 import types
 from collections import deque
@@ -257,7 +256,7 @@ def _wait_for_forks(thread: int) -> None:
     deadline = monotonic() + 2 * FORK_SECONDS_MAX
     while forks and monotonic() < deadline:
         callers.discard(thread)
-        time.sleep(0.002)
+        threading.Event().wait(0.002)
         callers.add(thread)
 
 
