@@ -249,3 +249,4 @@ def test_pages_with_results_and_long_names_are_accessible(
         tab.open("/c/local" + path)
         tab.assert_accessible_in_all_layouts()
         assert tab.page.title() != "owned"
+    tab.ignore_errors("status of 422 ")  # the invalid range
