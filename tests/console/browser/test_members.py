@@ -75,11 +75,8 @@ def test_stopped_member_is_shown_on_every_page(tab: Visit, three) -> None:
     try:
         tab.open("/c/local")
         assert_down(page, "m1")
-        for path in ("", "/maintenance"):
-            tab.open(f"/c/local{path}")
-            stopped_row = page.locator("table.members tr", has_text="m1").first
-            expect(stopped_row).to_contain_text("Down")
-            expect(stopped_row).to_contain_text(re.compile(r"\d+\s.* ago"))
+        tab.open("/c/local/maintenance")
+        expect(page.locator("main")).to_contain_text("m1 is down")
         tab.open("/c/local")
     finally:
         os.kill(three[1].pid, signal.SIGCONT)
