@@ -225,7 +225,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
             wait_until_enabled(page, f"Make {name} the leader")
             keys.confirm(f"Make {name} the leader")
             expect_success(page, name)
-            expect(page.locator("tr", has_text=name)).to_contain_text("Leader")
+            expect(page.locator("#member-rows tr", has_text=name)).to_contain_text("Leader")
         keys.link("Remove m4")
         keys.confirm_until_accepted("Remove m4", reason="only an exercise")
         expect_success(page, "m4")
