@@ -58,8 +58,11 @@ class Stubs:
 
     def __init__(self, endpoint: Endpoint, config: ClientConfig, is_asyncio: bool = False) -> None:
         self.endpoint = endpoint
-        self.channel = _open_channel(grpc.aio if is_asyncio else grpc, endpoint, config)
-        self.side_channel = _open_channel(grpc.aio if is_asyncio else grpc, endpoint, config)
+        api = grpc.aio if is_asyncio else grpc
+        self.channel = _open_channel(api, endpoint, config)
+        # gRPC otherwise waits a minute for a ping's answer, which can be behind large messages.
+        ping = ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000))
+        self.side_channel = _open_channel(api, endpoint, config, ping)
         """For renewals and for checks of a silent member, which must not queue behind a large
         message. It connects at its first call."""
         self.well_until = 0.0
@@ -152,7 +155,9 @@ def _keep_grpc_initialized() -> Any:
     return grpc.insecure_channel("127.0.0.1:1")
 
 
-def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
+def _open_channel(
+    api: Any, endpoint: Endpoint, config: ClientConfig, *more: tuple[str, int]
+) -> Any:
     _keep_grpc_initialized()  # first, or it would keep gRPC's greenlet running
     if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
         from grpc.experimental.gevent import init_gevent
@@ -160,6 +165,7 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         init_gevent()  # without it, a call stops all greenlets
     options = (
         *OPTIONS,
+        *more,
         # Despite its name, this is the time for connecting, including the TLS handshake.
         ("grpc.min_reconnect_backoff_ms", 5000 if config.waits_for_ready else 1000),
         ("grpc.max_receive_message_length", config.receive_bytes_max),
