@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from console.cluster_api.client_pool import clients
 from console.models import Cluster
-from kvserver.admin.changes_service import revision_bounds
+from kvserver.admin.changes_service import best_authors, revision_bounds
 from kvserver.admin.fan_out import fan_out
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
@@ -28,9 +28,9 @@ REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 @dataclass(frozen=True, slots=True)
 class RecordedAuthor:
     """The time and author of a revision. `address` is the client's, without its port. `address` and
-    `user` may be empty."""
+    `user` may be empty, and the time unknown."""
 
-    at: datetime
+    at: datetime | None
     user: str
     address: str
 
@@ -60,14 +60,15 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
     if all(answer.failure and answer.failure.code in REFUSALS for answer in answers):
         with _lock:
             _refused_until[connection] = time.monotonic() + RETRY_SECONDS
-    found: dict[int, RecordedAuthor] = {}
-    for answer in answers:
-        for author in answer.response.authors if answer.response else ():
-            if author.address or author.revision not in found:
-                host = author.address.rpartition(":")[0].strip("[]")
-                at = datetime.fromtimestamp(author.time, UTC)
-                found[author.revision] = RecordedAuthor(at, author.user, host)
-    return found
+    found = best_authors(answer.response for answer in answers if answer.response)
+    return {
+        revision: RecordedAuthor(
+            datetime.fromtimestamp(author.time, UTC) if author.time else None,
+            author.user,
+            author.address.rpartition(":")[0].strip("[]"),
+        )
+        for revision, author in found.items()
+    }
 
 
 def recorded_bounds(cluster: Cluster, at: datetime) -> tuple[int, int]:

@@ -120,7 +120,8 @@ def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int
     sampled = sampled_revisions(cluster)
     found = {revision: Change(*sampled.interval(revision)) for revision in by_revision}
     for revision, known in recorded_authors(cluster, by_revision).items():
-        found[revision] = Change(known.at, known.at, known.user or known.address)
+        since, until = sampled.interval(revision)
+        found[revision] = Change(known.at or since, known.at or until, known.user or known.address)
     for record in list(_verified_records(cluster, by_revision, found)):
         found[record.revision] = Change(record.at, record.at, record.account_name)
     return found

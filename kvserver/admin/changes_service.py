@@ -1,6 +1,8 @@
-"""Finds the revision at a time with Keydeck's Changes service. etcd doesn't have it."""
+"""Finds authors, and the revision at a time, with the Changes service, which etcd lacks."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 from kvserver.admin.fan_out import fan_out
 from kvserver.client.client import Client
@@ -8,6 +10,13 @@ from kvserver.platform.clock import SystemClock
 from kvserver.proto import changes_pb2
 
 CLOCK_DIFFERENCE_SECONDS_MAX = 1.0
+
+
+def best_authors(responses: Iterable[changes_pb2.AuthorsResponse]) -> dict[int, changes_pb2.Author]:
+    """Merge the members' records, by revision. The member that received a write knows most."""
+    authors = [author for response in responses for author in response.authors]
+    authors.sort(key=lambda author: (bool(author.address), bool(author.time)))
+    return {author.revision: author for author in authors}
 
 
 def revision_bounds(client: Client, wall_seconds: float, seconds: float) -> tuple[int, int] | None:

@@ -37,7 +37,7 @@ AMBIGUOUS = {
     r"\d\d?\.\d\d?\.?": "it can be a date or a time of day",
     r"\d\d?([/-]\d\d?|[/.-]\d\d?[/.-]\d*)( .*)?": "the order of day and month is ambiguous",
     r".*\d ?(months?|years?)( ago)?": "months and years differ in length",
-    r"(.* )?\d\d?:\d\d-\d\d:\d\d": "it can be a period (put a space before an offset)",
+    r"(.* )?\d\d?:\d\d-\d\d(:\d\d)?": "it can be a period (put a space before an offset)",
     r".*\d ?[ap]m": "it must use the 24-hour clock",
 }
 
@@ -168,7 +168,7 @@ def _check_machine_zone(local: datetime) -> None:
     """The C library takes a zone that it doesn't know for UTC, and names it after the first word of
     TZ, such as "Europe", if that has three letters or more."""
     name = os.environ.get("TZ", "")
-    if not re.fullmatch(r":?[A-Za-z_/-]+", name) or local.utcoffset():
+    if not re.fullmatch(r":?[A-Za-z_/ -]+|[+-][0-9:]+", name) or local.utcoffset():
         return
     if (
         local.tzname() in ("", *re.findall(r"^:?([A-Za-z]+)", name))

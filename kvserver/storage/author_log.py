@@ -34,7 +34,9 @@ from kvserver.platform.json_object import parse_texts
 
 ENTRY_BYTES: Final = 16
 FILES: Final = 8
-"""The maximum number of log files. The oldest file is deleted as a whole."""
+"""The number of full log files that fit the size limit. The oldest file is deleted as a whole."""
+FILES_MAX: Final = 256
+"""The maximum number of log files. Each start of the member begins one."""
 CACHED_AUTHORS_MAX: Final = 10_000
 """The number of authors at which their cache is emptied. They are then listed in the file again."""
 AUTHOR_BITS: Final = 32
@@ -53,8 +55,8 @@ FILE_NAME: Final = re.compile(r"([0-9]{20})_(-?[0-9]+)\.log")
 
 
 class Author(NamedTuple):
-    """The author of a revision. `seconds` is Unix time. `address` and `user` are empty if they
-    aren't known."""
+    """The author of a revision. `seconds` is Unix time, or 0 if the record is late. `address` and
+    `user` are empty if they aren't known."""
 
     revision: int
     seconds: int
@@ -222,8 +224,19 @@ class AuthorLog:
         self._next_number = len(used)
         self._origins[entries[0]] = self._batch_origin
         self._size = 0
-        while len(self._origins) > FILES or self._is_expired():
+        room = (FILES - 1) * self._file_bytes_max
+        for age, start in enumerate(sorted(self._origins, reverse=True)):
+            room -= self._file_bytes(start)
+            if (age > 1 and room < 0) or age >= FILES_MAX:
+                self._delete(start)
+        while self._is_expired():
             self._delete(min(self._origins))
+
+    def _file_bytes(self, start: int) -> int:
+        try:
+            return sum([os.path.getsize(self._path(start, ending)) for ending in ("log", "json")])
+        except OSError:
+            return 0
 
     def _delete_all(self) -> None:
         self.flush()
@@ -278,7 +291,7 @@ class AuthorLog:
                 number = entries[2 * position + 1]
                 if number & AUTHOR_MASK < len(authors):
                     address, user, request = authors[number & AUTHOR_MASK]
-                    seconds = number >> AUTHOR_BITS
+                    seconds = 0 if number & LATE else number >> AUTHOR_BITS
                     found.append(Author(revision, seconds, address, user, request))
         return found
 

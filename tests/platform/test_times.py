@@ -55,6 +55,7 @@ CASES = {
     "17h": "a time of day or `17h ago`",
     "1703": "has no unit",
     "yesterday": "needs a time of day",
+    "yesterday 9:00-10": "can be a period",
     "2026-03-02": "needs a time of day",
     "12:01": "in the future today",
     "5:00 pm": "24-hour clock",

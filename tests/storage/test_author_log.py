@@ -117,10 +117,18 @@ def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
         log.record(revision, peer(f"host-{revision % 3}"), "", 1, time.monotonic())
         time.pass_(1)
     kept = [author.revision for author in log.find(range(2, 202))]
-    assert kept[-1] == 201 and 60 < len(kept) <= 10 * FILES
+    assert kept[-1] == 201 and 50 < len(kept) <= 10 * FILES
     assert [log.find([revision])[0].address for revision in kept] == [
         f"host-{revision % 3}" for revision in kept
     ]
+
+
+def test_restarts_delete_no_records_while_there_is_room(tmp_path: Path, time: Time) -> None:
+    for revision in range(2, 30):
+        log = opened(tmp_path, time)
+        log.record(revision, peer(""), "", 1, time.monotonic())
+        time.pass_(1)
+    assert len(log.find(range(30))) == 28
 
 
 def test_addresses_count_against_the_size_limit(tmp_path: Path, time: Time) -> None:
@@ -155,7 +163,7 @@ def test_lookup_by_time_returns_a_range_of_revisions_if_write_times_are_missing(
     assert log.revision_at(1_000_030) == (10, 19)
     assert log.revision_at(1_000_090) == (20, 21)
     assert log.revision_at(1_000_150) == (21, 21)
-    assert log.find([21]) == [Author(21, 1_000_120, "", "ann", "Put")]
+    assert log.find([21]) == [Author(21, 0, "", "ann", "Put")]
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 
 import click
 
+from kvserver.admin.changes_service import best_authors
 from kvserver.errors import Code
 from kvserver.platform.clock import utc
 from kvserver.platform.times import format_time
@@ -42,23 +43,17 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
     if not wanted:
         return {}
     connection = connect_to_all_members(settings)
-    found: dict[int, changes_pb2.Author] = {}
-    is_supported = False
+    responses = []
     for start in range(0, len(wanted), REVISIONS_PER_CALL):
         request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_PER_CALL])
         for result in connection.fan_out(lambda stubs: stubs.changes.Authors, request):
-            if result.response is None:
-                assert result.failure is not None
-                if result.failure.code is Code.PERMISSION_DENIED:
-                    raise result.failure
-                continue
-            is_supported = True
-            for author in result.response.authors:
-                if author.address or author.revision not in found:
-                    found[author.revision] = author
-    if not is_supported:
+            if result.response is not None:
+                responses.append(result.response)
+            elif result.failure and result.failure.code is Code.PERMISSION_DENIED:
+                raise result.failure
+    if not responses:
         raise CommandFailed(NOT_RECORDED)
-    return found
+    return best_authors(responses)
 
 
 @ctl_command(
@@ -120,7 +115,7 @@ def _show(
 def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:
     return {
         "revision": event.kv.mod_revision,
-        "time": format_time(utc(author.time), None) if author else "",
+        "time": format_time(utc(author.time), None) if author and author.time else "",
         "user": author.user if author else "",
         "address": author.address if author else "",
         "request": author.request if author else "",

@@ -172,6 +172,8 @@ def difference(
         return
     yield f"--- {name}\trevision {from_rev}" if before is not None else "--- /dev/null"
     yield f"+++ {name}\trevision {to_rev}" if after is not None else "+++ /dev/null"
+    if before and after and old == new and before.value != after.value:
+        yield "\\ Only the line endings differ"
     for hunk in hunks(old, new):
         yield hunk.header
         yield from (sign + line for sign, line in hunk.lines)
