@@ -133,9 +133,10 @@ class Membership:
     def _check_add(self, known: Member | None, member: Member, learners_max: int | None) -> None:
         if known is not None:
             raise errors.MemberExist
+        if any(member.id == listed.id for listed in self.joined_members):
+            return  # the cluster has accepted it, perhaps under another limit
         self._check_urls(member)
-        # A member that the cluster has listed was accepted, perhaps under another limit.
-        if member.is_learner and all(member.id != listed.id for listed in self.joined_members):
+        if member.is_learner:
             learners = sum(1 for other in self._members.values() if other.is_learner)
             if learners >= (self.learners_max if learners_max is None else learners_max):
                 raise errors.TooManyLearners

@@ -111,10 +111,6 @@ class RawNode:
         """See `Raft.is_repairing`."""
         return self._raft.is_repairing
 
-    def is_lost_term(self, term: int) -> bool:
-        """Whether `term` had begun when this member last discarded its log."""
-        return self._raft.may_lack_lost_entries(term)
-
     @property
     def history_index(self) -> int:
         """See `RaftLog.history_index`."""

@@ -69,7 +69,7 @@ def test_invalid_membership_change_is_rejected(
         (2, 1, (), False),
         (1, None, (B,), True),
         (1, None, (), False),
-        (4, None, (L,), False),
+        (2, None, (L,), True),
     ],
 )
 def test_replayed_addition_of_a_learner_has_its_first_effect_under_another_limit(
@@ -80,7 +80,7 @@ def test_replayed_addition_of_a_learner_has_its_first_effect_under_another_limit
     context = encode_conf_context(B._replace(is_learner=True), learners_max=named_limit)
     with suppress(errors.TooManyLearners):
         change = ConfChange(1, ConfChangeType.ADD_LEARNER_NODE, B.id, context)
-        change_membership(change, 5, membership, is_before_list=bool(listed))
+        change_membership(change, 5, membership)
     assert bool(membership.get(B.id)) == is_added
 
 

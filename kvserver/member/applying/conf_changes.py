@@ -33,11 +33,8 @@ def apply_conf_change(entry: Entry, node: RawNode, membership: Membership) -> Ap
             "proposes; start a release that knows it"
         )
     refusal = None
-    is_before_list = bool(membership.joined_members) and (
-        membership.get(node.id) is None or node.is_lost_term(entry.term)
-    )
     try:
-        change_membership(change, entry.index, membership, is_before_list=is_before_list)
+        change_membership(change, entry.index, membership)
     except errors.RequestError as error:
         refusal = error
         change = change._replace(node_id=0)
@@ -55,21 +52,14 @@ def is_readable_conf_change(entry: Entry) -> bool:
     return isinstance(change, ConfChange)
 
 
-def change_membership(
-    change: ConfChange, index: int, membership: Membership, *, is_before_list: bool = False
-) -> None:
+def change_membership(change: ConfChange, index: int, membership: Membership) -> None:
     """Apply a conf change to the membership. Raises `RequestError` and changes nothing if it is
-    invalid.
-
-    etcd's log also has the learners that it refused, without the limit of that time. If the entry
-    `is_before_list` (`Membership.joined_members`), the list tells which of them to add."""
+    invalid."""
     kind = int(change.type)
     if kind == REMOVE:
         member, is_promote, learners_max = Member(change.node_id), False, None
     else:
         member, is_promote, learners_max = _decode(change, index)
-    if learners_max is None and is_before_list:
-        learners_max = 1
     membership.check_change(kind, member, is_promote=is_promote, learners_max=learners_max)
     membership.apply_change(kind, member, is_promote=is_promote)
 
