@@ -189,6 +189,8 @@ def compares(*ranges: tuple[bytes, bytes]) -> rpc.TxnRequest:
         (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:5]]), None),
         (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:11]]), RequestTooLarge),
         (txn(*[Put(key=b"%d" % n, ignore_value=True) for n in range(257)]), TooManyOps),
+        (txn(*[Range(**ALL_KEYS, sort_target="VALUE", limit=1)] * 20), None),
+        (txn(*[Range(**ALL_KEYS, min_mod_revision=9)] * 21), TooManyOps),
         (txn(*[Delete(**ALL_KEYS)] * 256), None),
         (txn(*[Delete(**ALL_KEYS)] * 257), TooManyOps),
         (txn(*[Delete(key=key, range_end=key + b"0") for key in KEYS[:2000]]), None),

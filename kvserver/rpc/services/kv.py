@@ -165,6 +165,7 @@ class KVService:
             self._access.permit(call, request)
             # Also refuses an outdated token if the transaction is empty.
             auth_revision = self._access.identity(call).revision or self._auth.revision
+            check_txn_cost(store, request, self._txn_ops_max)
         except errors.RequestError as error:
             self._times.note_failure(request, arrived, error)
             raise

@@ -1,4 +1,4 @@
-"""Refuses a writing transaction that would keep all members busy, before it is proposed.
+"""Refuses a transaction that would keep members busy, before it is proposed or read.
 
 etcd has no such limits, and a committed entry must be applied as etcd applies it. So the cost is
 estimated from the keys that exist when the request arrives. Other writes may be applied before it,
@@ -19,6 +19,8 @@ FREE_COMPARED_KEYS: Final = 2048
 FREE_DELETED_KEYS: Final = 5_000_000
 """The ranges of compares may contain each of their keys `VISITS_PER_KEY_MAX` times, and so many
 keys in addition. So may those of deletes, which quickly pass over keys that are already deleted."""
+FREE_EXAMINED_KEYS: Final = 50_000
+"""The same for reads that sort or filter, whose cost the size of the response doesn't limit."""
 OVERLAP_MAX: Final = 32
 """The maximum number of compares whose ranges contain the same key, whether it exists or not."""
 FREE_COMPARED_BYTES: Final = 32 * 1024 * 1024
@@ -34,6 +36,7 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
     """Raise `TooManyOps` or `RequestTooLarge`. Operations of all branches count."""
     compared: list[tuple[bytes, bytes]] = []
     deleted: list[tuple[bytes, bytes]] = []
+    examined: list[tuple[bytes, bytes]] = []
     copied: set[bytes] = set()
     txns = [request]
     for txn in txns:  # the list grows
@@ -48,6 +51,9 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
                 copied.add(op.request_put.key)
             elif kind == "request_delete_range" and op.request_delete_range.range_end:
                 deleted.append((op.request_delete_range.key, op.request_delete_range.range_end))
+            elif kind == "request_range" and _examines_all(op.request_range):
+                examined.append((op.request_range.key, op.request_range.range_end))
+    _check_visits(store, examined, 2 * ops_max, FREE_EXAMINED_KEYS)
     _check_visits(store, compared, OVERLAP_MAX, FREE_COMPARED_KEYS)
     _check_visits(store, deleted, 2 * ops_max, FREE_DELETED_KEYS)
     compared_bytes = 0
@@ -66,6 +72,17 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
             copied_bytes += len(store.record(current))
         if copied_bytes > COPIED_BYTES_MAX:
             raise RequestTooLarge
+
+
+def _examines_all(read: rpc_pb2.RangeRequest) -> bool:
+    return bool(read.range_end) and bool(
+        read.sort_target
+        or read.sort_order
+        or read.min_mod_revision
+        or read.max_mod_revision
+        or read.min_create_revision
+        or read.max_create_revision
+    )
 
 
 def _check_visits(

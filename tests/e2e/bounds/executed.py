@@ -239,12 +239,15 @@ CASES = [
     unary(
         KV + "Txn",
         "a put and sorted reads",
-        txn(PUT, *[read(SMALL, sort_target="VERSION", sort_order="ASCEND", limit=1)] * 50),
+        txn(PUT, *[read(SMALL, sort_target="VERSION", sort_order="ASCEND", limit=1)] * 9),
         "writer",
     ),
     replace(
-        unary(KV + "Txn", "compares of ranges", txn(compare=[differs(**span(SMALL))] * 80)),
+        unary(KV + "Txn", "compares of ranges", txn(compare=[differs(**span(SMALL))] * 4)),
         only_user="reader",
+    ),
+    unary(
+        KV + "Txn", "repeated compares", txn(compare=[differs(**span(SMALL))] * 80), error=TOO_MANY
     ),
     unary(
         KV + "Txn",
