@@ -370,7 +370,7 @@ class Invariants:
             )
 
     def lease_deleted(self, lease_id: int) -> None:
-        self.revoked.setdefault(lease_id, self.world.now)
+        self.revoked.setdefault(lease_id, max(self.world.now, self.world.stuttered_to))
 
     def check_hash(self, process: Process) -> tuple[int, int]:
         """Check that HashKV is equal on all members at equal revisions. Returns this member's

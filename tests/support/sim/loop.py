@@ -38,6 +38,7 @@ class SimClock:
             return true
         again = self._seen + self.stutter if now == self._seen_at else 0.0
         self._seen_at, self._seen = now, max(true, again, self._seen)
+        self._world.stuttered_to = max(self._world.stuttered_to, now + self._seen - true)
         return self._seen
 
     def wall(self) -> float:

@@ -64,6 +64,8 @@ class World:
 
     def __init__(self, seed: int, *, keeps_trace: bool = False) -> None:
         self.seed = seed
+        self.stuttered_to = 0.0
+        """The latest time that a slow CPU has reached within a callback. It can be after `now`."""
         self.now = 0.0
         self.steps = 0
         self.running: Any = None
