@@ -157,8 +157,8 @@ class LeaseService:
                 if known is not None:
                     if request.keys:
                         await member.reads.readable()
-                        async with self._listing:  # one list per iteration of the event loop
-                            await asyncio.sleep(0)
+                        async with self._listing:  # one list per turn
+                            await member.scheduler.requests.next_turn()
                     is_gone = request.keys and not member.lessor.exists(request.ID)
                     ttl, granted = (-1, 0) if is_gone else (known.TTL, known.grantedTTL)
                     return self._describe(call, request, ttl, granted)
