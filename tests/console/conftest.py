@@ -24,25 +24,9 @@ from tests.console.support.browser import Visit, running_chromium, sign_in, visi
 from tests.console.support.hostile import KEYS
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import CALL_SECONDS_MAX, Store
+from tests.console.support.timeouts import TIMEOUTS
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds, program
-
-TIMEOUTS = (
-    "cluster_api.authors.CALL_SECONDS",
-    "cluster_api.authors.LOOKUP_SECONDS",
-    "cluster_api.events.HISTORY_SECONDS",
-    "cluster_api.maintenance.COMPARISON_SECONDS_MAX",
-    "cluster_api.reader.READ_SECONDS",
-    "cluster_api.reader.STATUS_SECONDS",
-    "cluster_api.timeline.SEARCH_SECONDS",
-    "cluster_api.writer.WRITE_SECONDS",
-    "pages.keys.tree_pane.LEVEL_SECONDS_MAX",
-    "monitoring.history_size.SCAN_SECONDS",
-    "monitoring.sampler.LEADER_SECONDS",
-    "pages.overview.views.WAIT_SECONDS",
-    "cluster_api.own_access.COUNT_SECONDS_MAX",
-)
-"""The console's timeouts, which `long_timeouts` increases."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -29,9 +29,9 @@ from console.monitoring.recorder import record
 from console.monitoring.sampler import sampler
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import TIMEOUTS
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
+from tests.console.support.timeouts import TIMEOUTS
 from tests.console.support.users import as_user
 from tests.support.auth import FAST_HASHES, AuthAdmin
 from tests.support.clusters import CALM, SECONDS_MAX, cluster_of

@@ -150,7 +150,7 @@ def test_restore_previous_writes_nothing_after_a_concurrent_change(
 def test_restore_previous_of_an_unavailable_revision_is_refused(as_editor, store, prefix) -> None:
     newest = store.put(prefix, b"1")
     store.compact(newest)
-    for revision, status in ((newest, 410), (newest + 1, 502), (1, 400), ("x", 400)):
+    for revision, status in ((newest, 410), (newest + 1, 404), (1, 400), ("x", 400)):
         response = as_editor.get(
             "/c/one/keys/restore-previous",
             {"start": show(prefix), "end": "~", "revision": revision},
