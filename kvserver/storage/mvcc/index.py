@@ -277,6 +277,8 @@ class Index:
         index no longer remembers all key creations and deletions since that revision."""
         if revision < self.changes_floor:
             return None
+        if end == key + b"\0":  # one key needs no scan of the changes
+            return int(self.find(key, revision_key(revision + 1, 0)) is not None)
         count = self.count(key, end)
         for _, changed, growth in self.changes[bisect_left(self.changes, (revision + 1,)) :]:
             if key <= changed and (end is None or changed < end):
