@@ -24,7 +24,7 @@ from kvserver.backup.restore import Restored, read_keys, snapshot_file, write_sn
 from kvserver.backup.retention import Retention, apply_retention, delete_history
 from kvserver.backup.runner import Runner
 from kvserver.backup.series_writer import Policy
-from kvserver.backup.single import save_snapshot, store_snapshot
+from kvserver.backup.single import adopt, save_snapshot, store_snapshot
 from kvserver.backup.target import Target, open_target
 from kvserver.backup.verification import find_problems, verify
 
@@ -42,6 +42,7 @@ __all__ = [
     "StoredSnapshot",
     "Target",
     "TargetError",
+    "adopt",
     "apply_retention",
     "delete_history",
     "find_problems",

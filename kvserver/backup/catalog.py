@@ -171,16 +171,19 @@ class Period:
                 yield snapshot, self.series[-1].end if reached >= self.last_revision else end
 
     def at_revision(self, revision: int, snapshot: StoredSnapshot | None = None) -> Moment:
-        """Return the last moment with a revision; by default, from the last snapshot before it."""
+        """Return the moment at which a revision was recorded, in changes or in a snapshot; for the
+        last revision, the end. By default it builds on the last snapshot before it."""
         snapshot = snapshot or [s for s in self.snapshots if s.revision <= revision][-1]
-        series = [s for s in self.series if s is self.series[0] or _base(s) <= revision][-1]
-        moment = self._moment(snapshot, series, Point(revision, 2**63))
+        files = self._changes(snapshot, revision)
+        name, time_ms = snapshot.series, snapshot.time * 1000
         if revision == self.last_revision:
-            return replace(moment, time=self.end)
-        if moment.changes:
-            times_ms = format.read_changes(self.target, file := moment.changes[-1]).times_ms
-            return replace(moment, time=times_ms[revision - file.first] / 1000)
-        return moment
+            name, time_ms = self.series[-1].name, self.series[-1].end.time_ms
+        elif files:
+            times_ms = format.read_changes(self.target, file := files[-1]).times_ms
+            name, time_ms = file.series, times_ms[revision - file.first]
+        [series] = (series for series in self.series if series.name == name)
+        point = Point(revision, time_ms)
+        return Moment(self, snapshot, revision, point.time, files, series, point)
 
     def at_time(self, time: float, position: int) -> Moment:
         """Return the moment at a time in or directly after `series[position]`."""
@@ -200,9 +203,10 @@ class Period:
         if revision < last and not any(self.changes_after(revision)):
             raise self._missing(revision + 1)
         known_until, series = series.end.time, self.series[position + (time > series.end.time)]
-        moment = self._moment(snapshot, series, Point(revision, math.floor(time * 1000)))
+        files, point = self._changes(snapshot, revision), Point(revision, math.floor(time * 1000))
+        moment = Moment(self, snapshot, revision, time, files, series, point)
         if time <= known_until or not _has_unseen_changes(series):
-            return replace(moment, time=time)
+            return moment
         note = (
             f"At {time_text(time)} the cluster wasn't observed, since {time_text(known_until)} and "
             f"until {time_text(series.start)}. This is the state before that; choose a revision "
@@ -210,15 +214,14 @@ class Period:
         )
         return replace(moment, time=known_until, notes=(note,))
 
-    def _moment(self, snapshot: StoredSnapshot, series: Series, point: Point) -> Moment:
-        revision = point.revision
+    def _changes(self, snapshot: StoredSnapshot, revision: int) -> tuple[ChangesFile, ...]:
         files: tuple[ChangesFile, ...] = ()
         if revision > snapshot.revision:
             changes = self.changes_after(snapshot.revision)
             files = tuple(takewhile(lambda file: file.first <= revision, changes))
             if (reached := files[-1].last if files else snapshot.revision) < revision:
                 raise self._missing(reached + 1)
-        return Moment(self, snapshot, revision, snapshot.time, files, series, point)
+        return files
 
     def _missing(self, revision: int) -> Damaged:
         return Damaged(
@@ -254,11 +257,21 @@ class Catalog:
     def next_number(self) -> int:
         return max(map(format.number_of, self.series), default=0) + 1
 
+    @property
+    def problems(self) -> list[str]:
+        """A sentence for each damage that the listings show."""
+        usable = {series.name for period in self.periods for series in period.series}
+        found = [problem for series in self.series.values() for problem in series.problems]
+        for name, series in self.series.items():
+            if name not in usable and (series.head.has_snapshot or name > max(usable, default="")):
+                found.append(f"{name} is stored without the snapshot or the head that it needs")
+        return found
+
     def newest(self) -> Period:
         """Raises `NotRestorable` if there is none."""
         if not self.periods:
-            problems = [problem for series in self.series.values() for problem in series.problems]
-            raise NotRestorable("; ".join([f"there is no backup in {self.target.url}", *problems]))
+            text = f"there is no backup in {self.target.url}"
+            raise NotRestorable("; ".join([text, *self.problems]))
         return self.periods[-1]
 
     def lag_seconds(self, now: float) -> float | None:

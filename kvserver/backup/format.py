@@ -177,6 +177,8 @@ class Head:
     """Digests of the cluster's addresses, separated by spaces."""
     surplus_min: int = 2**63
     """That of the sample at `time`."""
+    has_snapshot: bool = False
+    """Whether a stored snapshot has led to it."""
     is_stopped: bool = False
     """Whether its runner has stopped in order."""
 
@@ -230,7 +232,7 @@ class Changes:
     times_ms: Sequence[int]
     """The time of each revision."""
     ttl_seconds: Mapping[int, int]
-    """The granted TTL of the events' leases, as far as known; 0 if one ended within seconds."""
+    """The granted TTL of the events' leases, as far as known."""
 
     @property
     def events(self) -> Iterable[kv_pb2.Event]:

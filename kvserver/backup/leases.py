@@ -1,5 +1,6 @@
 """Reads the TTLs of leases, which a watch doesn't report. A lease is asked for until the cluster
-answers, and again for later revisions, because a client can reuse its ID."""
+answers, and again for later revisions, because a client can reuse its ID. A lease that isn't found
+has an unknown TTL: it may have ended, or the member may have lost its data."""
 
 from __future__ import annotations
 
@@ -9,16 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
 from kvserver.client import Client
-from kvserver.platform.clock import SystemClock
 
 PARALLEL_CALLS = 32
 CALLS_PER_ROUND = 1024
-SHORT_LIFE_SECONDS = 10.0
-"""A lease that has ended this soon after a put is recorded with the TTL 0."""
-ENDED_UNSEEN = -1
 
 Ttls = dict[int, int | None]
-"""The granted TTL in seconds of each lease of a revision. None until it has been read."""
+"""The granted TTL in seconds of each lease of a revision. None until it has been read, and 0
+if the lease wasn't found."""
 
 
 def known(revisions: Iterable[Ttls]) -> dict[int, int]:
@@ -26,7 +24,7 @@ def known(revisions: Iterable[Ttls]) -> dict[int, int]:
     found: dict[int, int] = {}
     for ttls in revisions:
         for lease, ttl in ttls.items():
-            if ttl is not None and ttl >= found.get(lease, 0):
+            if ttl and ttl > found.get(lease, 0):
                 found[lease] = ttl
     return found
 
@@ -40,16 +38,21 @@ class LeaseReader:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._waiting: dict[int, list[tuple[Ttls, float]]] = {}
+        self._waiting: dict[int, list[tuple[Ttls, int]]] = {}
 
-    def request(self, leases: Iterable[int], since: float) -> Ttls:
-        """Return a dictionary that is filled later. The leases got keys after the Unix time
-        `since`."""
+    def request(self, leases: Iterable[int], revision: int) -> Ttls:
+        """Return a dictionary that is filled later, by a member that has `revision`."""
         ttls: Ttls = dict.fromkeys(leases)
         with self._changed:
             for lease in ttls:
-                self._waiting.setdefault(lease, []).append((ttls, since))
+                self._waiting.setdefault(lease, []).append((ttls, revision))
         return ttls
+
+    def give_up(self) -> None:
+        """Leave the missing TTLs unknown. In another history, the IDs may mean other leases."""
+        with self._changed:
+            for lease in list(self._waiting):
+                self._answer(lease, 0, 2**63)
 
     def wait_for(self, revisions: list[Ttls], seconds: float) -> None:
         with self._changed:
@@ -59,17 +62,19 @@ class LeaseReader:
         """Read the oldest requests, and return whether more are due. Raises `CallFailed`."""
         with self._changed:
             leases = list(islice(self._waiting, CALLS_PER_ROUND))
-        read = client.get_lease
+        answered = 0
         with ThreadPoolExecutor(PARALLEL_CALLS) as pool:
-            for lease, response in zip(leases, pool.map(read, leases), strict=True):
-                self._answer(lease, response.grantedTTL)
+            for lease, response in zip(leases, pool.map(client.get_lease, leases), strict=True):
+                answered += self._answer(lease, response.grantedTTL, response.header.revision)
         with self._changed:
             self._changed.notify_all()
-        return len(leases) == CALLS_PER_ROUND
+        return answered == CALLS_PER_ROUND
 
-    def _answer(self, lease: int, ttl_seconds: int) -> None:
-        now = SystemClock().wall()
+    def _answer(self, lease: int, ttl_seconds: int, member_revision: int) -> bool:
         with self._changed:
-            for ttls, since in self._waiting.pop(lease):
-                is_known = ttl_seconds > 0 or 0 <= now - since <= SHORT_LIFE_SECONDS
-                ttls[lease] = max(ttl_seconds, 0) if is_known else ENDED_UNSEEN
+            for ttls, revision in self._waiting.pop(lease, ()):
+                if revision <= member_revision:
+                    ttls[lease] = max(ttl_seconds, 0)
+                else:
+                    self._waiting.setdefault(lease, []).append((ttls, revision))
+            return lease not in self._waiting

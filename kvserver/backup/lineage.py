@@ -6,7 +6,7 @@ begins, and retention keeps the last state of the old one. HashKV usually gives 
 it doesn't is a snapshot downloaded and compared.
 
 Content can't tell a restored cluster from a copy that runs next to the original. So a cluster also
-needs an *address* that the backup knows.
+needs an *address* that the newest history knows. A person overrides a refusal with `adopt`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import re
 import socket
 import threading
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import BinaryIO, NamedTuple
 
 from kvserver.backup import format, source
@@ -25,7 +25,6 @@ from kvserver.backup.errors import Damaged, ForeignBackup
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample
 from kvserver.backup.restore import hash_kv, read_records
-from kvserver.backup.users import Users, read_users, users_in
 from kvserver.client import CallFailed, Client
 from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
@@ -39,9 +38,7 @@ NEW_CLUSTER_SURPLUS_MIN = 3
 entries of its first revisions. The former may repeat the first writes of the original, so it counts
 as restored only if it has had the keys of a stored snapshot."""
 LOCAL_URL = re.compile(r"unixs?:|\w+://(localhost|127\.[\d.]+|0\.0\.0\.0|\[::1?\]):")
-
-Summary = tuple[int, int, int]
-"""The create revision, the mod revision and a hash of a record."""
+WAYS_OUT = "If it replaces that cluster, run `kvctl backup adopt` once; otherwise use another URL"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +50,6 @@ class Place:
     """The series that it continues. Without one, it needs a snapshot."""
     reason: str = ""
     """Why it continues none of the existing ones."""
-    users: Users | None = None
-    """The cluster's, when it was compared with the parent."""
 
 
 def addresses_of(client: Client) -> set[str]:
@@ -82,40 +77,36 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
         return Place(catalog.next_number)
     period = catalog.periods[-1]
     last, revision = period.series[-1], period.last_revision
-    known = {address for one in catalog.series.values() for address in one.head.source.split()}
+    ours = [one for one in catalog.series.values() if format.history_of(one.name) == period.history]
+    known = {address for one in ours for address in one.head.source.split()}
     if known and known.isdisjoint(addresses_of(client)):
         raise ForeignBackup(
             f"{catalog.target.url} has backups of a cluster with the same ID at other addresses, "
-            "and this one may be a copy of it: use another URL"
+            f"and this one may be a copy of it. {WAYS_OUT}"
         )
     is_readable = sample.compact_revision <= revision <= sample.revision
 
     def new_history(reason: str) -> Place:
         return Place(catalog.next_number, reason=f"history {period.history} has ended: {reason}")
 
-    def continued(users: Users) -> Place:
+    def continued() -> Place:
         if _is_clock_in_doubt(catalog, sample.answered):
             return new_history("the clock was set")
-        return Place(period.history, last if last.origin else None, users=users)
+        return Place(period.history, last if last.origin else None)
 
-    if is_readable and (users := _users_if_unchanged(client, period, sample)):
-        return continued(users)
+    if is_readable and _has_equal_hash(client, period):
+        return continued()
     with source.download(client, "", 0, sample.revision, threading.Event()) as (snapshot, file):
         if is_readable and snapshot.compact_revision > revision:
             raise BackupError("the cluster was compacted while it was compared with the backup")
-        users = users_in(SnapshotFile("", file.fileno()).image)
         found = compare(snapshot, file, period, revision)
         if found.differs:
             check_restored(catalog, snapshot, file, found, source.read_sample(client))
     if is_readable and not (found.differs or found.is_damaged):
-        is_reported = sample.auth.revision >= 0
-        return continued(users if is_reported else replace(users, version=sample.auth))
+        return continued()
     if found.differs:
         return new_history("the cluster was restored")
-    # Each revision takes a Raft entry, unless a restore has bumped it.
-    if found.shares_past and sample.surplus_max + revision >= 0:
-        return new_history(f"the changes after revision {revision} are compacted")
-    return new_history("the cluster can't be compared with it")
+    return new_history(f"its revision {revision} is damaged, or compacted in the cluster")
 
 
 def check_restored(
@@ -131,35 +122,28 @@ def check_restored(
 
     def has_had_a_snapshot(period: Period) -> bool:
         firsts = [stored.revision for stored in period.snapshots if stored.revision > 1][:1]
-        return any(not compare(snapshot, file, period, first, every).differs for first in firsts)
+        compared = (compare(snapshot, file, period, first, every) for first in firsts)
+        return any(one.shares_past and not one.differs for one in compared)
 
     tables = dict(SnapshotFile("", file.fileno()).image.tables())
     grants = sum(map(len, tables.get(LEASE.encode(), ())))  # each has taken a Raft entry
-    may_be_new = sample is not None and sample.surplus_max - grants >= NEW_CLUSTER_SURPLUS_MIN
-    is_new = may_be_new and not any(map(has_had_a_snapshot, catalog.periods))
-    if is_new or not (found.shares_past or _has_record(catalog, found.oldest)):
+    surplus = sample.surplus_max - grants if sample else 0
+    is_restored = surplus < (NEW_CLUSTER_SURPLUS_MIN if found.shares_past else 0)
+    if not (is_restored or any(map(has_had_a_snapshot, catalog.periods))):
         period = catalog.newest()
         raise ForeignBackup(
             f"{catalog.target.url} has backups of a cluster with the same ID but other data, up to "
             f"revision {period.last_revision} at {format.time_text(period.end)}. If this one has "
-            "lost its data, restore it from there; otherwise use another URL"
+            f"lost its data, restore it from there. {WAYS_OUT}"
         )
 
 
-def _users_if_unchanged(client: Client, period: Period, sample: Sample) -> Users | None:
-    """Return the backup's newest users if the cluster has them, has had the backup's newest keys,
-    and still has the same Raft log. Only the log is evidence for passwords: no API shows them."""
-    if sample.surplus_max < period.series[-1].head.surplus_min:
-        return None
+def _has_equal_hash(client: Client, period: Period) -> bool:
     with suppress(Damaged, CallFailed):
         moment = period.at_revision(period.last_revision)
-        if file := moment.users_file():
-            users = format.read_users(period.target, file)
-            found = client.with_options(timeout_seconds=HASH_SECONDS).hash_kv(moment.revision)
-            is_same = read_users(client, sample.auth).looks_like(users)
-            if is_same and found.hash == hash_kv(moment, found.compact_revision):
-                return users
-    return None
+        found = client.with_options(timeout_seconds=HASH_SECONDS).hash_kv(moment.revision)
+        return bool(found.hash == hash_kv(moment, found.compact_revision))
+    return False
 
 
 def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
@@ -171,17 +155,6 @@ def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
     return now + step < newest.end or any(newest.end + step < end <= now + step for end in ends)
 
 
-def _has_record(catalog: Catalog, record: Summary | None) -> bool:
-    """Whether any period has a record, also if its newest snapshot no longer does."""
-    for period in reversed(catalog.periods):
-        if record and record[1] <= period.last_revision:
-            with suppress(Damaged):
-                moment = period.at_revision(max(record[1], period.snapshots[0].revision))
-                if any(_summary(kv) == record for _, kv in read_records(moment)):
-                    return True
-    return False
-
-
 class Comparison(NamedTuple):
     is_damaged: bool = False
     """The backup is, so no keys were compared."""
@@ -189,8 +162,6 @@ class Comparison(NamedTuple):
     """The cluster has a record that the backup has too, and no older one that it lacks."""
     differs: bool = False
     """The cluster never had the backup's state."""
-    oldest: Summary | None = None
-    """The cluster's oldest record."""
 
 
 def compare(
@@ -201,12 +172,10 @@ def compare(
     `every` is compared, and held in memory."""
     is_readable = snapshot.compact_revision <= last <= snapshot.revision
     live, stored, shared = {}, {}, set()
-    first: Summary | None = None
     for pairs in dict(SnapshotFile("", file.fileno()).image.tables())[KEY.encode()]:
         for position, record in pairs:
             if not is_readable or main_of(position) <= last:
                 kv = kv_pb2.KeyValue.FromString(record)
-                first = first or (_summary(kv) if kv.mod_revision and kv.key else None)
                 if hash(kv.key) % every:
                     continue
                 live[kv.key] = _summary(kv)
@@ -222,7 +191,7 @@ def compare(
             if is_tombstone(position) or not kv.key:
                 del stored[kv.key]
     except Damaged:
-        return Comparison(is_damaged=True, differs=snapshot.revision < last, oldest=first)
+        return Comparison(is_damaged=True, differs=snapshot.revision < last)
 
     def contradicts(key: bytes) -> bool:
         ours, theirs = stored.get(key), live[key]
@@ -232,10 +201,8 @@ def compare(
     compacted = period.snapshots[-1].compact_revision
     comparable = (key for key in live if key in shared or live[key][1] > compacted)
     oldest = min(comparable, key=lambda key: live[key][1], default=None)
-    return Comparison(
-        False, oldest in shared or last == 1, differs or snapshot.revision < last, first
-    )
+    return Comparison(False, oldest in shared or last == 1, differs or snapshot.revision < last)
 
 
-def _summary(kv: kv_pb2.KeyValue) -> Summary:
+def _summary(kv: kv_pb2.KeyValue) -> tuple[int, int, int]:
     return kv.create_revision, kv.mod_revision, hash(kv.SerializeToString())

@@ -162,8 +162,7 @@ class Recording:
                 return
             if number > self.received:
                 leases = {event.kv.lease for event in events} - {0}
-                before = self._samples[bisect_left(self._samples, number, key=_REVISION) - 1]
-                ttls = self._leases.request(leases, before.asked)
+                ttls = self._leases.request(leases, number)
                 self._pending.append(Revision(number, self._time_ms(number, now), data, ttls))
                 self._pending_bytes += _size(self._pending[-1])
             elif number == self._stored:

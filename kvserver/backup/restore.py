@@ -45,8 +45,6 @@ from kvserver.storage.mvcc.revision import (
     tombstone_key,
 )
 
-ENDED_TTL_SECONDS = 60
-"""The TTL of a lease that ended within seconds of the moment, before its own could be read."""
 UNKNOWN_TTL_SECONDS = 365 * 86400
 LEASES_NAMED_MAX = 10
 
@@ -239,22 +237,18 @@ class _State:
         leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
         used = set(self.lease_of.values()) - {0}
         unused = leases.keys() - used
-        ended, unknown, reused = [], [], []
+        unknown, reused = [], []
         for lease in sorted(used):
             ttls = {*self._ttls.get(lease, ()), leases.get(lease, 0)} - {0}
             if ttls:
                 leases[lease] = max(ttls)
                 reused += [lease] if len(ttls) > 1 else []
-            elif lease in self._ttls:
-                leases[lease] = ENDED_TTL_SECONDS
-                ended.append(lease)
             else:
                 leases[lease] = UNKNOWN_TTL_SECONDS
                 unknown.append(lease)
         if unused and self._moment.time > self._moment.snapshot.time:
             taken = time_text(self._moment.snapshot.time)
             self.notes.append(f"Leases without keys are those of {taken}: {len(unused)}.")
-        self._note_leases(ended, "ended seconds later, and get a TTL of 60 s")
         self._note_leases(unknown, "have an unknown TTL, and last a year unless you revoke them")
         self._note_leases(reused, "were granted with several TTLs, and get the longest")
         return {
@@ -289,7 +283,7 @@ class _State:
                 f"Users are the snapshot's, and authentication is on, because {error}."
             )
         if file and moment.point < file.until:
-            self.notes.append("Users or roles changed at about this time; the change is included.")
+            self.notes.append("Users or roles may have changed at about this time; check them.")
         head = moment.series.head if moment.series else None
         if head and head.sampled_revision < moment.revision <= head.revision:
             self.notes.append(f"Users and roles were last checked at {time_text(head.time)}.")
@@ -299,7 +293,8 @@ class _State:
             )
         if users.is_complete:
             return users
-        if file and file.series == moment.snapshot.series and users.version == stored.version:
+        is_first = file and (file.series, file.since) == (moment.snapshot.series, format.BEGINNING)
+        if is_first and users.version == stored.version:
             return stored
         users, password = users.with_passwords_of(stored).with_usable_root()
         self.notes.append(

@@ -50,12 +50,15 @@ def expired(catalog: Catalog, retention: Retention, now: float) -> list[StoredSn
     return [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
 
 
-def apply_retention(target: Target, retention: Retention, now: float) -> list[StoredSnapshot]:
-    """Delete what `retention` doesn't keep, and return the deleted snapshots. If it is interrupted,
-    all listed periods are still complete. Raises `TargetError`."""
+def apply_retention(
+    target: Target, retention: Retention, now: float, count_max: int | None = None
+) -> list[StoredSnapshot]:
+    """Delete what `retention` doesn't keep, and return the deleted snapshots: the oldest
+    `count_max`. If it is interrupted, all listed periods are still complete. Raises `TargetError`.
+    """
     catalog = read_catalog(target)
     listed = {series.name for period in catalog.periods for series in period.series}
-    old = expired(catalog, retention, now)
+    old = expired(catalog, retention, now)[:count_max]
     for snapshot in old:
         target.delete(snapshot.name)
         when = time_text(snapshot.time)
@@ -76,6 +79,11 @@ def apply_retention(target: Target, retention: Retention, now: float) -> list[St
     return old
 
 
+def is_being_recorded(catalog: Catalog, now: float) -> bool:
+    heads = [series.head for series in catalog.series.values() if series.origin][-1:]
+    return any(not head.is_stopped and abs(now - head.time) < STOPPED_SECONDS for head in heads)
+
+
 def delete_history(target: Target, history: int, now: float) -> None:
     """Delete all objects of a history, unless it is the only one or is being recorded at the Unix
     time `now`. Raises `NotRestorable` or `TargetError`."""
@@ -89,7 +97,7 @@ def delete_history(target: Target, history: int, now: float) -> None:
         raise NotRestorable(
             f"history {history} is the only one in {target.url}, and wasn't deleted"
         )
-    if history == catalog.newest().history and abs(now - catalog.newest().end) < STOPPED_SECONDS:
+    if history == catalog.newest().history and is_being_recorded(catalog, now):
         raise NotRestorable(
             f"history {history} is still being recorded: stop its backup, and wait a minute"
         )

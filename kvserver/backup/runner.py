@@ -97,14 +97,17 @@ class Runner:
     def _handle(self, error: Exception) -> None:
         if isinstance(error, ForeignBackup):
             self._writer = None
+            self._leases.give_up()
             self.target = self.next_target(error)
             return
         if self.progress.has_begun and not self.stopping.is_set():
             self.progress.note_failure("start", error)
             return
-        if self._writer and isinstance(error, TargetError):  # it may be full
+        if self._writer and isinstance(error, TargetError) and not self.stopping.is_set():
+            # It may be full. Waiting whether the clock is corrected would stop the backup.
             with suppress(TargetError):
-                self._expire()
+                if apply_retention(self.target, self.policy.retention, clock.wall(), count_max=1):
+                    return
         raise error
 
     def _record(self) -> None:
@@ -121,6 +124,7 @@ class Runner:
         place = lineage.find_place(client, catalog, sample)
         if place.reason:
             self.progress.gaps += 1
+            self._leases.give_up()
             log.warning("a new period begins, because %s", place.reason)
         name = format.new_series(catalog.next_number, place.history, sample.cluster_id)
         self._own_series.add(name)

@@ -146,6 +146,7 @@ class SeriesWriter:
         self._has_snapshot = False
         self._unstored_users: deque[tuple[UsersFile, Users]] = deque()
         self._users_files = 0
+        self._was_interrupted = False
         self._unstored_compactions: deque[Compaction] = deque()
         self._addresses: set[str] = set()
         self._batch: list[Revision] = []
@@ -176,7 +177,7 @@ class SeriesWriter:
     def _begin(self, name: str, place: lineage.Place, seen: Sample) -> None:
         parent = place.parent
         # Before the first sample: reading many users takes longer than a series may be unobserved.
-        users = place.users if parent and place.users else read_users(self._client, seen.auth)
+        users = read_users(self._client, seen.auth)
         self._addresses = lineage.addresses_of(self._client)
         first = source.read_sample(self._client, seen.compact_revision)
         is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
@@ -192,8 +193,7 @@ class SeriesWriter:
         if parent:
             since = Point.at(parent.head.sampled_revision, parent.head.time)
             self._add_users(self._users_of(parent) or users)
-            if users != self._users:  # a restored cluster repeats versions
-                self._change_users(users, since, self._origin.start)
+            self._change_users(users, since, self._origin.start)
             self._follow_users(first, since)
             self._follow_compaction(first, parent.head.compact_revision, since)
         else:
@@ -249,6 +249,8 @@ class SeriesWriter:
                 self._sample()  # the cluster may have been replaced since the last watch
                 if not recording.ended.is_set():
                     source.follow(self._stream, recording, self._note_watching)
+            with self._sampling:
+                self._was_interrupted = True
             recording.ended.wait(RETRY_SECONDS)
 
     def _note_watching(self) -> None:
@@ -290,16 +292,19 @@ class SeriesWriter:
         return None
 
     def _follow_users(self, sample: Sample, since: Point) -> None:
-        if sample.auth != self._users.version and not self._recording.ended.is_set():
+        is_due = self._was_interrupted or sample.auth != self._users.version
+        if is_due and not self._recording.ended.is_set():
             until = Point.at(self._client.revision(), clock.wall())
-            users = read_users(self._client, sample.auth).with_passwords_of(self._users)
-            self._change_users(users, since, until)
+            self._change_users(read_users(self._client, sample.auth), since, until)
+            self._was_interrupted = False
 
     def _change_users(self, users: Users, since: Point, until: Point) -> None:
-        """Record a change of users. It counts from the earliest point at which it can have
-        happened, or from the latest if authentication is off afterwards."""
+        """Record a possible change of users. It counts from the earliest point at which it can
+        have happened, or from the latest if authentication is off afterwards."""
         is_opened = self._users.version.is_enabled and not users.version.is_enabled
-        self._add_users(users, until if is_opened else since, until)
+        if users.version != self._users.version or not (users.is_empty and self._users.is_empty):
+            users = users.with_passwords_of(self._users)
+            self._add_users(users, until if is_opened else since, until)
 
     def _add_users(self, users: Users, *window: Point) -> None:
         """Without a `window`, these are a better copy of the current users."""
@@ -355,14 +360,15 @@ class SeriesWriter:
     def _snapshot(self, index: int | None) -> None:
         """Take a snapshot and record its users. With an `index`, also store it."""
         series, revision, ended = self._origin.series, self._sample(), self._recording.ended
-        version = self._users.version
+        before = self._users
         with source.download(self._client, series, index or 0, revision, ended) as (snapshot, file):
             users = users_in(SnapshotFile("", file.fileno()).image)
             with self._sampling:
                 self._sample()
-                if version.revision < 0 and version == self._users.version:
-                    users = replace(users, version=version)
-                self._add_users(users if users.version == self._users.version else self._users)
+                if before.version.revision < 0:
+                    users = replace(users, version=before.version)
+                is_current = self._users is before and users.version == before.version
+                self._add_users(users if is_current else self._users)
             if index is not None and self._wait_for_changes(snapshot):
                 self._target.write(snapshot.name, file)
                 self._has_snapshot, self._progress.snapshot_time = True, snapshot.time
@@ -454,9 +460,8 @@ class SeriesWriter:
         while self._unstored_compactions:
             format.write_compaction(self._target, self._unstored_compactions[0])
             self._unstored_compactions.popleft()
-        head = replace(
-            head, users_files=self._users_files, source=" ".join(sorted(self._addresses))
-        )
+        head = replace(head, users_files=self._users_files, has_snapshot=self._has_snapshot)
+        head = replace(head, source=" ".join(sorted(self._addresses)))
         if head != self._head:
             format.write_head(self._target, self._origin, head)
             self._head = head

@@ -11,9 +11,11 @@ from kvserver.backup.catalog import read_catalog
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.lineage import check_cluster_id, check_restored, compare
 from kvserver.backup.recording import Sample
+from kvserver.backup.retention import is_being_recorded
 from kvserver.backup.target import Target
 from kvserver.client import Client
 from kvserver.client.key_ranges import FROM_NUL
+from kvserver.errors import BackupError
 
 COMPARED_BYTES_MAX = 16 * 1024 * 1024
 """Of a larger snapshot, only a share of the keys is compared, which limits the memory."""
@@ -24,6 +26,20 @@ def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
     header = client.range(FROM_NUL, count_only=True).header
     with source.download(client, "", 0, header.revision, threading.Event()) as (snapshot, file):
         return _store(target, snapshot, file, header.cluster_id, source.read_sample(client))
+
+
+def adopt(client: Client, target: Target) -> StoredSnapshot:
+    """Begin a history with a snapshot of a cluster that has the target's cluster ID, whatever its
+    addresses and data are. Also raises `CallFailed`."""
+    header = client.range(FROM_NUL, count_only=True).header
+    with source.download(client, "", 0, header.revision, threading.Event()) as (snapshot, file):
+        check_cluster_id(catalog := read_catalog(target), header.cluster_id)
+        if is_being_recorded(catalog, source.clock.wall()):
+            raise BackupError(f"a backup is writing to {target.url}: stop it, and wait a minute")
+        number = catalog.next_number
+        snapshot = replace(snapshot, series=format.new_series(number, number, header.cluster_id))
+        target.write(snapshot.name, file)
+        return snapshot
 
 
 def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float) -> StoredSnapshot:

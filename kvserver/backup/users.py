@@ -3,6 +3,8 @@
 Every sample reads their version. After a change, the API shows everything but passwords at once;
 the hashes come from a snapshot, which can take minutes. A moment in between has the right users and
 permissions, with the passwords that were known before.
+
+A restored cluster repeats versions, so all is read again after every interruption.
 """
 
 from __future__ import annotations
@@ -41,6 +43,10 @@ class Users:
     is_complete: bool
     """False if the passwords are missing or may be out of date."""
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self.tables[AUTH_USERS] or self.tables[AUTH_ROLES])
+
     def with_passwords_of(self, other: Users) -> Users:
         """Fill in the passwords that are missing."""
         known, rows = other.tables[AUTH_USERS], {}
@@ -52,15 +58,6 @@ class Users:
             rows[name] = user.SerializeToString()
         auth = {**other.tables[AUTH], **self.tables[AUTH]}
         return Users(self.version, {**self.tables, AUTH: auth, AUTH_USERS: rows}, False)
-
-    def looks_like(self, other: Users) -> bool:
-        """Whether all that the API shows is equal. It invents the permissions of the role root."""
-        ours, theirs = self.with_passwords_of(other).tables, other.tables
-        return (
-            self.version == other.version
-            and ours[AUTH_USERS] == theirs[AUTH_USERS]
-            and {**ours[AUTH_ROLES], ROOT: b""} == {**theirs[AUTH_ROLES], ROOT: b""}
-        )
 
     def enabled(self) -> Users:
         """Return these users after an unknown change that has left authentication on."""

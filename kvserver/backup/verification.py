@@ -11,6 +11,7 @@ from dataclasses import replace
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Moment, Period
 from kvserver.backup.errors import Damaged
+from kvserver.backup.format import Point
 from kvserver.backup.restore import Restored, read_records, snapshot_file
 from kvserver.backup.target import temporary_space
 from kvserver.storage.bbolt.format import ImageError
@@ -42,13 +43,8 @@ def verify(moment: Moment) -> Restored:
 def find_problems(catalog: Catalog) -> Iterator[str]:
     """Read all objects, and yield a sentence for each problem. Also check that each snapshot and
     its changes lead to the keys of the next snapshot. Raises `BackupError`."""
-    usable = {series.name for period in catalog.periods for series in period.series}
+    yield from catalog.problems
     for series in catalog.series.values():
-        yield from series.problems
-        parent = series.origin.parent if series.origin else ""
-        is_cut_off = series.name not in usable and series.name > min(usable, default="")
-        if is_cut_off and parent and parent not in catalog.series:
-            yield f"{format.HEADS}/{parent} is missing in {catalog.target.url}"
         files = format.list_users(catalog.target, series.name)
         indexes = {file.index for file in files}
         if not indexes >= set(range(min(indexes, default=0), series.head.users_files)):
@@ -62,6 +58,13 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
 
 
 def _problems(period: Period) -> Iterator[str]:
+    first = period.snapshots[0]
+    starts = [Point.at(first.revision, first.time), *(one.end for one in period.series[:-1])]
+    for series, start in zip(period.series, starts, strict=True):
+        try:
+            Moment(period, first, start.revision, start.time, (), series, start).users_file()
+        except Damaged as error:
+            yield str(error)
     for snapshot, later in zip(period.snapshots, [*period.snapshots[1:], None], strict=True):
         end = min(
             later.revision if later else period.last_revision, period.series[-1].head.revision

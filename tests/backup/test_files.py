@@ -28,6 +28,7 @@ from kvserver.backup import (
     verify,
 )
 from kvserver.backup.retention import ABANDONED_SECONDS
+from kvserver.backup.users import AuthVersion, Users
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import lease_pb2
 from kvserver.storage.bbolt.digest import open_snapshot_file
@@ -197,7 +198,7 @@ def test_missing_head_of_a_continued_series_is_a_problem(target, tmp_path, numbe
         target.write(format.UsersFile(series, 0, *[format.BEGINNING] * 2).name, io.BytesIO())
     next(tmp_path.glob(f"heads/{number:08}-*")).unlink()
     catalog = read_catalog(target)
-    assert any(f"heads/{number:08}-" in problem for problem in find_problems(catalog))
+    assert any("or the head that it needs" in problem for problem in find_problems(catalog))
     assert "up to revision 28" in catalog.find().notes[-1]
 
 
@@ -211,6 +212,34 @@ def test_missing_head_after_a_change_of_users_is_a_problem(target, tmp_path, con
     catalog = read_catalog(target)
     assert any(f"heads/{series} is missing" in problem for problem in find_problems(catalog))
     assert "head" in catalog.find().notes[-1]
+
+
+def test_series_whose_snapshot_is_missing_is_a_problem(target: Target, tmp_path: Path) -> None:
+    for series in (catalog := read_catalog(target)).series.values():
+        format.write_head(target, series.origin, replace(series.head, has_snapshot=True))
+    for period in catalog.periods:
+        moved = {tmp_path / s.name: tmp_path / str(s.index) for s in period.snapshots}
+        for path, away in moved.items():
+            path.rename(away)
+        [problem] = find_problems(read_catalog(target))
+        assert "without the snapshot" in problem
+        for path, away in moved.items():
+            away.rename(path)
+
+
+def test_users_belong_to_the_time_of_a_revision_and_are_verified_from_the_start(target, tmp_path):
+    [_, series] = read_catalog(target).series.values()
+    points = [format.BEGINNING, format.Point.at(22, T + 225)]
+    files = [format.UsersFile(series.name, n, point, point) for n, point in enumerate(points)]
+    for file in files:
+        format.write_users(target, file, Users(AuthVersion(False, file.index), {}, True))
+    format.write_head(target, series.origin, replace(series.head, users_files=2))
+    catalog = read_catalog(target)
+    for revision, file in (20, files[0]), (22, files[0]), (23, files[1]), (24, files[1]):
+        moment = catalog.find(revision=revision)
+        assert moment.users_file() == catalog.find(time=moment.time).users_file() == file
+    target.delete(files[0].name)
+    assert list(find_problems(catalog)) == [f"a file is missing in {tmp_path}/users/{series.name}"]
 
 
 def test_retention_takes_no_time_for_earlier_than_those_before_it(target: Target) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -85,6 +86,16 @@ def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None
 
 def test_reused_lease_gets_the_longer_ttl() -> None:
     assert known([{1: 3000, 2: 0}, {1: 5, 2: 7, 3: None}, {2: 0, 4: -1}]) == {1: 3000, 2: 7}
+
+
+@pytest.mark.parametrize(("revision", "ttl", "result"), [(8, 5, None), (9, 0, 0), (9, 5, 5)])
+def test_ttl_counts_only_from_a_member_that_has_the_revision(revision: int, ttl: int, result):
+    answer = rpc_pb2.LeaseTimeToLiveResponse(header={"revision": revision}, grantedTTL=ttl)
+    ttls = (reader := LeaseReader()).request([1], 9)
+    reader.read_some(SimpleNamespace(get_lease=lambda _: answer))
+    assert ttls == {1: result}
+    reader.give_up()
+    assert (ttls, known([ttls])) == ({1: result or 0}, {1: result} if result else {})
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from kvserver.backup import (
     Retention,
     Runner,
     TargetError,
+    adopt,
     apply_retention,
     find_problems,
     format,
@@ -190,7 +191,7 @@ def test_restarted_runner_continues_without_a_gap(client, target) -> None:
 
 
 @pytest.mark.parametrize("kind", kinds("3.4"))
-def test_restarted_runner_downloads_no_snapshot(kind: str, target, tmp_path, monkeypatch) -> None:
+def test_restarted_runner_downloads_only_the_passwords(kind: str, target, tmp_path, monkeypatch):
     downloads, download = [], source.download
     monkeypatch.setattr(source, "download", lambda *a: downloads.append(a) or download(*a))
     with (
@@ -211,7 +212,7 @@ def test_restarted_runner_downloads_no_snapshot(kind: str, target, tmp_path, mon
                 client.put("k", "stored")
             client.compact(compacted, physical=True)
             client.put("k", "unseen")
-    assert (len(downloads), len(read_catalog(target).periods)) == (1, 1)
+    assert all(series for _, series, *_ in downloads) and len(read_catalog(target).snapshots) == 1
     assert "in full" not in restored_users(read_catalog(target).find())[2]
 
 
@@ -301,6 +302,12 @@ def test_copy_at_another_address_is_refused(client: Client, server, target, tmp_
             other.compact(other.put("k", "copy").header.revision)
         with pytest.raises(ForeignBackup, match="may be a copy"):
             run_briefly(Runner(other, target, QUICK))
+        adopt(other, target)
+        with backing_up(other, target):
+            other.put("k", "adopted")
+        assert_equal(other, read_catalog(target).find())
+    with pytest.raises(ForeignBackup, match="may be a copy"):
+        run_briefly(Runner(client, target, QUICK))
 
 
 @pytest.mark.parametrize("has_old_key", [True, False])
@@ -623,6 +630,21 @@ def test_restored_cluster_is_told_apart_although_its_counters_are_equal(target, 
         assert_equal(client, read_catalog(target).find())
 
 
+def test_restored_cluster_whose_keys_were_all_rewritten_begins_a_history(target, tmp_path) -> None:
+    with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
+        for _ in range(2):
+            for _ in range(20):
+                client.put("k", "old")
+            save_snapshot(client, target)
+        member.kill()
+        restore_over(member, read_catalog(target).find(revision=21))
+        member.start()
+        wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
+        client.compact(client.put("k", "new").header.revision, physical=True)
+        save_snapshot(client, target)
+    assert [period.history for period in read_catalog(target).periods] == [1, 1, 3]
+
+
 def test_restored_cluster_with_equal_keys_gets_its_own_passwords(target, tmp_path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
@@ -639,6 +661,8 @@ def test_restored_cluster_with_equal_keys_gets_its_own_passwords(target, tmp_pat
         member.start()
         wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
         client.change_password("alice", "new")
+        for _ in range(5):  # its Raft log passes the old one
+            client.grant_lease(3000)
         with backing_up(client, target):
             pass
     assert password_matches("new", restored_users(read_catalog(target).find())[1]["alice"].password)
@@ -656,18 +680,19 @@ def test_times_of_a_clock_that_is_behind_get_their_own_history(client, target, m
         read_catalog(target).find(time=time.time() - 86400)
 
 
-def test_restarted_runner_doubts_a_jump_of_the_clock_also_if_the_target_is_full(
+def test_restarted_runner_deletes_only_as_much_as_a_full_target_needs(
     client: Client, target, monkeypatch
 ) -> None:
-    for error in (-30 * 86400, 0):
-        monkeypatch.setattr(type(source.clock), "wall", lambda _, error=error: time.time() + error)
-        for _ in range(2):
-            client.put("k", "v")
-            save_snapshot(client, target)
-    target.is_full = True
-    with pytest.raises(TargetError, match="full"):
-        run_briefly(Runner(client, target, replace(QUICK, retention=Retention(seconds=86400))))
-    assert len(read_catalog(target).snapshots) == 4
+    with monkeypatch.context() as patch:  # the runner was stopped for a month, or the clock jumps
+        patch.setattr(type(source.clock), "wall", lambda _: time.time() - 30 * 86400)
+        oldest, *others = [client.put("k", "v") and save_snapshot(client, target) for _ in range(3)]
+    is_full = property(lambda _: Path(target.url, oldest.name).exists())
+    monkeypatch.setattr(Unreliable, "is_full", is_full)
+    runner = Runner(client, target, replace(QUICK, retention=Retention(seconds=86400)))
+    runner.start()
+    wait_until(lambda: runner.progress.has_begun, SECONDS_MAX, "a snapshot")
+    runner.stop()
+    assert read_catalog(target).snapshots[:2] == others
 
 
 def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path) -> None:
@@ -687,6 +712,7 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             client_of(member, user="root", password="password") as client,
             backing_up(client, target) as runner,
         ):
+            users = runner._writer._users_file
             member.kill()
             wait_until(
                 lambda: "can't read the cluster" in runner.progress.error, SECONDS_MAX, "an error"
@@ -694,6 +720,8 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             member.spawn()
             wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
             wait_restorable(runner)
+            writer = runner._writer
+            wait_until(lambda: writer._users_file.since > users.since, SECONDS_MAX, "new users")
             assert runner.progress.gaps == 0
             assert_equal(client, read_catalog(target).find())
 

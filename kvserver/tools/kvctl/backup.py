@@ -177,7 +177,7 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if parts[-1]["lastRevision"] < catalog.newest().last_revision:
         lines[-1] = "Changes are missing, so the newest state can't be restored."
         age = SystemClock().wall() - parts[-1]["end"]
-    problems = [problem for series in catalog.series.values() for problem in series.problems]
+    problems = catalog.problems
     data = {"lagSeconds": abs(age), "periods": parts, "problems": problems}
     Output(settings.write_out).show([*lines, *(f"Warning: {p}" for p in problems)], data=data)
 
@@ -276,6 +276,19 @@ def download(settings: CtlSettings, arguments: tuple[str, ...], at: str, rev: in
     except OSError as error:
         raise CommandFailed(f"could not write {path} ({os_reason(error)})") from None
     print(f"Revision {moment.revision} saved at {path}", *report(moment, restored), sep="\n")
+
+
+@backup.command(
+    "adopt",
+    arguments="<url>",
+    help="Begin a new history with this cluster, after `backup run` has refused it.",
+)
+def adopt(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    from kvserver.backup import adopt, open_target
+
+    expect_count(arguments, 1, "backup adopt needs one URL or directory")
+    snapshot = adopt(Connection(settings).client, open_target(arguments[0]))
+    print(f"A new history begins at revision {snapshot.revision}. Start `kvctl backup run` now.")
 
 
 @backup.command(
