@@ -103,12 +103,17 @@ class Runner:
         if self.progress.has_begun and not self.stopping.is_set():
             self.progress.note_failure("start", error)
             return
-        if self._writer and isinstance(error, TargetError) and not self.stopping.is_set():
-            # It may be full. Waiting whether the clock is corrected would stop the backup.
-            with suppress(TargetError):
-                if apply_retention(self.target, self.policy.retention, clock.wall(), count_max=1):
-                    return
+        with suppress(TargetError):
+            if self._make_room([error]) and not self.stopping.is_set():
+                return
         raise error
+
+    def _make_room(self, errors: list[Exception]) -> bool:
+        """If the target may be full, delete its oldest expired snapshot. Waiting whether the clock
+        is corrected would stop the backup."""
+        if not (self._writer and any(isinstance(error, TargetError) for error in errors)):
+            return False
+        return bool(apply_retention(self.target, self.policy.retention, clock.wall(), count_max=1))
 
     def _record(self) -> None:
         client, catalog = self.client, read_catalog(self.target)
@@ -163,6 +168,7 @@ class Runner:
             if self._writer:
                 with self.progress.retried("retention"):
                     self._expire()
+                    self._make_room(self.progress.errors)
 
     def _expire(self) -> None:
         """Apply the retention as if the recent leaps of the clock hadn't happened."""

@@ -81,9 +81,13 @@ class Progress:
         return abs(clock.wall() - (self.restorable_until or self._created))
 
     @property
+    def errors(self) -> list[Exception]:
+        return list(self._errors.copy().values())
+
+    @property
     def error(self) -> str:
         """Why the runner currently fails and retries; empty if all is well."""
-        return "; ".join(dict.fromkeys(map(_text, self._errors.copy().values())))
+        return "; ".join(dict.fromkeys(map(_text, self.errors)))
 
     def note_failure(self, activity: str, error: Exception) -> None:
         if activity not in self._errors:
