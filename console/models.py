@@ -58,7 +58,14 @@ class Account(AbstractBaseUser):
         if self.is_admin:
             return Role.ADMIN
         grant = self.grants.filter(cluster=cluster).first()
-        return Role(grant.role) if grant else None
+        return Role(grant.role) if grant and grant.applies_to(cluster) else None
+
+    def clusters(self) -> list[Cluster]:
+        """The clusters on which the account has a role."""
+        if self.is_admin:
+            return list(Cluster.objects.all())
+        grants = self.grants.select_related("cluster").order_by("cluster__name")
+        return [grant.cluster for grant in grants if not grant.is_suspended]
 
 
 LOCAL = "local"
@@ -144,12 +151,22 @@ class ClusterGrant(models.Model):
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="grants")
     role = models.PositiveSmallIntegerField(choices=[(int(role), role.label) for role in Role])
     sign_in_encrypted = models.TextField(blank=True, default="")
-    """The etcd credentials that were generated with the account (`personal_credentials.attach`)."""
+    """The etcd password that was generated with the account (`personal_credentials.attach`)."""
+    needs_own_user = models.BooleanField(default=False)
+    """The role was given with a team's access, so it never includes the connection's etcd user."""
 
     class Meta:
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["account", "cluster"], name="one_role_a_cluster")
         ]
+
+    def applies_to(self, cluster: Cluster) -> bool:
+        """Whether the role counts with the settings of `cluster`, which a request will use."""
+        return cluster.asks_sign_in or not self.needs_own_user
+
+    @property
+    def is_suspended(self) -> bool:
+        return not self.applies_to(self.cluster)
 
 
 class GettingStarted(models.Model):
@@ -446,8 +463,7 @@ class AlertQuerySet(models.QuerySet["Alert"]):
         """The alerts of the account's clusters, and those about the console."""
         if account.is_admin:
             return self
-        clusters = Cluster.objects.filter(grants__account=account)
-        return self.filter(models.Q(cluster__in=clusters) | models.Q(scope=""))
+        return self.filter(models.Q(cluster__in=account.clusters()) | models.Q(scope=""))
 
 
 class Alert(models.Model):

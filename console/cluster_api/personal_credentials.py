@@ -1,7 +1,7 @@
 """Stores the etcd user and password that a person enters to sign in to a cluster.
 
 They are kept encrypted in the person's web session and are deleted with that session. Credentials
-that the console generated for a new account are also kept with that account."""
+that the console generated for a new account are kept with that account instead."""
 
 from __future__ import annotations
 
@@ -10,54 +10,71 @@ from contextlib import suppress
 from copy import copy
 from typing import Any
 
+from django.contrib.auth import SESSION_KEY
+from django.db.models import QuerySet
+
 from console.encryption import SecretLost, decrypt, encrypt
-from console.models import Account, Cluster, ClusterGrant, PersonalCredentials
+from console.models import Cluster, ClusterGrant, PersonalCredentials
 
 PREFIX = "etcd:"
 
 
 def remember(session: Any, cluster: Cluster, credentials: PersonalCredentials) -> None:
     session[f"{PREFIX}{cluster.pk}"] = encrypt(
-        json.dumps([credentials.user, credentials.password, cluster.changed_at.isoformat()])
+        json.dumps([credentials.user, credentials.password, cluster.endpoint_list, _trust(cluster)])
     )
 
 
 def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
-    """Return the credentials with which this session signed in to the cluster, or None."""
-    try:
-        stored = decrypt(session.get(f"{PREFIX}{cluster.pk}", ""))
-    except SecretLost:
-        return None
-    if not stored:
-        return None
-    user, password, changed_at = json.loads(stored)
-    # The connection may have other endpoints after a change; they must not get this password.
-    return (
-        PersonalCredentials(user, password)
-        if changed_at == cluster.changed_at.isoformat()
-        else None
-    )
+    """Return the credentials with which this session signed in to the cluster, or else those that
+    are attached to its account. None if there are none, or the session has signed out."""
+    entered = session.get(f"{PREFIX}{cluster.pk}")
+    with suppress(SecretLost):
+        if entered is None:
+            return _attached(session.get(SESSION_KEY), cluster)
+        if entered:
+            user, password, endpoints, trust = json.loads(decrypt(entered))
+            # A password that a person has entered must not reach another server.
+            if set(cluster.endpoint_list) <= set(endpoints) and trust == _trust(cluster):
+                return PersonalCredentials(user, password)
+    return None
+
+
+def _trust(cluster: Cluster) -> list[str]:
+    """The settings that decide which servers are trusted. Browsers change their line endings."""
+    return [cluster.tls_server_name, *cluster.tls_ca.split()]
 
 
 def forget(session: Any, cluster: Cluster) -> None:
-    session.pop(f"{PREFIX}{cluster.pk}", None)
+    session[f"{PREFIX}{cluster.pk}"] = ""
 
 
-def attach(grant: ClusterGrant, credentials: PersonalCredentials) -> None:
-    """Set the credentials with which every session of the grant's account begins. The caller saves
-    the grant."""
-    stored = [credentials.user, credentials.password, grant.cluster.endpoints]
-    grant.sign_in_encrypted = encrypt(json.dumps(stored))
+def attach(grant: ClusterGrant, password: str) -> None:
+    """Let the account sign in as the etcd user of the same name. The caller saves the grant.
+
+    The password follows the connection to new endpoints: a console admin, who sets them, could also
+    reset the account's password and use it."""
+    grant.sign_in_encrypted = encrypt(password)
 
 
-def remember_attached(session: Any, account: Account) -> None:
-    """Sign a new session in with the account's attached credentials. Endpoints that have changed
-    since then don't get them."""
-    for grant in account.grants.exclude(sign_in_encrypted="").select_related("cluster"):
-        with suppress(SecretLost):
-            user, password, endpoints = json.loads(decrypt(grant.sign_in_encrypted))
-            if endpoints == grant.cluster.endpoints:
-                remember(session, grant.cluster, PersonalCredentials(user, password))
+def replace_attached(cluster: Cluster, user: str, password: str | None) -> None:
+    """Change the attached password of an etcd user, if there is one. None removes it."""
+    grants = _with_password(cluster).filter(account__username=user)
+    grants.update(sign_in_encrypted=encrypt(password) if password else "")
+
+
+def is_attached(cluster: Cluster, user: str) -> bool:
+    return _with_password(cluster).filter(account__username=user).exists()
+
+
+def _with_password(cluster: Cluster) -> QuerySet[ClusterGrant]:
+    return cluster.grants.exclude(sign_in_encrypted="")
+
+
+def _attached(account_id: str | None, cluster: Cluster) -> PersonalCredentials | None:
+    grants = _with_password(cluster).filter(account__pk=account_id)
+    found = grants.values_list("account__username", "sign_in_encrypted").first()
+    return PersonalCredentials(found[0], decrypt(found[1])) if found else None
 
 
 def with_stored_user(cluster: Cluster) -> Cluster:

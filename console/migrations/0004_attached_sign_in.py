@@ -12,4 +12,9 @@ class Migration(migrations.Migration):
             name="sign_in_encrypted",
             field=models.TextField(blank=True, default=""),
         ),
+        migrations.AddField(
+            model_name="clustergrant",
+            name="needs_own_user",
+            field=models.BooleanField(default=False),
+        ),
     ]

@@ -84,7 +84,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
     account = getattr(request, "user", None)
     if not isinstance(account, Account):
         return page
-    clusters = visible_clusters(account)
+    clusters = account.clusters()
     cluster = getattr(request, "cluster", None)
     if cluster is None and not (match and match.url_name in ABOUT_ALL_CLUSTERS):
         cluster = remembered(request, clusters)
@@ -119,12 +119,6 @@ def editing(cluster: Cluster | None, role: Role | None) -> dict[str, Any]:
     if cluster is not None and cluster.is_read_only:
         why = "The connection is read-only"
     return {"may_edit": not why, "why_not_edit": why}
-
-
-def visible_clusters(account: Account) -> list[Cluster]:
-    if account.is_admin:
-        return list(Cluster.objects.all())
-    return list(Cluster.objects.filter(grants__account=account))
 
 
 def remembered(request: HttpRequest, clusters: list[Cluster]) -> Cluster | None:

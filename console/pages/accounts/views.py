@@ -17,7 +17,7 @@ from django.utils import timezone
 
 from console.audit_log import Outcome, client_address, note
 from console.cluster_api.client_pool import clients
-from console.cluster_api.personal_credentials import recall, remember_attached
+from console.cluster_api.personal_credentials import recall
 from console.models import Account, Cluster
 from console.pages.accounts.forms import PasswordForm, SignInForm, ThemeForm
 from console.web import sign_in_attempts
@@ -50,7 +50,6 @@ def sign_in(request: HttpRequest) -> HttpResponse:
         return _sign_in_page(form, next_url, "Incorrect username or password.", 401)
     attempt.succeeded()
     login(request, account)
-    remember_attached(request.session, account)
     # Use a fixed date, because a maximum age would restart with every change of the session.
     request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
     note(request, "sign in", username)

@@ -22,7 +22,7 @@ from console.models import (
 )
 from console.pages.alerts.forms import DURATIONS, SilenceForm, posted_row
 from console.web.access import ConsoleRequest, Who, allow
-from console.web.layout import page_context, visible_clusters
+from console.web.layout import page_context
 
 RESOLVED_SHOWN = 50
 
@@ -105,5 +105,5 @@ def _targets(account: Account) -> dict[str, Silence]:
         f"alert-{alert.pk}": Silence(cluster=alert.cluster, kind=alert.kind, title=alert.title)
         for alert in Alert.objects.visible_to(account).firing()
     }
-    targets |= {f"cluster-{c.slug}": Silence(cluster=c) for c in visible_clusters(account)}
+    targets |= {f"cluster-{c.slug}": Silence(cluster=c) for c in account.clusters()}
     return {v: s for v, s in targets.items() if _has_role(account, s.cluster, Role.OPERATOR)}

@@ -15,7 +15,7 @@ from console.models import Account, Cluster
 from console.monitoring.summary import Summary, summaries
 from console.pages.clusters.forms import COLOURS, ClusterForm
 from console.web.access import Who, allow
-from console.web.layout import page_context, visible_clusters
+from console.web.layout import page_context
 from console.web.redirects import next_path
 
 
@@ -23,7 +23,7 @@ from console.web.redirects import next_path
 def home(request: HttpRequest) -> HttpResponse:
     account = request.user
     assert isinstance(account, Account)
-    visible = visible_clusters(account)
+    visible = account.clusters()
     if len(visible) > 1:
         return redirect("clusters")
     if visible:
@@ -50,7 +50,7 @@ def clusters_live(request: HttpRequest) -> HttpResponse:
 def _summaries(request: HttpRequest) -> list[Summary]:
     account = request.user
     assert isinstance(account, Account)
-    visible = visible_clusters(account)
+    visible = account.clusters()
     for cluster in visible:
         if cluster.asks_sign_in:
             cluster.credentials = recall(request.session, cluster)

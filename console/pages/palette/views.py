@@ -20,7 +20,7 @@ from console.models import Account, Cluster
 from console.pages.palette.targets import Group, Target, groups, visited_targets
 from console.web.access import ConsoleRequest, Who, allow
 from console.web.key_urls import BadAddress, bytes_of, key_url, list_url, page_url
-from console.web.layout import remembered, visible_clusters
+from console.web.layout import remembered
 from kvserver.client.key_ranges import prefix_range
 
 QUERY_CHARS_MAX = 2000
@@ -36,7 +36,7 @@ def palette(request: ConsoleRequest) -> HttpResponse:
     The dialog requests keys separately, so that a slow cluster doesn't delay these results.
     """
     account = request.user
-    clusters = visible_clusters(account)
+    clusters = account.clusters()
     slug = request.GET.get("cluster", "")
     cluster = next((candidate for candidate in clusters if candidate.slug == slug), None)
     cluster = cluster or remembered(request, clusters)

@@ -23,7 +23,7 @@ from console.commands import users as commands
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, ROOT, EtcdRole, Permission
 from console.domain.users.spans import bounds
-from console.models import Account, ClusterGrant, PersonalCredentials
+from console.models import Account, ClusterGrant
 from console.pages.users import steps
 from console.pages.users.forms import (
     NameField,
@@ -197,12 +197,14 @@ def _give_accounts(request: ConsoleRequest, context: dict[str, Any]) -> dict[str
     for name in context["new_accounts"]:
         account = Account(username=name)
         passwords[name] = account.reset_password()
-        grant = ClusterGrant(account=account, cluster=cluster, role=role)
+        grant = ClusterGrant(account=account, cluster=cluster, role=role, needs_own_user=True)
         if name in context["passwords"]:
-            attach(grant, PersonalCredentials(name, context["passwords"][name]))
+            attach(grant, context["passwords"][name])
         grant.save()
         note(request, "create account", name, detail=f"{role.label} on {cluster}")
     for account in context["granted_accounts"]:
-        ClusterGrant.objects.create(account=account, cluster=cluster, role=role)
+        ClusterGrant.objects.create(
+            account=account, cluster=cluster, role=role, needs_own_user=True
+        )
         note(request, "change account", account.username, detail=f"{role.label} on {cluster}")
     return passwords

@@ -12,7 +12,7 @@ from console.audit_log import note, recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.client_pool import clients
 from console.cluster_api.own_access import count_keys
-from console.cluster_api.personal_credentials import remember
+from console.cluster_api.personal_credentials import is_attached, remember, replace_attached
 from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
@@ -142,13 +142,18 @@ def new_user(request: WriteRequest) -> HttpResponse:
 def delete_user(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
     etcd_user = auth.user(request.reader, name)
+
+    def carry_out() -> None:
+        auth.delete_user(request.writer, name)
+        replace_attached(request.cluster, name, None)
+
     return by_name.delete(
         request,
         USER,
         name,
         command=ctl(request).line("user delete", name),
         detail=f"held {', '.join(etcd_user.roles) or 'no role'}",
-        carry_out=lambda: auth.delete_user(request.writer, name),
+        carry_out=carry_out,
         more={"etcd_user": etcd_user},
     )
 
@@ -164,12 +169,14 @@ def user_password(request: WriteRequest) -> HttpResponse:
     if form.is_valid() and not is_refused:
         with recorded(request, "set etcd password", name, command=command):
             auth.change_password(request.writer, name, form.cleaned_data["password"])
+        replace_attached(request.cluster, name, form.cleaned_data["password"])
         if form.cleaned_data["keep"]:
             _store_password(request, name, form.cleaned_data["password"])
         messages.success(request, f"Password changed for {show(name.encode())}.")
         return redirect(USER.page(request, name))
     context = users_context(request, "users", "Set password", show(name.encode()), "Password") | {
         "etcd_user": etcd_user,
+        "is_attached": is_attached(request.cluster, name),
         "is_own": name == request.cluster.user_name,
         "form": form,
         "confirm_error": WRONG_NAME if is_refused else "",
@@ -189,10 +196,9 @@ def _store_password(request: ConsoleRequest, name: str, password: str) -> None:
         cluster.save(update_fields=["etcd_password_encrypted", "changed_at"])
         detail = "password of its user"
         note(request, "change connection", cluster.name, detail=detail, cluster=cluster)
-    if own:  # also for another user, because changing the connection ends every sign-in
+    if own and name == own.user:
         clients.forget(cluster)
-        own = PersonalCredentials(name, password) if name == own.user else own
-        remember(request.session, cluster, own)
+        remember(request.session, cluster, PersonalCredentials(name, password))
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)

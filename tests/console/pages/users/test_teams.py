@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from django.http import HttpResponse
 from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
@@ -103,27 +102,74 @@ def signed_in(cluster: Cluster, user: str, password: str) -> Browser:
     return browser
 
 
-def test_new_person_of_a_team_signs_in_once_and_gets_only_its_keys(root, cluster: Cluster) -> None:
-    root.put_all({b"/pay/own": b"v", b"/b/foreign": b"v"})
-    query = {**TEAM, "users": "", "people": "carl"}
-    not_console_admin = browser_of(make_account("otto", cluster, Role.ADMIN))
+@pytest.fixture
+def console_admin(root: Store) -> Browser:
     admin = browser_of(make_account("root"))
-    for browser in (not_console_admin, admin):
-        browser.post(url("etcd_sign_in"), {"user": "root", "password": "root's"})
-    assert not_console_admin.post(url("team_access"), query).status_code == 403
-    [password] = texts(confirm(admin, admin.get(url("team_access", **query))), "#accounts td.mono")
+    admin.post(url("etcd_sign_in"), {"user": "root", "password": "root's"})
+    return admin
+
+
+@pytest.fixture
+def carl(root: Store, console_admin: Browser) -> Browser:
+    """A session of the console account that was created with a team."""
+    root.put_all({b"/pay/own": b"v", b"/b/foreign": b"v"})
+    preview = console_admin.get(url("team_access", **TEAM | {"users": "", "people": "carl"}))
+    [password] = texts(confirm(console_admin, preview), "#accounts td.mono")
     Account.objects.update(must_change_password=False)
+    browser = Browser()
+    browser.post(reverse("login"), {"username": "carl", "password": password})
+    return browser
 
-    def keys_of_a_new_session() -> HttpResponse:
-        carl = Browser()
-        carl.post(reverse("login"), {"username": "carl", "password": password})
-        return carl.get(url("key_search", q="/"))
 
-    page = keys_of_a_new_session()
-    assert "own" in page.text and "own-ranges" in states(page) and "foreign" not in page.text
+def sees_only_own_keys(browser: Browser) -> bool:
+    page = browser.get(url("key_search", q="/"))
+    return "/pay/own" in text_of(page, "main") and "foreign" not in page.text
+
+
+def test_team_account_stays_signed_in_when_the_connection_or_its_password_changes(
+    carl: Browser, console_admin: Browser, cluster: Cluster
+) -> None:
+    assert sees_only_own_keys(carl)
+    cluster.colour = "red"
+    cluster.save()
+    form = {"password": "new password", "again": "new password"}
+    assert console_admin.post(url("user_password", name="carl"), form).status_code == 302
     cluster.endpoints += "\nhttp://127.0.0.1:1"
     cluster.save()
-    assert keys_of_a_new_session()["Location"].startswith(url("etcd_sign_in"))
+    assert sees_only_own_keys(carl)
+    carl.post(url("etcd_sign_out"))
+    assert carl.get(url("keys")).url.startswith(url("etcd_sign_in"))
+
+
+def test_team_account_does_not_get_a_later_etcd_user_of_the_same_name(
+    carl: Browser, console_admin: Browser
+) -> None:
+    form = {"name": "carl", "password": "new password", "again": "new password"}
+    for page in ("delete_user", "new_user", "user_password"):
+        assert console_admin.post(url(page, name="carl"), form).status_code == 302
+    assert carl.get(url("keys")).url.startswith(url("etcd_sign_in"))
+
+
+def test_team_accounts_have_no_role_while_the_connection_shares_its_etcd_user(
+    carl: Browser, console_admin: Browser, cluster: Cluster
+) -> None:
+    older = make_account("dora", cluster, Role.VIEWER)
+    older.grants.all().delete()
+    confirm(console_admin, console_admin.get(url("team_access", **TEAM, people="dora")))
+    assert older.role_on(cluster) == Role.EDITOR
+    Cluster.objects.update(asks_sign_in=False)
+    for browser in (carl, browser_of(older)):
+        assert browser.get(url("key_search", q="/")).status_code == 404
+        assert url("overview") not in browser.get(reverse("clusters")).text
+    assert "suspended" in states(console_admin.get(reverse("accounts")))
+    Cluster.objects.update(asks_sign_in=True)
+    assert sees_only_own_keys(carl)
+
+
+def test_only_a_console_admin_gives_a_team_console_accounts(root, cluster: Cluster) -> None:
+    otto = browser_of(make_account("otto", cluster, Role.ADMIN))
+    otto.post(url("etcd_sign_in"), {"user": "root", "password": "root's"})
+    assert otto.post(url("team_access"), {**TEAM, "people": "carl"}).status_code == 403
 
 
 def test_team_gets_no_console_accounts_on_a_shared_connection(cluster: Cluster) -> None:
