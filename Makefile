@@ -94,7 +94,7 @@ docs: $(STAMP) ## Build the documentation site
 	@echo "Open $(CURDIR)/build/site/docs/index.html"
 
 # Needs root.
-screenshots: $(STAMP) ## Take the tutorial's screenshots
+screenshots: $(STAMP) ## Take the screenshots of the README and the tutorial
 	KEYDECK_COMPILED=0 $(PY) -m tests.docs.screenshots $(ARGS)
 
 format: $(STAMP) ## Format Python, CSS and JavaScript
