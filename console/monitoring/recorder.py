@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime
 from time import monotonic, time
 
 from django.core.management import call_command
-from django.db import connections
+from django.db import IntegrityError, connections
 from django.utils.timezone import localtime
 
 from console.cluster_api import Reader
@@ -71,7 +72,8 @@ def record_all(pool: ThreadPoolExecutor) -> None:
     found = pool.map(_read_health, clusters)
     for cluster, health in zip(clusters, found, strict=True):
         if health is not None:
-            record(cluster, health, second)
+            with suppress(IntegrityError):  # the connection was removed meanwhile
+                record(cluster, health, second)
 
 
 def _read_health(cluster: Cluster) -> Health | None:

@@ -58,6 +58,22 @@ def test_recorder_stores_a_sample_for_every_member_including_unresponsive_ones(
     assert rows == [("1", True, True), ("2", False, False)]
 
 
+@pytest.mark.django_db(transaction=True)
+def test_connection_that_is_removed_while_it_is_sampled_does_not_stop_the_others(
+    monkeypatch,
+) -> None:
+    for name in ("gone", "kept"):
+        Cluster.objects.create(slug=name, name=name, endpoints="http://127.0.0.1:1")
+
+    def remove_and_respond(cluster: Cluster):
+        Cluster.objects.filter(slug="gone").delete()
+        return health(member(1))
+
+    monkeypatch.setattr(recorder, "_read_health", remove_and_respond)
+    record_all(InlineExecutor())
+    assert Sample.objects.get().cluster.slug == "kept"
+
+
 def test_leader_change_is_recorded_once(offline_cluster: Cluster) -> None:
     record(offline_cluster, health(member(1), member(2)), NOW)
     record(offline_cluster, health(member(1, leader=0), member(2, leader=0)), NOW + 10)
