@@ -18,7 +18,7 @@ from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Li
 from console.models import Cluster
 from kvserver.admin.diagnosis import Health, diagnose
 from kvserver.admin.locks import HeldLock, find_locks
-from kvserver.admin.metrics import LATENCIES, Metrics, read_metrics
+from kvserver.admin.metrics import LATENCIES, QUOTA, Metrics, read_metrics
 from kvserver.admin.observation import Member
 from kvserver.client import Client, Endpoint
 from kvserver.client.key_ranges import KeyRange
@@ -209,6 +209,18 @@ class Reader:
         """The latency histograms of a member that has responded. Raises OSError."""
         endpoint = Endpoint.parse(member.reached_at)
         return read_metrics(self._client.config, endpoint, STATUS_SECONDS, *LATENCIES.values())
+
+    def quota_bytes(self, member: Member) -> int:
+        """The quota of a member that has responded; 0 if it has none or it is unknown. Before 3.6,
+        etcd has it only in its metrics."""
+        if member.status and member.status.db_quota_bytes:
+            return max(0, member.status.db_quota_bytes)
+        try:
+            endpoint = Endpoint.parse(member.reached_at)
+            metrics = read_metrics(self._client.config, endpoint, STATUS_SECONDS, QUOTA)
+        except (OSError, ValueError):
+            return 0
+        return max(0, int(metrics.total(QUOTA)))
 
     def _range(self, key: bytes, end: bytes = b"", **options: Any) -> rpc_pb2.RangeResponse:
         """Read keys, with the `options` of `Client.range`."""

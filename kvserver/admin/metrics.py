@@ -22,6 +22,7 @@ LATENCIES = {
     "apply": "etcd_server_apply_duration_seconds",
     "network": "etcd_network_peer_round_trip_time_seconds",
 }
+QUOTA = "etcd_server_quota_backend_bytes"
 LAST_REPAIR = "keydeck_last_repair_timestamp_seconds"
 
 

@@ -26,8 +26,8 @@ class Space:
     reclaim: Reclaim | None
 
     @classmethod
-    def of(cls, status: MemberStatus, reclaim: Reclaim | None) -> Space:
-        return cls(Sizes.of(status), max(0, status.db_quota_bytes), reclaim)
+    def of(cls, status: MemberStatus) -> Space:
+        return cls(Sizes.of(status), max(0, status.db_quota_bytes), None)
 
     def freed_at(self, revision: int) -> int:
         return min(self.sizes.in_use_bytes, self.reclaim.freed_at(revision)) if self.reclaim else 0
@@ -70,11 +70,10 @@ class Space:
         """Whether a file of this size would raise the NOSPACE alarm again."""
         return 0 < SPACE_SHARE_MAX * self.quota_bytes < size_bytes
 
-    def proposed_revision(self, *, is_full: bool) -> int:
-        """The revision to compact at; 0 if defragmenting is enough, or compacting doesn't help."""
-        # etcd reports its quota only from 3.6 on. A full database has the size of the quota.
-        quota = self.quota_bytes or (self.sizes.size_bytes if is_full else 0)
-        used = self.sizes.in_use_bytes
+    def proposed_revision(self) -> int:
+        """The revision to compact at; 0 if defragmenting is enough, compacting doesn't help, or the
+        quota is unknown."""
+        quota, used = self.quota_bytes, self.sizes.in_use_bytes
         if self.reclaim is None or not 0 < QUOTA_SHARE_MAX * quota < used:
             return 0
         goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX

@@ -231,4 +231,4 @@ def nospace_alarms(health: Health) -> list[Alarm]:
 
 
 def _spaces(health: Health) -> list[Space]:
-    return [Space.of(row.member.status, None) for row in health.rows if row.member.status]
+    return [Space.of(row.member.status) for row in health.rows if row.member.status]

@@ -9,7 +9,7 @@ from django import forms
 from django.http import HttpRequest
 
 from console.cluster_api import ClusterError, Denied
-from console.domain.maintenance.plan import in_order, problems, stops_writes
+from console.domain.maintenance.plan import Sizes, in_order, problems, stops_writes
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.space import Space
 from console.jobs.maintenance.free_space import nospace_alarms
@@ -23,23 +23,29 @@ from kvserver.admin.observation import Member
 
 @dataclass(frozen=True)
 class Usage:
-    """A cluster's databases. If its history can't be measured, `unknown_because` is the reason."""
+    """A cluster's databases. If its history can't be measured, `unknown_because` is the reason.
+    `quotas` has the bytes for each member that responds, by its ID."""
 
     poll: Poll
+    quotas: dict[int, int]
     reclaim: Reclaim | None = None
     unknown_because: str = ""
 
     @classmethod
     def read(cls, request: ConsoleRequest, age_seconds_max: float = 0.0) -> Usage:
         poll = sampler.poll(request.cluster)
+        members = [row.member for row in poll.health.rows if row.member.status]
+        quotas = {member.id: request.reader.quota_bytes(member) for member in members}
         if not poll.health.has_quorum:
-            return cls(poll, None, "no quorum responds to the console")
+            return cls(poll, quotas, None, "no quorum responds to the console")
         try:
-            return cls(poll, measure_history(request.reader, poll.health.term, age_seconds_max))
+            return cls(
+                poll, quotas, measure_history(request.reader, poll.health.term, age_seconds_max)
+            )
         except Denied:
-            return cls(poll, None, "this etcd user may not read all keys")
+            return cls(poll, quotas, None, "this etcd user may not read all keys")
         except ClusterError as error:
-            return cls(poll, None, f"reading it failed ({error.message})")
+            return cls(poll, quotas, None, f"reading it failed ({error.message})")
 
     @property
     def health(self) -> Health:
@@ -49,17 +55,18 @@ class Usage:
     def is_full(self) -> bool:
         return bool(nospace_alarms(self.health))
 
-    def space_of(self, row: MemberHealth) -> Space | None:
-        """A member's database, as last seen if it doesn't respond."""
-        status = row.member.status or self.poll.last_status.get(row.member.id, row.member).status
-        return Space.of(status, self.reclaim) if status else None
+    def space_of(self, member: Member) -> Space | None:
+        """A member's database. If it doesn't respond: as last seen, with an unknown history."""
+        if member.status:
+            return Space(Sizes.of(member.status), self.quotas[member.id], self.reclaim)
+        status = self.poll.last_status.get(member.id, member).status
+        return Space.of(status) if status else None
 
     @cached_property
     def fullest(self) -> Space | None:
         """The database with the most in use, among the members that respond."""
-        spaces = [
-            Space.of(r.member.status, self.reclaim) for r in self.health.rows if r.member.status
-        ]
+        members = [row.member for row in self.health.rows if row.member.status]
+        spaces = filter(None, map(self.space_of, members))
         return max(spaces, key=lambda s: s.sizes.in_use_bytes / (s.quota_bytes or 1), default=None)
 
 
@@ -130,7 +137,7 @@ class SpacePlan:
     @property
     def sizes(self) -> list[tuple[Member, int, int]]:
         """Each member with the bytes of its file now, and as expected afterwards."""
-        spaces = [(m, Space.of(m.status, self.usage.reclaim)) for m in self.members if m.status]
+        spaces = [(m, space) for m in self.members if (space := self.usage.space_of(m))]
         return [(m, space.sizes.size_bytes, space.size_after(self.revision)) for m, space in spaces]
 
     @property

@@ -30,7 +30,7 @@ HISTORY_AGE_SECONDS_MAX = 30.0
 def maintenance(request: ConsoleRequest) -> HttpResponse:
     """Without the fields of `SpaceForm`, propose the least that makes room."""
     usage = Usage.read(request)
-    needed = usage.fullest.proposed_revision(is_full=usage.is_full) if usage.fullest else 0
+    needed = usage.fullest.proposed_revision() if usage.fullest else 0
     proposal = {"defragment": "on", "revision": str(needed or "")}
     form = SpaceForm(request, request.GET if "revision" in request.GET else proposal, usage=usage)
     plan = form.plan()
@@ -69,7 +69,7 @@ def live_context(request: ConsoleRequest, usage: Usage) -> dict[str, Any]:
     return {
         "health": health,
         "usage": usage,
-        "databases": [(row, usage.space_of(row)) for row in health.rows],
+        "databases": [(row, usage.space_of(row.member)) for row in health.rows],
         "alarms": [_alarm_context(alarm) for alarm in health.alarms],
         "jobs": [job_context(job) for job in jobs],
         "may_act": not request.cluster.is_read_only,

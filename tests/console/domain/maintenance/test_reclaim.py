@@ -60,7 +60,7 @@ def test_compaction_estimate_lists_deleted_keys_newest_first() -> None:
         (100, 10, 100, 11, True),  # accepts writes again, but stays almost full
         (100, 2, 100, 0, True),
         (85, 2, 100, 0, True),
-        (100, 90, 0, 52, False),  # an etcd that doesn't report its quota
+        (100, 90, 0, 0, False),  # no history is removed on a guess of the quota
     ],
 )
 def test_only_as_much_history_as_needed_is_proposed_for_compaction(
@@ -69,7 +69,7 @@ def test_only_as_much_history_as_needed_is_proposed_for_compaction(
     unit = record_bytes(b"k", 1000)
     reclaim = measured(history([(b"k", bytes(1000))] * versions))
     space = Space(Sizes(100 * unit, in_use * unit), quota * unit, reclaim)
-    assert space.proposed_revision(is_full=True) == proposed
+    assert space.proposed_revision() == proposed
     assert space.needs_deletions == needs_deletions
 
 

@@ -5,19 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
 from console.cluster_api.client_pool import clients
+from console.domain.maintenance.reclaim import Reclaim
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
+from console.pages.maintenance.space_plan import Usage
+from kvserver.admin import observer
+from kvserver.admin.observation import MemberStatus
 from kvserver.client import CallFailed
 from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import clear_sampler_cache
+from tests.console.support.health import clear_sampler_cache, member
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import errors, fact, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
@@ -109,6 +114,12 @@ def test_history_is_measured_over_several_requests(as_operator, store, prefix, m
     assert fact(as_operator.get(PAGE, {"revision": revision}), "compacted") == "1.1 KiB"
 
 
+def test_history_is_not_subtracted_from_the_last_known_size_of_a_member_that_is_down() -> None:
+    down = member(2, up=False)
+    poll = SimpleNamespace(last_status={down.id: member(2)})
+    assert Usage(poll, {}, Reclaim(0, 9)).space_of(down).reclaim is None
+
+
 def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator) -> None:
     assert as_operator.post(CONFIRMATION, {"defragment": "on", "members": "7"}).status_code == 409
     assert as_operator.get(CONFIRMATION, {"member": "<script>"}).status_code == 409
@@ -117,13 +128,21 @@ def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator
 
 @pytest.mark.parametrize("kind", kinds())
 def test_database_full_of_current_values_is_not_compacted_before_keys_are_deleted(
-    db, kind: str, tmp_path: Path
+    db, kind: str, tmp_path: Path, monkeypatch
 ) -> None:
+    """The quota is missing from the status, as it is before etcd 3.6."""
+    monkeypatch.setattr(
+        observer, "MemberStatus", lambda **fields: MemberStatus(**fields | {"db_quota_bytes": 0})
+    )
     with running_cluster(kind, tmp_path, flags=QUOTA) as [server], closing(server.client()) as c:
         fill(server, lambda number: b"/blob/%d" % number)
         browser = operator_of(server)
         page = browser.get(PAGE)
         assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
+        with monkeypatch.context() as patch:
+            patch.setattr("console.cluster_api.reader.QUOTA", "missing")
+            page = browser.get(PAGE)
+        assert "quota-unknown" in states(page) and not select(page, "[data-fact=compacted]")
 
         c.delete(b"/blob/", prefix=True)
         job = confirm(browser, confirmation(browser))
