@@ -9,7 +9,14 @@ from typing import Any, TypeVar
 from console.cluster_api import conversion
 from console.cluster_api.certificates import certificates
 from console.cluster_api.client_pool import clients
-from console.cluster_api.errors import Compacted, Denied, TooLarge, Unreachable, cluster_errors
+from console.cluster_api.errors import (
+    ClusterError,
+    Compacted,
+    Denied,
+    TooLarge,
+    Unreachable,
+    cluster_errors,
+)
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
 from console.cluster_api.repairs import repairs
@@ -109,7 +116,8 @@ class Reader:
 
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]:
         """Read several keys at one revision in a read-only transaction (spec/kv.md T6). If the
-        response is too large, several smaller transactions are used."""
+        response is too large, several smaller transactions are used. If the cluster rejects
+        transactions because it is full (spec/kv.md L4), the keys are read one by one."""
         request = rpc_pb2.TxnRequest()  # the client's `Get` has no revision
         for key in keys:
             get = rpc_pb2.RangeRequest(
@@ -123,6 +131,10 @@ class Reader:
                 raise
             half = len(keys) // 2
             return self.keys_at(keys[:half], revision) + self.keys_at(keys[half:], revision)
+        except ClusterError as error:
+            if not error.is_database_full:
+                raise
+            return [self.key(key, revision)[0] for key in keys]
         found = [response.response_range.kvs for response in answer.responses]
         return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
 

@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from console.cluster_api.conversion import txn_result
 from console.cluster_api.errors import ClusterError, OutcomeUnknown, cluster_errors
 from console.cluster_api.reader import Reader
-from console.domain.keys.txn import TxnResult
+from console.domain.keys.txn import Answer, TxnResult
 from console.domain.records import LeaseTime, Written
 from console.models import Cluster
 from kvserver.client import Client, Endpoint
-from kvserver.client.txn import Delete, Get, Put, Txn, txn_request, unchanged
+from kvserver.client.key_ranges import KeyRange
+from kvserver.client.txn import Compare, Delete, Get, Put, Txn, txn_request, unchanged
 
 WRITE_SECONDS = 8.0
 
@@ -77,11 +78,45 @@ class Writer(Reader):
         return self._guarded(key, base_mod_revision, Delete(key))
 
     def txn(self, txn: Txn) -> TxnResult:
-        with self.sending() as client:
-            answer = client.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
-        result = txn_result(txn, answer)
+        try:
+            with self.sending() as client:
+                answer = client.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
+            result = txn_result(txn, answer)
+        except ClusterError as error:
+            if not error.is_database_full or not _is_deletion(txn):
+                raise
+            result = self._delete_when_full(txn, error)
         self.sent[-1] = Sent(txn=result)
         return result
+
+    def _delete_when_full(self, txn: Txn, error: ClusterError) -> TxnResult:
+        """Carry out a transaction of deletions with single calls: old etcd releases reject every
+        transaction while they are over quota (spec/kv.md L4). The guards stay true between the
+        calls, because the alarm blocks all puts. The result has the first deletion's revision."""
+        ranges = [KeyRange(delete.key, delete.end) for delete in txn.then if type(delete) is Delete]
+        if not any(self.count(keys) for keys in ranges):
+            raise error  # the transaction may have been applied (spec/kv.md L5)
+        if not all(self._holds(guard) for guard in txn.guards):
+            found = self.keys_at([get.key for get in txn.otherwise], 0)
+            keys = ((key,) if key else () for key in found)
+            answers = tuple(map(Answer, txn.otherwise, keys))
+            return TxnResult(False, self.newest_revision(ranges[0]), answers)
+        client = self._client.with_options(timeout_seconds=WRITE_SECONDS)
+        requests = [operation.request_delete_range for operation in txn_request(txn).success]
+        try:
+            with cluster_errors():
+                done = [client.write(lambda stubs: stubs.kv.DeleteRange, one) for one in requests]
+        except ClusterError as failure:  # some of the keys may have been deleted
+            raise OutcomeUnknown(failure.code, failure.message, failure.endpoint) from None
+        header = next((one for one in done if one.deleted), done[0]).header
+        answers = tuple(Answer(op, (), one.deleted) for op, one in zip(txn.then, done, strict=True))
+        return TxnResult(True, header.revision, answers, header.cluster_id)
+
+    def _holds(self, guard: Compare) -> bool:
+        """Evaluate a guard of `unchanged` or `none_newer`."""
+        newest = self.changed_last(KeyRange(guard.key, guard.end), 1)
+        revision, given = newest[0].mod_revision if newest else 0, int(guard.given)
+        return revision == given if guard.sign == "=" else revision < given
 
     def grant_lease(self, seconds: int, lease: int = 0) -> LeaseTime:
         """Grant a lease. Its TTL may be longer than requested (spec/lease.md G4)."""
@@ -107,3 +142,12 @@ class Writer(Reader):
             return Written(True, result.revision)
         found = result.answers[0].keys
         return Written(False, result.revision, found[0] if found else None)
+
+
+def _is_deletion(txn: Txn) -> bool:
+    """Whether a transaction only deletes keys, and only if they haven't changed."""
+    return (
+        all(guard.target == "mod" and guard.sign in ("=", "<") for guard in txn.guards)
+        and all(isinstance(operation, Delete) for operation in txn.then)
+        and all(isinstance(operation, Get) for operation in txn.otherwise)
+    )
