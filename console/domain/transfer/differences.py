@@ -38,7 +38,8 @@ NO_CAUTION = Caution(0)
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A guarded write. In a move, `origin` deletes the old name in the same transaction."""
+    """A guarded write. In a move, `origin` deletes the old name in the same transaction, or
+    gives it an earlier value. The two halves are never selected or written separately."""
 
     change: Change
     cautions: Caution = NO_CAUTION
@@ -92,6 +93,17 @@ def move(key: Key, name: bytes, taken: Key | None) -> Difference:
     return moved.with_caution(Caution.TAKEN, when=taken).with_caution(
         Caution.LEASED, when=is_leased
     )
+
+
+def leaving(
+    moved: Difference, previous: Key | KeyFileEntry | None, may_attach: Callable[[int], bool]
+) -> Difference:
+    """Return a move that leaves the version `previous` under the old name, if there is one."""
+    left = difference(previous, None, may_attach)
+    if not left or not moved.origin:
+        return moved
+    origin = replace(left.change, base=moved.origin.base)
+    return Difference(moved.change, moved.cautions | left.cautions, origin)
 
 
 def paired(old: Iterator[Key], now: Iterator[Key]) -> Iterator[tuple[bytes, bool]]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 SEPARATORS = (b"/", b":", b".")
 
 
@@ -13,9 +15,9 @@ def _ends_in_name(prefix: bytes) -> bool:
 def neighbour(prefix: bytes, key: bytes) -> bytes:
     """Return the other folder or key through which `key` matches `prefix`. It is empty if the key
     is the prefix itself, or is in the folder of that name."""
-    separator = next((mark for mark in SEPARATORS if mark in key), b"/")
-    name, found, _ = key[len(prefix) :].partition(separator)
-    return prefix + name + found if name and _ends_in_name(prefix) else b""
+    separators = b"/" if b"/" in prefix else b"/:" if re.search(b"[/:]", key) else b"."
+    name, *found = re.split(b"([%b])" % separators, key[len(prefix) :], maxsplit=1)[:2]
+    return b"".join([prefix, name, *found]) if name and _ends_in_name(prefix) else b""
 
 
 def aligned(source: bytes, target: bytes) -> tuple[bytes, bytes]:

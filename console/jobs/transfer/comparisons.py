@@ -6,30 +6,33 @@ their arguments are byte text. They raise `BadPlan`, `KeyFileError`, `Expired` a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from hashlib import blake2b
 from itertools import chain, groupby, islice
 from typing import TypeVar
 
-from console.cluster_api import Reader
+from console.cluster_api import Compacted, Denied, Reader
 from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.byte_text import parse, show
 from console.domain.paging import EVERYTHING
-from console.domain.records import Key, read_parts
+from console.domain.records import Event, Key, read_parts
 from console.domain.transfer.differences import (
     BadPlan,
     Caution,
     Difference,
     difference,
+    leaving,
     move,
     paired,
 )
-from console.jobs.transfer.plan import Plan, open_plan
+from console.jobs.transfer.plan import Expired, Plan, open_plan
 from kvserver.admin.batches import Change
 from kvserver.admin.key_files import KeyFileEntry, KeyFileError, read_entries
-from kvserver.client.key_ranges import KeyRange, prefix_range
+from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
 NAMES_PER_CALL = 1000
 VALUES_PER_CALL = 64
@@ -51,6 +54,22 @@ def blocks(items: Iterable[T], size: int = VALUES_PER_CALL) -> Iterator[list[T]]
     rest = iter(items)
     while block := list(islice(rest, size)):
         yield block
+
+
+def _versions(reader: Reader, names: Sequence[bytes], revision: int) -> dict[bytes, Key | None]:
+    """Read keys at a revision (0: newest). Keys that are close together are read as one range,
+    because each read of a past revision can be slow."""
+    found: dict[bytes, Key | None] = {}
+    if revision and names:
+        with suppress(Denied):  # the keys in between may be unreadable
+            keys = KeyRange(min(names), after(max(names)))
+            part = reader.part(keys, 2 * len(names), revision, has_values=True)
+            listed = {key.key: key for key in part.keys}
+            last = max(listed, default=b"") if part.has_more else max(names)
+            found = {name: listed.get(name) for name in names if name <= last}
+    if rest := [name for name in names if name not in found]:
+        found.update(zip(rest, reader.keys_at(rest, revision), strict=True))
+    return found
 
 
 def _leases(reader: Reader) -> Callable[[int], bool]:
@@ -80,13 +99,14 @@ def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differe
     revision = reader.newest_revision(prefix_range(source))
     for block in blocks(walk(reader, prefix_range(source), revision, has_values=True)):
         names = [new + key.key.removeprefix(source) for key in block]
-        for key, name, taken in zip(block, names, reader.keys_at(names, revision), strict=True):
-            if taken and name.startswith(source):
+        taken = _versions(reader, names, revision)
+        for key, name in zip(block, names, strict=True):
+            if taken[name] and name.startswith(source):
                 raise BadPlan(
                     f"the key {show(name)} would be both moved and replaced: move the keys to a "
                     "temporary folder first"
                 )
-            yield move(key, name, taken).under(source)
+            yield move(key, name, taken[name]).under(source)
 
 
 def from_file(
@@ -129,10 +149,10 @@ def to_revision(
     for block in blocks(paired(*listings)):
         names = [key for key, is_same in block if not is_same]
         yield from [None] * (len(block) - len(names))
-        versions = (reader.keys_at(names, at) if names else [] for at in revisions)
-        for old, now in zip(*versions, strict=True):
-            if old or deletes:
-                found = difference(old, now, may_attach)
+        old, now = (_versions(reader, names, at) for at in revisions)
+        for key in names:
+            if old[key] or deletes:
+                found = difference(old[key], now[key], may_attach)
                 yield found and found.under(name)
 
 
@@ -152,42 +172,74 @@ class _Write:
 
 
 def _undone(
-    reader: Reader, writes: Iterable[_Write], before: int, may_attach: Callable[[int], bool]
+    reader: Reader,
+    steps: Iterable[list[_Write]],
+    before: int,
+    may_attach: Callable[[int], bool],
+    *,
+    moves_edits: bool,
 ) -> Differences:
-    """Return the keys of one transaction to their state at the revision `before`."""
-    blocked: set[bytes] = set()
-    for block in blocks(sorted(writes, key=lambda write: not write.is_deletion)):
-        versions = (reader.keys_at([write.key for write in block], at) for at in (before, 0))
-        for write, old, now in zip(block, *versions, strict=True):
-            found, has_changed = difference(old, now, may_attach), not write.is_last(now)
-            if old and now and now.lease and not old.lease and not has_changed:
-                # The write attached the lease, so the key must not keep it.
-                found = Difference(Change(old.key, now.mod_revision, old.value), Caution.LEASED)
-            if found and old and write.is_deletion and has_changed:
-                blocked.add(_digest(old.value or b""))
-            # A moved key stays if it can't get its old name back.
-            is_only_copy = now and not old and _digest(now.value or b"") in blocked
-            yield found and found.with_caution(Caution.CHANGED, when=has_changed or is_only_copy)
+    """Return the keys of one transaction to their state at the revision `before`. A step is one
+    write, or a move: the writes of the new and of the old name. A move is undone by one move. With
+    `moves_edits`, that also holds if the moved key has been edited, and it keeps the edit."""
+    for block in blocks(steps):
+        old: dict[bytes, Key | None] = {}
+        now: dict[bytes, Key | None] = {}
+        for half in (slice(1), slice(1, 2)):  # new and old names are in different ranges
+            names = [write.key for step in block for write in step[half]]
+            old |= _versions(reader, names, before)
+            now |= _versions(reader, names, 0)
+        for step in block:
+            found = [_reverted(write, old[write.key], now[write.key], may_attach) for write in step]
+            moved = now[step[0].key] if len(step) == 2 and any(found) else None
+            if moved and (moves_edits or step[0].is_last(moved)):
+                back = move(moved, step[1].key, now[step[1].key])
+                found = [leaving(back, old[moved.key], may_attach)]
+            has_changed = not all(write.is_last(now[write.key]) for write in step)
+            for one in found:
+                yield one and one.with_caution(Caution.CHANGED, when=has_changed)
+
+
+def _reverted(
+    write: _Write, old: Key | None, now: Key | None, may_attach: Callable[[int], bool]
+) -> Difference | None:
+    if old and now and now.lease and not old.lease and write.is_last(now):
+        # The write attached the lease, so the key must not keep it.
+        return Difference(Change(old.key, now.mod_revision, old.value), Caution.LEASED)
+    return difference(old, now, may_attach)
+
+
+def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
+    """Group the events of a revision. A put and a deletion of the same content are a move."""
+    steps: list[list[_Write]] = []
+    unpaired: dict[tuple[bool, bytes, int], deque[list[_Write]]] = defaultdict(deque)
+    for event in events:
+        step = [_Write(event.key, event.is_delete, event.revision)]
+        if version := event.prev if event.is_delete else event.now:
+            content = (_digest(version.value or b""), version.lease)
+            if others := unpaired.get((not event.is_delete, *content)):
+                others.popleft().insert(event.is_delete, step[0])
+                continue
+            unpaired[event.is_delete, *content].append(step)
+        steps.append(step)
+    return steps
 
 
 def before_revision(
     reader: Reader, plan: Plan, start: str, end: str, revision: int, *, only_deleted: bool
 ) -> Differences:
-    """Undo what one revision did to a range. Like the timeline, this covers the permitted keys."""
+    """Undo what one revision did to a range, including moves into and out of it. Like the
+    timeline, this covers the permitted keys."""
     reader, keys = within_own_ranges(reader), KeyRange(parse(start), parse(end))
     reader.count(keys, revision)  # fails for a future revision
     # The replay ends before anything else is read, so that it can't time out.
-    writes = [
-        _Write(event.key, event.is_delete, revision)
-        for event in reader.events_at(EVERYTHING, revision)
-        if event.is_delete or not only_deleted
-    ]
-    inside = [write for write in writes if write.key in keys]
-    yield from _undone(reader, inside, revision - 1, _leases(reader))
-    if len(inside) < len(writes) and not only_deleted:
+    events = reader.events_at(EVERYTHING, revision)
+    steps = _steps_of(event for event in events if event.is_delete or not only_deleted)
+    inside = [step for step in steps if any(write.key in keys for write in step)]
+    yield from _undone(reader, inside, revision - 1, _leases(reader), moves_edits=False)
+    if len(inside) < len(steps) and not only_deleted:
         plan.facts.notes.append(
-            f"Revision {revision} also changed keys in other folders, which stay as they are. "
-            "If it moved keys, their old names aren't restored."
+            f"Revision {revision} also changed keys in other folders, which stay as they are."
         )
 
 
@@ -197,21 +249,39 @@ def check_cluster(reader: Reader, plan: Plan, key: bytes) -> None:
         raise BadPlan("the connection now leads to another cluster")
 
 
-def undo(reader: Reader, plan: Plan, applied: str) -> Differences:
-    """Undo what the plan with the token `applied` has written, or may have written."""
+def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
+    """Undo what the plans with the tokens `applied` have written, or may have written. They are a
+    job and those that resumed it, newest first."""
+    seen: set[bytes] = set()
+    try:
+        for found in chain.from_iterable(_undone_plan(reader, token) for token in applied):
+            names = {_digest(change.key) for change in found.changes} if found else set()
+            if seen.isdisjoint(names):
+                seen |= names
+                yield found
+    except (Compacted, Expired):
+        if not seen:
+            raise
+        plan.facts.notes.append(
+            "This undoes only the later part of the change. The earlier part is more than a day "
+            "old, or its history has been compacted."
+        )
+
+
+def _undone_plan(reader: Reader, token: str) -> Differences:
     may_attach = _leases(reader)
-    with open_plan(applied) as earlier:
+    with open_plan(token) as earlier:
         for row in islice(earlier.sent(), 1):
             check_cluster(reader, earlier, row.difference.key)
         for before, rows in groupby(earlier.sent(), lambda row: row.before):
-            writes = (
-                _Write(
-                    change.key, change.value is None, row.is_written * (before + 1), change.value
-                )
+            steps = (
+                [
+                    _Write(one.key, one.value is None, row.is_written * (before + 1), one.value)
+                    for one in row.difference.changes
+                ]
                 for row in rows
-                for change in row.difference.changes
             )
-            yield from _undone(reader, writes, before, may_attach)
+            yield from _undone(reader, steps, before, may_attach, moves_edits=True)
 
 
 def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
@@ -232,9 +302,10 @@ def _again(
 ) -> Difference | None:
     """Compare a difference again. It loses the cautions that the user has accepted."""
     change, now = old.change, current[old.change.key]
-    if old.origin:
-        source = current[old.origin.key]
-        found = move(source, change.key, now) if source else None
+    if origin := old.origin:
+        source, value = current[origin.key], origin.value
+        left = None if value is None else KeyFileEntry(origin.key, value, origin.lease, 0)
+        found = leaving(move(source, change.key, now), left, may_attach) if source else None
     elif change.value is None:
         found = difference(None, now, may_attach)
     else:

@@ -40,7 +40,8 @@ CREATE TABLE plan (facts TEXT, included INT, is_applied INT);
 CREATE TABLE rows (
     number INTEGER PRIMARY KEY, kind TEXT, cautions INT, is_selected INT,
     before INT DEFAULT 0, is_written INT DEFAULT 0, name TEXT,
-    origin BLOB, origin_base INT, key BLOB, base INT, lease INT, keeps_lease INT, value BLOB
+    origin BLOB, origin_base INT, origin_lease INT, origin_value BLOB,
+    key BLOB, base INT, lease INT, keeps_lease INT, value BLOB
 );
 """
 IS_HELD = "(cautions & ~(SELECT included FROM plan) != 0)"
@@ -65,6 +66,8 @@ class Facts:
     """The folder that the user returns to."""
     form_url: str = ""
     notes: list[str] = field(default_factory=list)
+    resumes: str = ""
+    """The token of the first plan, if this one writes what an earlier job has left."""
     connection: int = 0
     cluster_id: int = 0
     same: int = 0
@@ -177,7 +180,7 @@ class Plan:
         size = self.facts.same = 0
         with self._database:
             for count, found in enumerate(differences):
-                size += found.change.size_bytes if found else 0
+                size += sum(change.size_bytes for change in found.changes) if found else 0
                 if count >= KEYS_MAX or size > BYTES_MAX:
                     limits = f"{KEYS_MAX:,} keys or {BYTES_MAX >> 30} GiB"
                     raise BadPlan(f"this involves more than {limits}: choose a longer prefix")
@@ -193,11 +196,11 @@ class Plan:
     def _insert(self, found: Difference) -> None:
         change, origin = found.change, found.origin
         self._database.execute(
-            "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
                 *(found.kind, int(found.cautions)),
                 "\n".join(show(one.key) for one in found.changes).casefold(),
-                *((origin.key, origin.base) if origin else (None, None)),
+                *((origin.key, origin.base, origin.lease, origin.value) if origin else [None] * 4),
                 *(change.key, change.base, change.lease, change.keeps_lease, change.value),
             ),
         )
@@ -208,11 +211,12 @@ class Plan:
         for wanted in self._database.execute(query, parameters).fetchall():
             [row] = self._database.execute("SELECT * FROM rows WHERE number = ?", wanted).fetchall()
             number, _, cautions, is_selected, before, is_written, _, *written = row
-            origin, origin_base, key, base, lease, keeps_lease, value = written
+            origin, origin_base, origin_lease, left, key, base, lease, keeps_lease, value = written
+            left = left and labelled(origin, left)
             found = Difference(
                 Change(key, base, value and labelled(key, value), lease, bool(keeps_lease)),
                 Caution(cautions),
-                Change(origin, origin_base, None) if origin else None,
+                Change(origin, origin_base, left, origin_lease) if origin else None,
             )
             yield Row(number, found, bool(is_selected), before, bool(is_written))
 
@@ -235,8 +239,8 @@ class Plan:
         return self._rows("is_selected AND NOT is_written")
 
     def sent(self) -> Iterator[Row]:
-        """The rows that were written, or may have been."""
-        return self._rows("before ORDER BY before, number")
+        """The rows that were written, or may have been. The last transaction comes first."""
+        return self._rows("before ORDER BY before DESC, number")
 
     def mark(self, rows: Sequence[Row], before: int, *, is_written: bool = False) -> None:
         with self._database:
@@ -278,6 +282,11 @@ class Plan:
             self._database.execute(f"UPDATE plan SET included = included {operator} ?", [cautions])
             value = f"is_selected OR NOT {IS_HELD}" if is_included else "0"
             self._select(value, "cautions & ?", [cautions])
+
+    def ticked(self, page: Sequence[int]) -> list[int]:
+        """The numbers of the selected rows of a page."""
+        query = f"SELECT number FROM rows WHERE is_selected AND number IN ({_list(page)})"
+        return [number for (number,) in self._database.execute(query)]
 
     def digest(self, page: Sequence[int]) -> str:
         """Identify the selection outside a page, which the page's form doesn't contain."""

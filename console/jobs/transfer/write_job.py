@@ -147,9 +147,10 @@ class WriteJob(_PlanJob):
     def _write(self, rows: list[Row]) -> set[int]:
         """Write all rows. If that is not possible, return the numbers of those that have changed
         or whose lease has ended."""
-        leases = {row.difference.change.lease for row in rows} - {0}
-        if ended := {lease for lease in leases if self.writer.lease_time(lease).is_gone}:
-            return {row.number for row in rows if row.difference.change.lease in ended}
+        leases = {row.number: {one.lease for one in row.difference.changes} - {0} for row in rows}
+        used = set(chain.from_iterable(leases.values()))
+        if ended := {lease for lease in used if self.writer.lease_time(lease).is_gone}:
+            return {number for number, own in leases.items() if own & ended}
         result = self._send(rows, _txn_of(rows), command_of(self.job.cluster, rows, len(rows)))
         if result.succeeded:
             return set()

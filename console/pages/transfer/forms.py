@@ -159,11 +159,12 @@ class ViewForm(Form):
 
 
 class SelectionForm(ViewForm):
-    """The checkboxes of one page, and the button that was pressed. `others` is the `Plan.digest`
-    of the other pages."""
+    """The checkboxes of one page, and the button that was pressed. The label of the Apply button
+    has counted the rows `counted`, and the selection of other pages with the digest `others`."""
 
     listed = _Numbers()
     ticked = _Numbers()
+    counted = _Numbers()
     others = forms.CharField()
     select = forms.ChoiceField(choices=[(x, x) for x in ("all", "none", "only")], required=False)
     include = forms.TypedChoiceField(choices=CAUTIONS, coerce=int, required=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 from django.contrib import messages
@@ -11,10 +12,11 @@ from django.shortcuts import redirect, render
 from django_htmx.http import HttpResponseClientRefresh
 
 from console.audit_log import note
+from console.cluster_api import ClusterError, Compacted
 from console.domain.byte_text import parse
 from console.domain.roles import Role
 from console.domain.transfer.differences import effect
-from console.jobs.transfer.plan import Facts, directory
+from console.jobs.transfer.plan import Expired, Facts, directory, open_plan
 from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.maintenance.job_context import poll_status
@@ -22,6 +24,7 @@ from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import list_url
 from console.web.visibility import visible_jobs
+from kvserver.client.key_ranges import one_key
 
 LANES = (Job.Lane.KEYS, Job.Lane.COMPARE)
 
@@ -33,12 +36,26 @@ def _job(request: ConsoleRequest, pk: int) -> Job:
     return found
 
 
-def _context(job: Job, account: int | None) -> dict[str, Any]:
-    [step] = job.steps
+def _is_compacted(request: ConsoleRequest, job: Job) -> bool:
+    """Whether it is known that the history no longer has any version that a job replaced."""
+    try:
+        with open_plan(job.result["plan"]) as plan:
+            for row in islice(plan.sent(), 1):
+                reader = request.reader.reading(is_serializable=True)
+                reader.count(one_key(row.difference.key), row.before)
+    except (ClusterError, Expired) as error:
+        return isinstance(error, Compacted)
+    return False
+
+
+def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
+    [step], account = job.steps, request.user.pk
     is_running, is_compare = job.state == Job.State.RUNNING, job.kind == Job.Kind.COMPARE
     has_ended = not is_running and not is_compare
     has_plan = has_ended and (directory() / f"{job.result['plan']}.plan").exists()
     is_unconfirmed = has_ended and step.get("is_unconfirmed")
+    has_written = has_plan and (step["done"] or is_unconfirmed)
+    is_compacted = has_written and _is_compacted(request, job)
     return {
         "job": job,
         "cluster": job.cluster,
@@ -51,7 +68,8 @@ def _context(job: Job, account: int | None) -> dict[str, Any]:
         "effect": effect(step.get("written", {}), is_past=True),
         "left": 0 if is_compare else step["total"] - step["done"],
         "has_plan": has_plan,
-        "may_undo": has_plan and (step["done"] or is_unconfirmed),
+        "may_undo": has_written and not is_compacted,
+        "is_compacted": is_compacted,
         "back_url": list_url(job.cluster, parse(job.result["folder"])),
     }
 
@@ -59,7 +77,7 @@ def _context(job: Job, account: int | None) -> dict[str, Any]:
 @allow(Role.EDITOR)
 def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = _job(request, job)
-    context = _context(found, request.user.pk)
+    context = _context(request, found)
     if context["has_preview"]:
         return redirect("preview", request.cluster.slug, found.result["plan"])
     title = f"{found.get_kind_display()} {found.pk}"
@@ -70,7 +88,7 @@ def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 def key_job_live(request: ConsoleRequest, job: int) -> HttpResponse:
     """Render the progress, which the job's page polls."""
     found = _job(request, job)
-    context = _context(found, request.user.pk)
+    context = _context(request, found)
     if context["has_preview"] and request.htmx:
         return HttpResponseClientRefresh()
     return render(request, "transfer/_job.html", context, status=poll_status(found))
@@ -89,11 +107,18 @@ def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
 @allow(Role.EDITOR)
 def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Preview the return of the keys that a job has written to their state before it."""
+    """Preview the return of the keys that a job has written to their state before it. A job
+    and those that resumed it are undone together."""
     found = _job(request, job)
     title = found.result["title"]
     title = title.removeprefix("Undo: ") if title.startswith("Undo: ") else f"Undo: {title}"
-    return _follow_up(request, found, Job.Kind.RESTORE, title, "undo")
+    parts = Job.objects.filter(lane=Job.Lane.KEYS, result__first=found.result["first"])
+    jobs = list(parts.order_by("-pk"))
+    arguments = {"applied": [part.result["plan"] for part in jobs]}
+    facts = Facts(Job.Kind.RESTORE, title, "undo", arguments, found.result["folder"])
+    if len(jobs) > 1:
+        facts.notes.append(f"This change took {len(jobs)} jobs. They are undone together.")
+    return _follow_up(request, [found, *jobs], facts)
 
 
 @allow(Role.EDITOR)
@@ -102,13 +127,14 @@ def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = _job(request, job)
     if found.account != request.user:  # its plan has values that only this account has read
         raise PermissionDenied(f"Only {found.account_name}, who started this job, can resume it.")
-    return _follow_up(request, found, found.kind, found.result["title"], "remainder")
+    result = found.result
+    facts = Facts(found.kind, result["title"], "remainder", {"applied": result["plan"]})
+    facts.folder, facts.resumes = result["folder"], result["first"]
+    return _follow_up(request, [found], facts)
 
 
-def _follow_up(
-    request: ConsoleRequest, job: Job, kind: str, title: str, comparison: str
-) -> HttpResponse:
-    if job.state == Job.State.RUNNING or job.lane != Job.Lane.KEYS:
-        return redirect("key_job", request.cluster.slug, job.pk)
-    arguments = {"applied": job.result["plan"]}
-    return open_preview(request, Facts(kind, title, comparison, arguments, job.result["folder"]))
+def _follow_up(request: ConsoleRequest, jobs: list[Job], facts: Facts) -> HttpResponse:
+    for job in jobs:
+        if job.state == Job.State.RUNNING or job.lane != Job.Lane.KEYS:
+            return redirect("key_job", request.cluster.slug, job.pk)
+    return open_preview(request, facts)

@@ -91,6 +91,7 @@ def _create_job(request: ConsoleRequest, plan: Plan, kind: str) -> Job:
     total = sum(plan.counts(only_selected=True).values())
     steps = [worker.stage("Keys", "keys") | {"total": total}]
     result = {"plan": plan.token, "title": plan.facts.title, "folder": plan.facts.folder}
+    result["first"] = plan.facts.resumes or plan.token
     try:
         return worker.create(request, kind, steps, result=result)
     except worker.Busy:
@@ -127,8 +128,10 @@ def preview(request: WriteRequest, token: str) -> HttpResponse:
             return _render(request, plan, 422, problem="Select at least one key.")
         if not is_confirmed(request):
             return _render(request, plan, 422, confirm_error=WRONG_NAME)
-        with plan.applying(given["listed"], given["ticked"], given["others"]) as is_accepted:
-            job = _create_job(request, plan, plan.facts.kind) if is_accepted else None
+        job = None
+        if set(given["ticked"]) <= set(given["counted"]):
+            with plan.applying(given["listed"], given["ticked"], given["others"]) as is_accepted:
+                job = _create_job(request, plan, plan.facts.kind) if is_accepted else None
         if job:
             runner.launch_and_wait(job)
         if plan.is_applied:  # also by the first request of a double click
@@ -144,8 +147,8 @@ def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
         given = (form := SelectionForm.posted(request)).checked()
         plan.tick(given["listed"], given["ticked"])
         if request.htmx:  # a checkbox has changed
-            shown, _ = _view(request)
-            return render(request, "transfer/_effect.html", _effect(request, plan, shown))
+            context = _effect(request, plan, _view(request)[0], given["listed"])
+            return render(request, "transfer/_effect.html", context)
         if given["select"]:
             plan.select(_view(request)[0], given["select"])
         if caution := given["include"] or given["exclude"]:
@@ -164,13 +167,15 @@ def _view(request: ConsoleRequest) -> tuple[Filter, int]:
     return Filter(given["text"], given["kind"], given["caution"]), given["page"] or 1
 
 
-def _effect(request: ConsoleRequest, plan: Plan, shown: Filter) -> dict[str, Any]:
-    """The context of everything that depends on the selection."""
+def _effect(request: ConsoleRequest, plan: Plan, shown: Filter, page: list[int]) -> dict[str, Any]:
+    """The context of everything that depends on the selection. `page` has the listed rows."""
     counts = plan.counts(only_selected=True)
     selected = sum(counts.values())
     batch = next(batches_of(plan, plan.selected()), [])
     return {
         "effect": effect(counts),
+        "counted": plan.ticked(page),
+        "others": plan.digest(page),
         "deletes": "delete" in counts,
         "selected": selected,
         "total": sum(plan.counts().values()),
@@ -208,13 +213,12 @@ def _render(request: ConsoleRequest, plan: Plan, status: int = 200, **errors: st
     counts = plan.counts()
     context = {
         **keys_context(Job.Kind(plan.facts.kind).label),
-        **_effect(request, plan, shown),
+        **_effect(request, plan, shown, [row.number for row in rows]),
         **errors,
         "plan": plan,
         "shown": shown,
         "page": page,
         "rows": [_row(row, now) for row, now in zip(rows, current, strict=True)],
-        "others": plan.digest([row.number for row in rows]),
         "kinds": [(kind, label, counts[kind]) for kind, label in KINDS.items() if kind in counts],
         "cancel_url": list_url(
             request.cluster, parse(plan.facts.arguments.get("prefix", plan.facts.folder))

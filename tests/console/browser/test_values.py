@@ -18,6 +18,8 @@ def test_deselected_key_is_not_copied(tab: Visit, served_store: Store) -> None:
     tab.settle()
     page.get_by_role("checkbox", name="/prod/00").uncheck()
     expect(page.locator("#apply")).to_have_text("Create 51 keys")
+    expect(page.locator("#label > [data-fact=effect]")).to_have_count(1)
+    expect(page.locator("[name=counted]")).to_have_count(49)
     page.get_by_role("button", name="Next").first.click()
     expect(page.get_by_role("checkbox", name="/prod/51")).to_be_checked()
     tab.assert_accessible_in_all_layouts()

@@ -28,7 +28,7 @@ def fields_of(page) -> dict[str, object]:
     def values_of(selector: str) -> list[str]:
         return [str(field["value"]) for field in select(page, f".differences {selector}")]
 
-    fields = {name: values_of(f"[name={name}]") for name in ("listed", "others", "text")}
+    fields = {name: values_of(f"[name={name}]") for name in ("listed", "counted", "others", "text")}
     return fields | {"ticked": values_of("[name=ticked][checked]")}
 
 

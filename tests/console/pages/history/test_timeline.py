@@ -175,11 +175,13 @@ def test_deleted_prefix_is_restored_in_one_step(as_editor, store, prefix, page) 
     assert values(store, prefix, b"ab") == [b"1", b"2"]
 
 
-def test_restore_previous_of_one_half_of_a_move_warns_of_the_other_half(
-    as_editor, store, prefix
-) -> None:
+def test_restore_previous_undoes_both_halves_of_a_move_together(as_editor, store, prefix) -> None:
     store.put(prefix + b"old/a", b"v")
-    send(store, Put(prefix + b"new/a", b"v"), Delete(prefix + b"old/a"))
+    send(store, Put(prefix + b"new/a", b"v"), Delete(prefix + b"old/a"), Put(prefix + b"x", b""))
     half, whole = (restore_links(history(as_editor, prefix + name))[0] for name in (b"new/", b""))
-    assert "note" in states(as_editor.get(half, follow=True))
+    page = as_editor.get(half, follow=True)
+    assert effect(page) == "Move 1 key" and "note" in states(page)
+    store.put(prefix + b"old/a", b"theirs")
+    apply(as_editor, follow(as_editor, apply(as_editor, page), "Preview again"))
+    assert store.get(prefix + b"new/a").value == b"v"
     assert "note" not in states(as_editor.get(whole, follow=True))

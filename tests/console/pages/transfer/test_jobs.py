@@ -88,6 +88,31 @@ def test_partial_job_is_undone_or_resumed_exactly(
     assert values(prefix) == {name.encode(): value for name in names} | {b"later": b"v"}
 
 
+@pytest.mark.parametrize("second", [refuse, lose_request, lose_response])
+def test_resumed_job_is_undone_completely_from_either_result(
+    as_editor, prefix, page, monkeypatch, second
+) -> None:
+    before = values(prefix)
+    apply_with(as_editor, page, monkeypatch, second)
+    first = as_editor.get(reverse("key_job", args=["one", Job.objects.get().pk]))
+    last = apply(as_editor, follow(as_editor, first, "Resume"))
+    for result in (first, last):
+        undo = follow(as_editor, result, "Undo")
+        assert sorted(listed(undo, prefix)) == list("abcdx")
+    apply(as_editor, undo)
+    assert values(prefix) == before
+
+
+def test_undo_is_offered_for_what_has_not_been_compacted(as_editor, store, prefix, page) -> None:
+    result = apply(as_editor, page)
+    store.compact(store.revision() - 1)
+    undo = follow(as_editor, result, "Undo")
+    assert listed(undo, prefix) == ["x"] and "note" in states(undo)
+    store.compact(store.revision())
+    result = as_editor.get(result.request["PATH_INFO"])
+    assert "compacted" in states(result) and "Undo…" not in result.text
+
+
 def test_undo_ignores_what_others_did_to_unwritten_keys(
     as_editor, store, prefix, page, monkeypatch
 ) -> None:

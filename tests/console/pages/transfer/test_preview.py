@@ -133,6 +133,14 @@ def test_selection_that_another_tab_has_changed_is_shown_again(
     assert (again.status_code, effect(again), len(values(prefix))) == (409, "Delete 2 keys", 2)
 
 
+def test_key_that_the_button_has_not_counted_is_not_written(as_editor, put, prefix) -> None:
+    put("a b")
+    page = press(as_editor, ask(as_editor, "delete_keys", prefix=prefix), ticked=["1"])
+    again = apply(as_editor, page, ticked=["1", "2"])
+    assert (again.status_code, effect(again), len(values(prefix))) == (409, "Delete 2 keys", 2)
+    assert effect(apply(as_editor, again, ticked=["2"])) == "Deleted 1 key"
+
+
 def test_preview_is_applied_once_by_its_owner_on_its_connection(
     as_editor, as_admin, cluster, put, prefix
 ) -> None:
@@ -221,6 +229,11 @@ def test_deletion_without_a_valid_selection_is_rejected(as_editor, query) -> Non
         (b"/prod", b"/prod", b""),
         (b"user:1", b"user:1:name", b""),
         (b"user:1", b"user:10:name", b"user:10:"),
+        (b"app:prod", b"app:prod:url/a", b""),
+        (b"app:prod", b"app:prod/a", b""),
+        (b"app:prod", b"app:production:url/a", b"app:production:"),
+        (b"app", b"app.port", b""),
+        (b"example.com", b"example.com.au/a", b"example.com.au/"),
         (b"/jobs/2026-", b"/jobs/2026-01/a", b""),
         (b"", b"a", b""),
     ],

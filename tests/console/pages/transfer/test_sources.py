@@ -7,6 +7,7 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from console.cluster_api import Reader
 from console.domain.byte_text import show
 from console.domain.records import Key
 from console.domain.transfer.differences import Caution, paired
@@ -154,12 +155,68 @@ def test_move_replaces_keys_and_takes_leases_along_on_request(
     assert [store.get(prefix + name).lease for name in (b"a/taken", b"b/taken")] == [lease, 0]
 
 
-def test_undo_keeps_a_moved_key_whose_old_name_is_taken(as_editor, put, prefix) -> None:
-    put("a/key")
+@pytest.fixture
+def moved(as_editor, put, prefix):
+    """The result of moving `a/1` and `a/2` to `b/`, which replaced `b/2`."""
+    put("a/1 a/2", b"moved")
+    put("b/2", b"replaced")
     page = ask(as_editor, "move_keys", prefix=prefix + b"a/", target=prefix + b"b/")
+    return apply(as_editor, press(as_editor, page, "Include"))
+
+
+@pytest.mark.parametrize("ops_max", [2, 128])
+@pytest.mark.parametrize("is_before_preview", [True, False])
+@pytest.mark.parametrize("name", ["1", "2"])
+def test_undo_keeps_a_moved_key_whose_old_name_is_taken(
+    as_editor, put, prefix, moved, monkeypatch, name, is_before_preview, ops_max
+) -> None:
+    monkeypatch.setattr(batches, "OPS_MAX", ops_max)
+    page = follow(as_editor, moved, "Undo")
+    put(f"a/{name}", b"theirs")
+    if is_before_preview:
+        apply(as_editor, follow(as_editor, moved, "Undo"))
+    else:
+        apply(as_editor, follow(as_editor, apply(as_editor, page), "Preview again"))
+    assert values(prefix) == (
+        {b"a/1": b"theirs", b"b/1": b"moved", b"a/2": b"moved", b"b/2": b"replaced"}
+        if name == "1"
+        else {b"a/1": b"moved", b"a/2": b"theirs", b"b/2": b"moved"}
+    )
+
+
+def test_undo_moves_an_edited_key_back_with_its_edit(as_editor, put, prefix, moved) -> None:
+    put("b/1", b"edited")
+    page = follow(as_editor, moved, "Undo")
+    assert (listed(page, prefix), effect(page)) == (["b/2", "b/1"], "Move 1 key")
+    apply(as_editor, press(as_editor, page, "Include"))
+    assert values(prefix) == {b"a/1": b"edited", b"a/2": b"moved", b"b/2": b"replaced"}
+
+
+def test_undo_of_a_move_is_undone_but_not_repeated(as_editor, prefix, moved) -> None:
+    before = values(prefix)
+    undone = apply(as_editor, follow(as_editor, moved, "Undo"))
+    assert "identical" in states(follow(as_editor, moved, "Undo"))
+    apply(as_editor, press(as_editor, follow(as_editor, undone, "Undo"), "Include"))
+    assert values(prefix) == before
+
+
+@pytest.mark.also_on_etcd
+@pytest.mark.parametrize(("others", "single_reads"), [(1, 0), (9, 2)])
+def test_undo_reads_past_versions_by_range(
+    as_editor, put, prefix, monkeypatch, others, single_reads
+) -> None:
+    put("a c d " + " ".join(f"b{number}" for number in range(others)))
+    before, real, read = values(prefix), Reader.keys_at, []
+    page = ask(as_editor, "delete_keys", key=[show(prefix) + name for name in "acd"])
     result = apply(as_editor, page)
-    put("a/key", b"theirs")
-    assert effect(follow(as_editor, result, "Undo")) == "No key is selected"
+
+    def keys_at(reader, keys, revision):
+        read.extend(keys if revision else [])
+        return real(reader, keys, revision)
+
+    monkeypatch.setattr(Reader, "keys_at", keys_at)
+    apply(as_editor, follow(as_editor, result, "Undo"))
+    assert (values(prefix), len(read)) == (before, single_reads)
 
 
 def test_large_folder_moves_into_itself_and_back(as_editor, put, prefix) -> None:
