@@ -35,9 +35,6 @@ from kvserver.proto import rpc_pb2
 SENTINEL_PASSES = 2
 PROGRESS_RESPONSES_WITHOUT_SENTINEL = 3
 
-SERVER_DEADLINE = "context deadline exceeded"
-"""The text of a deadline error from the server; up to etcd 3.4 its code is UNKNOWN."""
-
 
 class Replay:
     """Reads the past events of a key range up to the revision `until`.
@@ -90,7 +87,7 @@ class Replay:
                 return
             except CallFailed as error:
                 failure = error
-                if error.code is Code.DEADLINE_EXCEEDED or error.message == SERVER_DEADLINE:
+                if error.code is Code.DEADLINE_EXCEEDED:
                     return
                 if error.code is not Code.UNAVAILABLE or self._has_events:
                     raise

@@ -108,6 +108,8 @@ class _Holder:
     async def _acquire(
         self, use: _Use, timeout_seconds: float | None, *, is_block: bool = False
     ) -> bool:
+        if isinstance(timeout_seconds, bool):
+            raise TypeError("acquire takes a timeout: 0 tries once, and math.inf waits for ever")
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()

@@ -52,8 +52,8 @@ CODES_BY_MESSAGE = {
     kind.message: kind.code
     for kind in RequestError.__subclasses__()
     if kind.message.startswith("etcdserver: ")
-}
-"""The codes of etcd's errors, for those that arrive as UNKNOWN through its gRPC proxy."""
+} | {"context deadline exceeded": Code.DEADLINE_EXCEEDED}
+"""The codes of etcd's errors, for those that arrive as UNKNOWN from 3.4 or its gRPC proxy."""
 
 
 class ClientError(Exception):

@@ -8,6 +8,7 @@ from typing import Literal
 from kvserver.client.calls import Calls
 from kvserver.client.errors import CallFailed, Denied, Unavailable
 from kvserver.client.key_ranges import FROM_NUL, Text, after, bounds, to_bytes
+from kvserver.client.stubs import renewal
 from kvserver.client.txn import Compare, Get, Operation, Txn, txn_request
 from kvserver.client.waiting import in_thread, monotonic, result_of, run
 from kvserver.errors import Code
@@ -18,6 +19,7 @@ SortField = Literal["key", "version", "create", "mod", "value"]
 
 PAGE_BYTES = 4 * 1024 * 1024
 PAGE_SECONDS = 10.0
+PAGE_GROWTH_MAX = 4
 FIRST_PAGE_KEYS = 20
 """With etcd's limit for values, this many keys always fit into a response."""
 
@@ -78,7 +80,8 @@ class KeyCalls(Calls):
         """Yield the keys with `prefix` in order; with `end`, the keys in `[prefix, end)`.
 
         All pages are read at one revision, by default that of the first. Raises `Compacted` if it
-        is compacted meanwhile. A page has at most `page_keys` keys, and fewer if they are large."""
+        is compacted meanwhile. A page has at most `page_keys` keys, and fewer if they are large.
+        The timeout applies to each page; one that exceeds it is read again in smaller parts."""
         pages = Pages(self, prefix, end, revision, page_keys, keys_only)
         while page := await pages.next():
             for kv in page:
@@ -136,13 +139,13 @@ class KeyCalls(Calls):
         """Renew a lease once. The response's `TTL` is 0 if the lease has ended."""
         request = rpc.LeaseKeepAliveRequest(ID=lease)
         try:
-            if response := await self.read(lambda s: s.keep_alive_once, request):
+            if response := await self.read(renewal, request):
                 return response
         except CallFailed as failure:
             if isinstance(failure, Unavailable | Denied):
                 raise
         # etcd's gRPC proxy ends that call without a response.
-        at_proxy = self.read(lambda s: s.keep_alive_at_proxy, request)
+        at_proxy = self.read(lambda s: s.side.keep_alive_at_proxy, request)
         return await result_of(in_thread(lambda: run(at_proxy)))
 
     async def revoke_lease(self, lease: int) -> rpc.LeaseRevokeResponse:
@@ -194,7 +197,8 @@ class Pages:
                     keys_only=self._keys_only,
                 )
             except CallFailed as failure:
-                if failure.code is not Code.RESOURCE_EXHAUSTED or self._limit == 1:
+                may_be_large = failure.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
+                if not may_be_large or self._limit == 1:
                     raise
                 self._limit = max(1, self._limit // 8)
                 continue
@@ -204,7 +208,7 @@ class Pages:
                 seconds = max(monotonic() - began_at, 0.001)
                 in_time = len(page.kvs) * min(self._client._seconds / 4, PAGE_SECONDS) / seconds
                 fitting = min(fitting, max(int(in_time), min(len(page.kvs), FIRST_PAGE_KEYS)))
-                self._limit = max(1, min(fitting, self._limit_max))
+                self._limit = max(1, min(fitting, len(page.kvs) * PAGE_GROWTH_MAX, self._limit_max))
                 self._start = after(page.kvs[-1].key)
                 self._revision = self._revision or page.header.revision
             return page.kvs

@@ -47,6 +47,7 @@ TOKEN_PAUSE_SECONDS_MAX = 0.5
 PROGRESS_SECONDS = 2.0
 """The interval of progress requests, which advance idle watches and show that the member runs. A
 stream without watches is closed after that time."""
+CONNECT_SECONDS = 10.0
 CHECK_SECONDS = 5.0
 DENIED_SECONDS_MAX = 30.0
 """For how long new tokens are tried for a watch that is refused although its keys can be read."""
@@ -430,7 +431,9 @@ class _SharedStream:
 
     def _read_stream(self) -> None:
         self._transport.metadata()
-        endpoint = self.endpoint = run(self._transport.reachable())
+        is_patient = self._transport.config.waits_for_ready
+        deadline = monotonic() + CONNECT_SECONDS if is_patient else math.inf
+        endpoint = self.endpoint = run(self._transport.reachable((), deadline))
         self._new_token_at = math.inf
         # A member without a leader receives no new events: an error is better, so that another
         # member is tried (spec/watch.md §7).

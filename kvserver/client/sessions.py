@@ -32,6 +32,8 @@ RETRY_SECONDS = 0.2
 ATTEMPT_SECONDS = 2.0
 """The timeout of the first attempt of a request. A member holds a request for seven seconds if its
 leader has failed, and there is a new one much earlier."""
+RENEWAL_SECONDS_MAX = 20.0
+"""The timeout of a renewal, unless the lease ends earlier."""
 RETRIES_PER_SECOND = 200
 """How often all leases of a client together are retried, if their time to live allows that."""
 
@@ -177,21 +179,23 @@ class Session:
     async def _keep_alive(self) -> None:
         failures, due_at = 0, self.expires_at - self.ttl_seconds * 2 / 3
         while not await self.wait_lost(due_at):
-            seconds = min(_attempt_seconds(self._client, failures), max(self.ttl_seconds / 3, 1.0))
             try:
-                due_at = await self._renew(self._client.with_options(timeout_seconds=seconds))
+                due_at = await self._renew()
                 failures = 0
             except CallFailed as failure:
                 failures, due_at = failures + 1, self._retry_at()
-                if failures == 2:
+                if failures == 1 and not self._client.transport.is_closed:
                     log.warning("The lease %x can't be renewed yet: %s", self.id, failure)
 
-    async def _renew(self, client: KeyCalls) -> float:
+    async def _renew(self) -> float:
         """Renew the lease once, and return when to do so again."""
         sent_at = monotonic()
+        seconds = min(self.expires_at - sent_at, RENEWAL_SECONDS_MAX)
+        client = self._client.with_options(timeout_seconds=seconds)
         ttl: int = (await client.renew_lease(self.id)).TTL
         if not self.is_lost:  # the member counts from a later moment, so the client gives up first
             self.expires_at = sent_at + ttl
+        client = client.with_options(timeout_seconds=min(seconds, self.ttl_seconds / 3))
         if self._must_check_key and not (await client.txn([self.guard], [Get(self.key)])).succeeded:
             self.end()
         return sent_at + ttl / 3

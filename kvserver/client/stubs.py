@@ -26,11 +26,18 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_reconnect_backoff_ms", 2000),
     # Keepalive pings also continue on a stream that only receives.
     ("grpc.http2.max_pings_without_data", 0),
+    # The pings that measure the bandwidth are answered behind large messages, and would time out
+    # on a slow link. Keepalive pings follow only silence. Without measuring, the window is fixed.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 4 * 1024 * 1024),
+    # An unused connection is closed after one to two such periods, before a NAT silently drops it.
+    ("grpc.client_idle_timeout_ms", 15_000),
     # Connect to members directly, ignoring HTTP proxies configured in the environment.
     ("grpc.enable_http_proxy", 0),
     # Two clients with different credentials for one address never share a connection.
     ("grpc.use_local_subchannel_pool", 1),
 )
+SIDE_CHANNELS = 3
 
 _grpc_loop: asyncio.AbstractEventLoop | None = None
 _grpc_loop_process = 0
@@ -60,11 +67,10 @@ class Stubs:
         self.endpoint = endpoint
         api = grpc.aio if is_asyncio else grpc
         self.channel = _open_channel(api, endpoint, config)
-        # gRPC otherwise waits a minute for a ping's answer, which can be behind large messages.
-        ping = ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000))
-        self.side_channel = _open_channel(api, endpoint, config, ping)
-        """For renewals and for checks of a silent member, which must not queue behind a large
-        message. It connects at its first call."""
+        self.sides = [_Side(_open_channel(api, endpoint, config)) for _ in range(SIDE_CHANNELS)]
+        self.side = self.sides[0]
+        """The one that has answered last. The others are spares for when it is silent."""
+        self.channels = [self.channel, *(side.channel for side in self.sides)]
         self.well_until = 0.0
         """The time until which a write needs no probe, because the member has just answered."""
         self.kv = self._service(rpc_pb2, "KV")
@@ -75,24 +81,36 @@ class Stubs:
         self.auth = self._service(rpc_pb2, "Auth")
         self.changes = self._service(changes_pb2, "Changes")
         self.clients = self._service(clients_pb2, "Clients")
-        services = rpc_pb2.DESCRIPTOR.services_by_name
-        status = services["Maintenance"].methods_by_name["Status"]
-        keep_alive = services["Lease"].methods_by_name["LeaseKeepAlive"]
-        self.side_status = _method(self.side_channel, status)
-        self.keep_alive_once = _method(self.side_channel, keep_alive, is_unary=True)
-        """A stream with one request and one response is a plain call, which needs no thread."""
-        self.keep_alive_at_proxy = _FirstResponse(_method(self.side_channel, keep_alive))
 
     @property
     def has_background_calls(self) -> bool:
         """Whether a thread of gRPC still serves a stream or a future, even a cancelled one."""
-        states = (getattr(c, "_call_state", None) for c in (self.channel, self.side_channel))
+        states = (getattr(c, "_call_state", None) for c in self.channels)
         return any(getattr(state, "managed_calls", 0) for state in states)
 
     def _service(self, module: Any, name: str) -> Any:
         """Create a stub. The generated ones refuse to work with older releases of gRPC."""
         service = module.DESCRIPTOR.services_by_name[name]
         return SimpleNamespace(**{m.name: _method(self.channel, m) for m in service.methods})
+
+
+class _Side:
+    """A channel for renewals and for checks of a silent member, which must not queue behind a large
+    message. It connects at its first call."""
+
+    def __init__(self, channel: Any) -> None:
+        services = rpc_pb2.DESCRIPTOR.services_by_name
+        keep_alive = services["Lease"].methods_by_name["LeaseKeepAlive"]
+        self.channel = channel
+        self.status = _method(channel, services["Maintenance"].methods_by_name["Status"])
+        self.keep_alive_once = _method(channel, keep_alive, is_unary=True)
+        """A stream with one request and one response is a plain call, which needs no thread."""
+        self.keep_alive_at_proxy = _FirstResponse(_method(channel, keep_alive))
+
+
+def renewal(stubs: Stubs) -> Any:
+    """Select the method that renews a lease."""
+    return stubs.side.keep_alive_once
 
 
 def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:
@@ -155,9 +173,7 @@ def _keep_grpc_initialized() -> Any:
     return grpc.insecure_channel("127.0.0.1:1")
 
 
-def _open_channel(
-    api: Any, endpoint: Endpoint, config: ClientConfig, *more: tuple[str, int]
-) -> Any:
+def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
     _keep_grpc_initialized()  # first, or it would keep gRPC's greenlet running
     if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
         from grpc.experimental.gevent import init_gevent
@@ -165,13 +181,13 @@ def _open_channel(
         init_gevent()  # without it, a call stops all greenlets
     options = (
         *OPTIONS,
-        *more,
         # Despite its name, this is the time for connecting, including the TLS handshake.
         ("grpc.min_reconnect_backoff_ms", 5000 if config.waits_for_ready else 1000),
         ("grpc.max_receive_message_length", config.receive_bytes_max),
         ("grpc.max_send_message_length", config.send_bytes_max),
         ("grpc.keepalive_time_ms", round(config.keepalive_seconds * 1000)),
         ("grpc.keepalive_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
+        ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
         *([("grpc.ssl_target_name_override", name)] if (name := config.tls_server_name) else []),
     )
     if not endpoint.is_tls:

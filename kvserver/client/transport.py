@@ -3,7 +3,10 @@
 A read goes to the member that answered last, in a plain call. If that fails or is slow, the read is
 sent to the other members (hedged_read.py). A write is sent to a member that has just answered, if
 necessary a probe, and again only if it has provably been refused. An endpoint that has failed is
-tried last for some seconds."""
+tried last for some seconds.
+
+A slow call is joined by another attempt, not cancelled. The exception is the plain call, which
+can't be left running; after it was slow once, reads do without it for a while."""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ from kvserver.client.errors import (
     is_token_expired,
 )
 from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, probe_succeeded
-from kvserver.client.stubs import MethodSelector, Stubs, grpc_loop
+from kvserver.client.stubs import SIDE_CHANNELS, MethodSelector, Stubs, grpc_loop, renewal
 from kvserver.client.tls import explained, may_be_tls
 from kvserver.client.waiting import (
     FORK_SECONDS_MAX,
@@ -67,6 +70,10 @@ PATIENCE_SECONDS_MAX = 15.0
 HEDGE_SECONDS = 0.5
 """The delay before a read is sent to the next endpoint. Nearly all responses are faster, and users
 don't notice it."""
+SLOW_SECONDS = 60.0
+"""For how long after a slow read all reads are hedged from their start."""
+SPARE_SHARE = 0.25
+"""The part of its time after which an unanswered renewal is also sent on another connection."""
 WELL_SECONDS = 3.0
 """For how long after its last response a member gets writes without a probe."""
 CALL_SECONDS_MIN = 0.05
@@ -97,7 +104,7 @@ class Transport:
         self._preferred = config.endpoints[0]
         self._failed_until: dict[Endpoint, float] = {}
         self._token: str | None = None
-        self._auth_is_off_until = 0.0
+        self._auth_is_off_until = self._slow_until = 0.0
         self._begin_in_process()
         _transports.add(self)
 
@@ -121,7 +128,7 @@ class Transport:
             self.is_closed = True
             opened, self._stubs = self._stubs, {}
         for (_, loop), stubs in opened.items():
-            for channel in (stubs.channel, stubs.side_channel):
+            for channel in stubs.channels:
                 await _close_channel(channel, loop)
 
     def stubs(self, endpoint: Endpoint, loop: Loop = None) -> Stubs:
@@ -253,7 +260,7 @@ class Transport:
             if self.is_closed and (task := asyncio.current_task()) and not task.cancelling():
                 raise _closed(endpoint, is_sent_write=is_write) from None
             raise
-        if method is not stubs.keep_alive_once:  # that has another connection
+        if select_method is not renewal:  # that has another connection
             stubs.well_until = monotonic() + WELL_SECONDS
         return response
 
@@ -267,7 +274,8 @@ class Transport:
     ) -> tuple[Endpoint, Any]:
         hedged = partial(self._hedged, select_method, request, deadline, metadata)
         first, is_alone = self._preferred, len(self.config.endpoints) == 1
-        if skipped or (self._failed_until and self._has_failed(first)):
+        is_suspect = monotonic() < self._slow_until or self._has_failed(first)
+        if skipped or is_suspect or select_method is renewal:
             return await hedged(self._in_order(skipped), {})
         # A busy member gets the whole time if there is no other.
         limit = deadline if is_alone else min(deadline, monotonic() + HEDGE_SECONDS)
@@ -277,6 +285,8 @@ class Transport:
             if not is_member_at_fault(failure := error):
                 raise
         is_slow = failure.code is Code.DEADLINE_EXCEEDED and not is_alone
+        if is_slow:
+            self._slow_until = monotonic() + SLOW_SECONDS
         if monotonic() < deadline and (is_slow or failure.message == LEADER_CHANGED):
             return await hedged([*self._in_order([first]), first], {})
         self.mark_failed(first)
@@ -292,6 +302,19 @@ class Transport:
         failures: dict[Endpoint, CallFailed],
     ) -> tuple[Endpoint, Any]:
         loop, is_patient = grpc_loop(), self._is_patient(deadline)
+        is_renewal = select_method is renewal
+        sides: dict[Any, tuple[Stubs, Any]] = {}
+
+        def start_renewal(endpoint: Endpoint) -> Any:
+            """Use a connection on which no copy is waiting, if there is one."""
+            stubs = self.stubs(endpoint, loop)
+            busy = [side for call, (_, side) in sides.items() if not call.done()]
+            side = min([stubs.side, *stubs.sides], key=busy.count)
+            call = self.start_call(
+                endpoint, lambda _: side.keep_alive_once, request, _left(deadline), metadata, loop
+            )
+            sides[call] = stubs, side
+            return call
 
         def start(endpoint: Endpoint) -> Any:
             seconds = _left(deadline)
@@ -299,15 +322,17 @@ class Transport:
                 seconds = min(seconds, self._probe_seconds(endpoint))
             return self.start_call(endpoint, select_method, request, seconds, metadata, loop)
 
-        needs_probes = select_method is not _status and len(self.config.endpoints) > 1
+        needs_probes = select_method not in (_status, renewal) and len(self.config.endpoints) > 1
         read = HedgedRead(
             endpoints,
-            start,
+            start_renewal if is_renewal else start,
             hedge_seconds=0.0 if all(map(self._has_failed, endpoints)) else HEDGE_SECONDS,
             probe=partial(self._probe, loop=loop) if needs_probes else None,
             retry_seconds=max(RETRY_SECONDS, min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)),
             is_patient=is_patient,
         )
+        for spare in range(1, SIDE_CHANNELS if is_renewal else 0):
+            read.retry(endpoints[0], _left(deadline) * spare * SPARE_SHARE, is_optional=True)
         with closing(read):
             while not (failures and monotonic() >= deadline) and (outcome := await read.next()):
                 endpoint, call = outcome
@@ -318,10 +343,13 @@ class Transport:
                 except grpc.RpcError as error:
                     failed = CallFailed.from_rpc(error, str(endpoint), is_write=False)
                 else:
-                    self._mark_healthy(endpoint, loop)
+                    if is_renewal:
+                        stubs, side = sides[call]
+                        stubs.side = side
+                    self._mark_healthy(endpoint, loop, is_renewal)
                     return endpoint, response
                 if not is_member_at_fault(failed):
-                    self._mark_healthy(endpoint, loop)
+                    self._mark_healthy(endpoint, loop, is_renewal)
                     raise failed
                 failures.pop(endpoint, None)
                 failures[endpoint] = failed
@@ -448,10 +476,11 @@ class Transport:
             if other == endpoint:
                 stubs.well_until = 0.0
 
-    def _mark_healthy(self, endpoint: Endpoint, loop: Loop) -> None:
+    def _mark_healthy(self, endpoint: Endpoint, loop: Loop, is_side: bool) -> None:
         self._failed_until.pop(endpoint, None)
         self._preferred = endpoint
-        self.stubs(endpoint, loop).well_until = monotonic() + WELL_SECONDS
+        if not is_side:
+            self.stubs(endpoint, loop).well_until = monotonic() + WELL_SECONDS
 
     def _has_failed(self, endpoint: Endpoint) -> bool:
         return self._failed_until.get(endpoint, 0.0) > monotonic()
@@ -466,7 +495,7 @@ class Transport:
         """Start a Status call to check whether `endpoint` is reachable, and return its future."""
         request, seconds = rpc_pb2.StatusRequest(), self._probe_seconds(endpoint)
         metadata = self._token_metadata()
-        return self.start_call(endpoint, lambda s: s.side_status, request, seconds, metadata, loop)
+        return self.start_call(endpoint, lambda s: s.side.status, request, seconds, metadata, loop)
 
     def _probe_seconds(self, endpoint: Endpoint) -> float:
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
@@ -595,25 +624,26 @@ def _before_fork() -> None:
     close the connections if that has succeeded. gRPC skips its own preparation for a fork if
     another thread is in a call, and in older releases an inherited connection can break the
     child's."""
-    forks[threading.get_ident()] = True
-    deadline = monotonic() + FORK_SECONDS_MAX
+    forking, deadline = threading.get_ident(), monotonic() + FORK_SECONDS_MAX
     while not _is_unusable and monotonic() < deadline:
+        forks[forking] = False  # no call begins during the check
         has_calls = callers or any(thread.name == THREAD_NAME for thread in threading.enumerate())
         in_use = [transport for transport in _transports if not transport.is_closed]
         stubs = [item for transport in in_use for item in transport._stubs.copy().items()]
         shared = [part for transport in in_use for part in [*transport._shared.values()]]
         if any(loop for (_, loop), _ in stubs) or not all(part.stop_if_idle() for part in shared):
-            return
+            break
         if not has_calls and not any(found.has_background_calls for _, found in stubs):
             if not stubs:
-                forks[threading.get_ident()] = False
                 return
             for transport in in_use:
                 transport._stubs = {}
             for _, found in stubs:  # in threads, because it can hang
-                in_thread(found.channel.close)
-                in_thread(found.side_channel.close)
+                for channel in found.channels:
+                    in_thread(channel.close)
+        forks[forking] = True
         threading.Event().wait(0.002)
+    forks[forking] = True
 
 
 def _after_fork() -> None:

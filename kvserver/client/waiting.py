@@ -250,11 +250,14 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def _wait_for_forks(thread: int) -> None:
-    """The wait is limited, because this thread may hold a lock that the fork needs."""
+    """Wait briefly for a fork that itself waits for calls, and longer for one that is happening.
+    That is limited too, because this thread may hold a lock that the fork needs."""
     if thread in forks or threading.current_thread().name == THREAD_NAME:
         return
-    deadline = monotonic() + 2 * FORK_SECONDS_MAX
-    while forks and monotonic() < deadline:
+    began_at = monotonic()
+    while states := [*forks.values()]:
+        if monotonic() - began_at >= FORK_SECONDS_MAX * (0.1 if all(states) else 2):
+            return
         callers.discard(thread)
         threading.Event().wait(0.002)
         callers.add(thread)

@@ -128,6 +128,24 @@ def test_iteration_reads_values_that_exceed_a_response(server, connect, key: str
     assert [len(kv.value) for kv in etcd.iterate(key)] == sizes
 
 
+def test_iteration_shrinks_a_page_that_times_out(etcd: Client, key: str, monkeypatch) -> None:
+    real, limits, keys_max = AsyncClient.range, [], 2
+
+    async def slow_range(self, *keys, limit: int, **options):
+        limits.append(limit)
+        if limit > keys_max:
+            raise CallFailed(Code.DEADLINE_EXCEEDED, "", "", was_sent=True)
+        return await real(self, *keys, limit=limit, **options)
+
+    etcd.txn(then=[Put(f"{key}/{n}", "") for n in range(5)])
+    monkeypatch.setattr(AsyncClient, "range", slow_range)
+    assert len([*etcd.iterate(key)]) == 5
+    assert limits[:2] == [20, 2] and limits[2] <= 8
+    keys_max = 0
+    with pytest.raises(CallFailed):
+        next(etcd.iterate(key))
+
+
 def test_transaction_runs_one_branch(etcd: Client, key: str) -> None:
     def create(value: str):
         return etcd.txn([Compare(key, "version", "=", 0)], [Put(key, value)], [Get(key)])
@@ -443,6 +461,18 @@ if os.fork() == 0:
 assert os.wait()[1] == 0
 thread.join()
 assert etcd.get({key!r}).version == 2
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+
+
+@pytest.mark.parametrize(("is_waiting", "seconds"), [(True, 0.5), (False, 10)])
+def test_fork_that_waits_holds_back_a_call_only_briefly(is_waiting: bool, seconds: float) -> None:
+    program = f"""
+from itertools import count
+from kvserver.client import waiting
+waiting.monotonic, waiting.forks[0] = count(0, 0.25).__next__, {is_waiting}
+waiting.run(waiting.Inbox().wait(-1))
+assert waiting.monotonic() == {seconds} + 0.5
 """
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 

@@ -8,7 +8,7 @@ import sys
 import threading
 import uuid
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 
 import grpc
@@ -61,6 +61,8 @@ def test_lock_is_acquired_released_and_used_again(etcd: Client, other: Client, n
     assert lock.is_lost
     with pytest.raises(RuntimeError, match="hasn't been acquired"):
         etcd.put(name, "", lease=lock.id)
+    with pytest.raises(TypeError, match="takes a timeout"):
+        lock.acquire(True)
     assert lock.acquire()
     first = lock.revision
     assert not other.lock(name).acquire(0)
@@ -134,11 +136,14 @@ async def test_lease_is_renewed_while_revocations_hang(member: Member, monkeypat
     async def call(self, endpoint, method, request, *rest):
         if type(request).__name__ == "LeaseRevokeRequest":
             await may_revoke.wait()
-        elif type(request).__name__ == "LeaseKeepAliveRequest":
-            renewed.put(None)
         return await real(self, endpoint, method, request, *rest)
 
+    async def renew(_: Session) -> float:
+        renewed.put(None)
+        return math.inf
+
     monkeypatch.setattr(Transport, "_call", call)
+    monkeypatch.setattr(Session, "_renew", renew)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         kept, *others = sessions = [Session(etcd, 600) for _ in range(9)]
         for session in others:
@@ -149,6 +154,26 @@ async def test_lease_is_renewed_while_revocations_hang(member: Member, monkeypat
         is_renewed = await renewed.wait(monotonic() + SECONDS_MAX)
         may_revoke.put(None)
     assert is_renewed and all(session.is_lost for session in sessions)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_silent_renewal_is_joined_on_another_connection(other, is_late: bool, monkeypatch) -> None:
+    """The first connection is dead, or it answers only after the copy was sent."""
+    monkeypatch.setattr("kvserver.client.transport.SPARE_SHARE", 0.0)
+    lease, first = other.grant_lease(600).ID, Future[object]()
+    stubs = other.transport.stubs(other.config.endpoints[0])
+    silent, *spares = stubs.sides
+    silent.keep_alive_once = SimpleNamespace(future=lambda *_, **__: first)
+
+    def answer_first(*_: object, **__: object) -> Future[object]:
+        if not first.done():
+            first.set_result(SimpleNamespace(TTL=600))
+        return Future()
+
+    for spare in spares if is_late else ():
+        spare.keep_alive_once = SimpleNamespace(future=answer_first)
+    assert other.renew_lease(lease).TTL == 600
+    assert (stubs.side is silent) == is_late
 
 
 def test_only_its_end_releases_a_block(etcd: Client, name: str) -> None:
@@ -194,6 +219,12 @@ def test_ended_lease_is_recognised_behind_a_proxy() -> None:
     error = SimpleNamespace(code=lambda: grpc.StatusCode.UNKNOWN, details=lambda: text)
     failure = CallFailed.from_rpc(error, "", is_write=True)
     assert (failure.code, failure.is_outcome_unknown) == (Code.NOT_FOUND, False)
+
+
+def test_deadline_that_an_old_member_reports_is_a_timeout() -> None:
+    text = "context deadline exceeded"
+    error = SimpleNamespace(code=lambda: grpc.StatusCode.UNKNOWN, details=lambda: text)
+    assert isinstance(CallFailed.from_rpc(error, "", is_write=False), Unavailable)
 
 
 async def test_decorator_needs_the_matching_kind_of_function(member, other, name: str) -> None:
