@@ -53,7 +53,7 @@ def parse_time(
 
     With `is_since`, the time begins a period, so a day means its start, and `2h` is a duration."""
     try:
-        if re.search(r"\d ?M(?![A-Za-z])", text):
+        if re.search(r"\d\s*M(?![A-Za-z])", text):
             raise ValueError("M can mean minutes or months")
         found = _parse(" ".join(text.lower().split()), now, zone, is_since).astimezone(UTC)
         if found.timestamp() >= 0 and found < END:

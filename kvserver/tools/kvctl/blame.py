@@ -100,7 +100,7 @@ def _show(
     """Print changes, the newest first, and return their revisions."""
     connection = Connection(settings)
     found, compacted = read_changes(connection, arguments, is_prefix=is_prefix, start=start)
-    events = found[::-1][: limit or None]
+    events = found[::-1][: limit if limit > 0 else None]
     revisions = [event.kv.mod_revision for event in events]
     authors = authors_of(settings, revisions)
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]

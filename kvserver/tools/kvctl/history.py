@@ -64,7 +64,7 @@ def history(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, lim
         bad_arguments("history needs one key, and maybe the end of a range")
     connection = Connection(settings)
     events, compacted = read_changes(connection, arguments, is_prefix=prefix)
-    events = events[::-1][: limit or None]
+    events = events[::-1][: limit if limit > 0 else None]
     data = [
         {
             "revision": event.kv.mod_revision,

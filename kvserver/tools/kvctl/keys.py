@@ -196,7 +196,6 @@ def range_request(
     max_create_rev: int,
     min_mod_rev: int,
     max_mod_rev: int,
-    **_others: object,
 ) -> rpc_pb2.RangeRequest:
     if not arguments:
         bad_arguments("get command needs one argument as key and an optional argument as range_end")
@@ -439,7 +438,12 @@ def _operation(line: str) -> rpc_pb2.RequestOp:
     command, field, request = requests[words[0]]
     try:
         with command.make_context(words[0], words[1:], obj=CtlSettings()) as context:
-            return rpc_pb2.RequestOp(**{field: request(**context.params)})
+            options = dict(context.params)
+            for name in ("stream", "print_value_only"):  # ignored, as by etcdctl
+                options.pop(name, None)
+            if options.pop("at", "") or options.pop("backup_url", ""):
+                raise CommandFailed("a transaction can't use --at or --backup", EXIT_BAD_INPUT)
+            return rpc_pb2.RequestOp(**{field: request(**options)})
     except click.UsageError:
         raise CommandFailed(f"invalid txn request: {line}", EXIT_BAD_INPUT) from None
 

@@ -111,6 +111,11 @@ def test_log_refuses_an_empty_or_future_time(kvctl: Run, since: str, words: str)
     assert words in kvctl("log", f"--since={since}").err
 
 
+@pytest.mark.parametrize("option", ["--at=now", "--backup=/missing"])
+def test_transaction_refuses_to_read_at_a_time_or_from_a_backup(kvctl: Run, option: str) -> None:
+    assert "can't use --at or --backup" in kvctl("txn", stdin=f"\nget a {option}\n\n\n").err
+
+
 def test_log_says_what_it_leaves_out(kvctl: Run, done: Done) -> None:
     for value in "abc":
         revision = json.loads(done("put", "left/a", value, "-w", "json"))["header"]["revision"]
