@@ -31,7 +31,7 @@ def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
     entered = session.get(f"{PREFIX}{cluster.pk}")
     with suppress(SecretLost):
         if entered is None:
-            return _attached(session.get(SESSION_KEY), cluster)
+            return _attached(int(session.get(SESSION_KEY, 0)), cluster)
         if entered:
             user, password, endpoints, trust = json.loads(decrypt(entered))
             # A password that a person has entered must not reach another server.
@@ -71,8 +71,8 @@ def _with_password(cluster: Cluster) -> QuerySet[ClusterGrant]:
     return cluster.grants.exclude(sign_in_encrypted="")
 
 
-def _attached(account_id: str | None, cluster: Cluster) -> PersonalCredentials | None:
-    grants = _with_password(cluster).filter(account__pk=account_id)
+def _attached(account_id: int, cluster: Cluster) -> PersonalCredentials | None:
+    grants = _with_password(cluster).filter(account_id=account_id)
     found = grants.values_list("account__username", "sign_in_encrypted").first()
     return PersonalCredentials(found[0], decrypt(found[1])) if found else None
 
