@@ -48,9 +48,11 @@ def palette(request: ConsoleRequest) -> HttpResponse:
         "groups": groups(account, clusters, cluster, query),
         "go_cluster": cluster,
     }
+    searches_keys = bool(query.strip())
     if cluster and cluster.asks_sign_in:
         cluster.credentials = recall(request.session, cluster)
-    searches_keys = cluster is not None and bool(query.strip())
+        # Without them, the search would have the access of the connection's client certificate.
+        searches_keys &= cluster.credentials is not None
     if not request.headers.get("HX-Request"):
         results = _key_results(account, cluster, query) if cluster and searches_keys else {}
         return render(request, "palette/page.html", context | results)

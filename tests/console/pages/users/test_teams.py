@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from django.test import Client as Browser
@@ -164,6 +165,15 @@ def test_team_accounts_have_no_role_while_the_connection_shares_its_etcd_user(
     assert "suspended" in states(console_admin.get(reverse("accounts")))
     Cluster.objects.update(asks_sign_in=True)
     assert sees_only_own_keys(carl)
+
+
+def test_palette_reads_no_keys_before_the_etcd_sign_in(member, cluster: Cluster) -> None:
+    """Without a user the call has the access of the connection's certificate, or as here, all."""
+    with closing(member.client()) as client:
+        client.put(b"/b/foreign", b"v")
+    Cluster.objects.update(asks_sign_in=True)
+    vera = browser_of(make_account("vera", cluster, Role.VIEWER))
+    assert "foreign" not in vera.get(reverse("palette"), {"q": "/b/"}).text
 
 
 def test_only_a_console_admin_gives_a_team_console_accounts(root, cluster: Cluster) -> None:
