@@ -333,6 +333,24 @@ def test_flush_in_the_middle_of_an_apply_batch_keeps_data_and_applied_index_cons
     assert scripted.ask(leader.name, rpc.RangeRequest(key=b"k")).kvs[0].version == 2
 
 
+def test_changes_without_an_index_are_not_durable_while_their_flush_runs(make: Make) -> None:
+    """A repaired member then saw no free pages after its compactions, and stayed over its quota."""
+    scripted = make(size=1)
+    leader, sizes = scripted.leader, []
+    storage = leader.core.storage
+    scripted.run(5.0)
+
+    def change() -> None:
+        storage.backend.put("cluster", b"unused", bytes(1000))
+        storage.flush_now()
+        storage.when_durable(lambda: sizes.append(storage.backend.size_in_use_bytes))
+
+    before = storage.backend.size_in_use_bytes
+    scripted.world.call_soon(leader.loop, change)
+    scripted.until(lambda: bool(sizes))
+    assert sizes[0] > before
+
+
 def test_only_voter_with_an_unapplied_promotion_reads_what_the_new_voter_acknowledged(
     make: Make,
 ) -> None:

@@ -235,7 +235,10 @@ class MemberStorage:
         self._loop.call_soon(self._when_durable, callback)
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
-        if self.backend.durable_index >= self.applied_index and not self.backend.pending_records:
+        # A compaction's deletions don't advance the index.
+        is_flushing = self._is_job_under_way and not self.is_defragmenting
+        has_changes = is_flushing or self.backend.pending_records
+        if self.backend.durable_index >= self.applied_index and not has_changes:
             callback()
             return
         self._waiters.append((self.applied_index, callback))
