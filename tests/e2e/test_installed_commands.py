@@ -157,7 +157,9 @@ def test_watches_clients_and_mirrors(shell: Shell) -> None:
     watch.wait_for("^PUT\ncolor\nred$")
     number = shell.run(f"kvctl clients list {address}", r"watch (\d+/\d+)")
     shell.run(f"kvctl clients cancel-watch {address} {number}", "Cancelled")
-    assert f"watch {number}:" not in shell.run(f"kvctl clients list {address}", r"(?s).*")
+    assert watch.wait() == 5
+    shell.start("kvctl watch color")
+    address = shell.repeat("kvctl clients list", r"^(127\S+) .* 1$")
     shell.run(f"kvctl clients disconnect {address}", "Disconnected")
 
     shell.start(f"kvctl make-mirror {mirror.endpoint}")

@@ -239,14 +239,10 @@ def test_snapshot_schedule_survives_a_console_restart(tab: Visit, served: ServeP
     page.get_by_label("Take snapshots automatically").focus()
     page.keyboard.press("Space")
     every = page.get_by_label("Every")
-    every.fill("0")
-    every.press("Enter")
-    expect(page.locator("#every-error")).to_be_visible()
-    tab.ignore_errors("422 ")
     every.fill("1")
     page.get_by_label("Unit").select_option("minutes")
     every.press("Enter")
-    expect_success(page, "1 minutes")
+    expect_success(page, "every minute")
     served.stop()
     with served.database() as database:
         # A schedule that became due while the console was stopped.

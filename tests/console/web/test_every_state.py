@@ -218,7 +218,6 @@ def test_no_page_crashes_or_says_something_false(db, site: Site, states, monkeyp
     browser = open_console(site, states)
     browser.raise_request_exception = False
     if "no-quorum" in states:
-        monkeypatch.setattr("kvserver.client.transport.SIGN_IN_SECONDS_MAX", SHORT_SECONDS)
         for timeout in (*TIMEOUTS, *MORE_TIMEOUTS):
             monkeypatch.setattr(f"console.{timeout}", SHORT_SECONDS)
     claims = [NOTHING, NOT_A_MEMBER, *(FALSE_CLAIMS[state] for state in states)]
