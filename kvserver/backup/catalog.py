@@ -267,6 +267,30 @@ class Catalog:
                 found.append(f"{name} is stored without the snapshot or the head that it needs")
         return found
 
+    @property
+    def cut_off(self) -> list[Series]:
+        """The recordings that would be in a period if no object were missing."""
+        usable = {series.name for period in self.periods for series in period.series}
+        return [
+            one
+            for one in self.series.values()
+            if one.name not in usable
+            and (
+                (one.origin.parent or one.head.has_snapshot or one.problems)
+                if one.origin
+                else (one.head.revision or one.head.users_files)
+            )
+        ]
+
+    def of_history(self, history: int) -> Catalog:
+        """Return the catalog of one history. Raises `NotRestorable` if there is none."""
+        series = {
+            name: one for name, one in self.series.items() if format.history_of(name) == history
+        }
+        if not series:
+            raise NotRestorable(f"there is no history {history} in {self.target.url}")
+        return catalog_of(self.target, series)
+
     def newest(self) -> Period:
         """Raises `NotRestorable` if there is none."""
         if not self.periods:
@@ -327,7 +351,8 @@ class Catalog:
         for other in list(ends.values())[-1:]:
             yield (
                 f"This is history {period.history}. The backup also has history {other.history}, "
-                f"with other data up to {time_text(other.end)}; choose a time to restore that."
+                f"with other data up to {time_text(other.end)}; restore that with "
+                f"--history {other.history}."
             )
 
     def _at_time(self, time: float) -> Moment:
@@ -401,10 +426,15 @@ def read_catalog(target: Target) -> Catalog:
 
     with ThreadPoolExecutor(PARALLEL_READS) as pool:
         series = {found.name: found for found in pool.map(read, sorted(names))}
+    return catalog_of(target, series)
+
+
+def catalog_of(target: Target, series: Mapping[str, Series]) -> Catalog:
+    """Join series, in the order of their numbers, to periods."""
     continued = {
         origin.parent
-        for origin in origins.values()
-        if origin.parent in series and series[origin.parent].end <= origin.parent_end
+        for origin in (one.origin for one in series.values())
+        if origin and origin.parent in series and series[origin.parent].end <= origin.parent_end
     }
     found = (period_up_to(target, series, name) for name in series if name not in continued)
     paths = list(filter(None, found))

@@ -11,9 +11,10 @@ and indexes give the order; times never do. Series whose revisions mean the same
 *history*, which is the number of the first of them. A series begins with a snapshot, or continues a
 *parent*. A snapshot that was saved alone is a series without a head.
 
-Only the process that started a series writes to it, and only until a later series has a head. The
-*head* says how far a series is complete, and is the only object that is ever overwritten. Times in
-names are Unix milliseconds, except a snapshot's. A compaction has only a name.
+Only the process that started a series writes to it, and only until a later series has a head or
+another history. The *head* says how far a series is complete, and is the only object that is ever
+overwritten. Times in names are Unix milliseconds, except a snapshot's. A compaction has only a
+name.
 
 A snapshot is etcd's file, unchanged; its name has the start of the SHA-256 that ends it. The other
 objects are `MAGIC`, the format number, a newline, the SHA-256 of the object's name and the rest,
@@ -124,10 +125,10 @@ class StoredSnapshot:
         return f"{SNAPSHOTS}/{self.series}-{when}-{what}.db"
 
 
-def list_snapshots(target: Target) -> dict[StoredSnapshot, bool]:
-    """Return all snapshots, oldest first, and whether each has its full size."""
+def list_snapshots(target: Target, number_min: int = 0) -> dict[StoredSnapshot, bool]:
+    """Return the snapshots from a series on, oldest first, and whether each has its full size."""
     found = {}
-    for name, stored_bytes in target.list(SNAPSHOTS):
+    for name, stored_bytes in target.list(SNAPSHOTS, after=f"{SNAPSHOTS}/{number_min:08}"):
         if parts := _SNAPSHOT.fullmatch(name):
             series, index, text, *numbers, digest = parts.groups()
             try:

@@ -92,6 +92,8 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
     def continued() -> Place:
         if _is_clock_in_doubt(catalog, sample.answered):
             return new_history("the clock was set")
+        if any(one.name > last.name and one in ours for one in catalog.cut_off):
+            return new_history("an object that its last changes need is missing")
         return Place(period.history, last if last.origin else None)
 
     if is_readable and _has_equal_hash(client, period):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import math
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 
 from kvserver.backup import format
-from kvserver.backup.catalog import Catalog, Series, read_catalog
+from kvserver.backup.catalog import Catalog, Series, catalog_of, read_catalog
 from kvserver.backup.errors import NotRestorable
-from kvserver.backup.format import StoredSnapshot, time_text
+from kvserver.backup.format import StoredSnapshot, UsersFile, time_text
 from kvserver.backup.target import PARTIAL, Target
 
 ABANDONED_SECONDS = 86400.0
@@ -30,24 +31,38 @@ class Retention:
     """The maximum number of snapshots."""
 
 
-def expired(catalog: Catalog, retention: Retention, now: float) -> list[StoredSnapshot]:
-    """Return the snapshots that are no longer needed, oldest first."""
-    cutoff = now - retention.seconds if retention.seconds else 0.0
-    # An object is no older than those before it, whatever the clock said. Only a time that is still
-    # in the future says nothing about later objects.
+def _latest_times(catalog: Catalog, now: float) -> dict[str, float]:
+    """Return a time for the name of each snapshot and series. An object is no older than those
+    before it, whatever the clock said. Only a time in the future says nothing about later ones."""
     latest: dict[str, float] = {}
     floor = 0.0
     for name, series in catalog.series.items():
         for key, time in [*((s.name, s.time) for s in series.snapshots), (name, series.end.time)]:
             latest[key] = max(floor, time)
             floor = latest[key] if time <= now + 1 else floor  # a snapshot's is rounded up
-    needed = set()
+    return latest
+
+
+def _held_histories(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[int]:
+    """Return the histories with a recording to which no snapshot leads, if that is recent or their
+    last. What it lacks may be put back, and nobody knows what else it then needs."""
+    held = set()
+    for series in catalog.cut_off:
+        history = format.history_of(series.name)
+        later = (p for p in catalog.periods if p.series[-1].name > series.name)
+        if is_recent(series.name) or all(period.history != history for period in later):
+            held.add(history)
     for period in catalog.periods:
-        ends = [latest[s.name] for s in period.snapshots[1:]] + [latest[period.series[-1].name]]
-        needed |= {s for s, end in zip(period.snapshots, ends, strict=True) if end >= cutoff}
-    needed &= set(catalog.snapshots[-retention.snapshots :])
-    needed.update({period.history: period.snapshots[-1] for period in catalog.periods}.values())
-    return [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
+        series, first = period.series[0], period.snapshots[0]
+        begins_alone = first.index == 0 and series.origin and not series.origin.parent
+        if is_recent(first.name) and series.head.revision and not begins_alone:
+            changes = next(format.list_changes(catalog.target, series.name), None)
+            users = {
+                file.until for file in _users_before(catalog.target, series.name, first.revision)
+            }
+            if (changes and changes.last <= first.revision) or len(users) > 1:
+                held.add(period.history)
+    return held
 
 
 def apply_retention(
@@ -56,20 +71,39 @@ def apply_retention(
     """Delete what `retention` doesn't keep, and return the deleted snapshots: the oldest
     `count_max`. If it is interrupted, all listed periods are still complete. Raises `TargetError`.
     """
-    catalog = read_catalog(target)
-    listed = {series.name for period in catalog.periods for series in period.series}
-    old = expired(catalog, retention, now)[:count_max]
+    catalog = read_catalog(target)  # only once: an object can go missing at any time
+    latest = _latest_times(catalog, now)
+
+    def is_recent(name: str) -> bool:
+        return not retention.seconds or latest[name] >= now - retention.seconds
+
+    needed = set()
+    for period in catalog.periods:
+        ends = [*(s.name for s in period.snapshots[1:]), period.series[-1].name]
+        needed |= {s for s, end in zip(period.snapshots, ends, strict=True) if is_recent(end)}
+    needed &= set(catalog.snapshots[-retention.snapshots :])
+    needed.update({period.history: period.snapshots[-1] for period in catalog.periods}.values())
+    held = _held_histories(catalog, is_recent)
+    old = [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
+    for history in held & {format.history_of(snapshot.series) for snapshot in old}:
+        log.warning("nothing of history %d is deleted, because an object is missing", history)
+    old = [s for s in old if format.history_of(s.series) not in held][:count_max]
     for snapshot in old:
         target.delete(snapshot.name)
         when = time_text(snapshot.time)
         log.info("deleted the snapshot of revision %d from %s", snapshot.revision, when)
-    catalog = read_catalog(target) if old else catalog
+    remaining = {
+        name: replace(series, snapshots=tuple(s for s in series.snapshots if s not in old))
+        for name, series in catalog.series.items()
+        if format.history_of(name) not in held
+    }
     needed_after: dict[str, tuple[int, int]] = {}
-    for period in catalog.periods:
+    for period in catalog_of(target, remaining).periods:
         for series in period.series:
             first = period.snapshots[0].revision, period.snapshots[0].compact_revision
             needed_after[series.name] = min(first, needed_after.get(series.name, first))
-    for name, series in catalog.series.items():
+    listed = {series.name for period in catalog.periods for series in period.series}
+    for name, series in remaining.items():
         if name in needed_after:
             _delete_before(target, name, *needed_after[name])
         elif name in listed or (series.head.time < now - ABANDONED_SECONDS and not series.problems):
@@ -88,11 +122,7 @@ def delete_history(target: Target, history: int, now: float) -> None:
     """Delete all objects of a history, unless it is the only one or is being recorded at the Unix
     time `now`. Raises `NotRestorable` or `TargetError`."""
     catalog = read_catalog(target)
-    found = [
-        series for name, series in catalog.series.items() if format.history_of(name) == history
-    ]
-    if not found:
-        raise NotRestorable(f"there is no history {history} in {target.url}")
+    found = catalog.of_history(history).series.values()
     if {period.history for period in catalog.periods} <= {history}:
         raise NotRestorable(
             f"history {history} is the only one in {target.url}, and wasn't deleted"
@@ -132,8 +162,12 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
     for compaction in list(format.list_compactions(target, series)):
         if compaction.revision < compacted:
             target.delete(compaction.name)
-    for users in [f for f in format.list_users(target, series) if f.until.revision < revision][:-1]:
+    for users in _users_before(target, series, revision)[:-1]:
         target.delete(users.name)
+
+
+def _users_before(target: Target, series: str, revision: float) -> list[UsersFile]:
+    return [file for file in format.list_users(target, series) if file.until.revision < revision]
 
 
 def _delete_partial_files(target: Target, folder: str, before: float) -> None:

@@ -217,10 +217,15 @@ class SeriesWriter:
             log.info("continuing after revision %d", self._origin.parent_end.revision)
 
     def _is_replaced(self) -> bool:
-        """Whether another runner has begun a series. If so, this one ends."""
+        """Whether another runner has begun a series, or anyone a history. If so, this one ends."""
         name = self._origin.series
-        origins = format.list_origins(self._target, format.number_of(name))
-        if is_replaced := any(origin.series != name for origin in origins):
+        number, history = format.number_of(name), format.history_of(name)
+        origins = format.list_origins(self._target, number)
+        is_replaced = any(origin.series != name for origin in origins) or any(
+            format.history_of(snapshot.series) != history
+            for snapshot in format.list_snapshots(self._target, number)
+        )
+        if is_replaced:
             self._recording.end("another backup has begun to write to the target")
         return is_replaced
 

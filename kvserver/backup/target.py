@@ -86,6 +86,8 @@ class Directory:
     def __init__(self, root: Path) -> None:
         self.url = str(root)
         self._root = root.absolute()
+        self._written: tuple[os.stat_result, Path] | None = None
+        """The root at the time of the last write, and the file that was written."""
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"), suppress(FileNotFoundError):
@@ -109,11 +111,14 @@ class Directory:
     def write(self, name: str, file: BinaryIO) -> None:
         path = self._root / name
         with self._explained("write to"):
-            _make_directory(path.parent)
+            self._make_directory(path.parent)
+            root = self._root.stat()
+            self._check_root()
             prefix = f".keydeck-partial-{int(SystemClock().wall())}-"
             descriptor, partial = tempfile.mkstemp(prefix=prefix, dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as stored:
+                    self._hand_over(descriptor, path.parent)
                     shutil.copyfileobj(file, stored)
                     stored.flush()
                     os.fsync(descriptor)
@@ -122,6 +127,43 @@ class Directory:
                 os.unlink(partial)
                 raise
             _sync(path.parent)
+            self._written = root, path
+
+    def _make_directory(self, path: Path) -> None:
+        if not path.exists():
+            self._make_directory(path.parent)
+            path.mkdir(mode=0o700, exist_ok=True)
+            if self._root in path.parents:
+                descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+                try:
+                    self._hand_over(descriptor, path.parent)
+                except BaseException:
+                    path.rmdir()
+                    raise
+                finally:
+                    os.close(descriptor)
+            _sync(path.parent)
+
+    def _hand_over(self, descriptor: int, folder: Path) -> None:
+        """Give a new file to the owner of its folder, who couldn't read what root has written."""
+        owner = folder.stat()
+        if os.fstat(descriptor).st_uid != owner.st_uid:
+            try:
+                os.fchown(descriptor, owner.st_uid, owner.st_gid)
+            except PermissionError:
+                if not owner.st_mode & 0o022:  # otherwise, others are meant to write there
+                    text = f"{folder} belongs to another user: run this as the user {owner.st_uid}"
+                    raise TargetError(text) from None
+
+    def _check_root(self) -> None:
+        """Fail if the root isn't the one that was written to. Another mount of it has its files."""
+        if written := self._written:
+            root, file = written
+            is_same = self._root.exists() and os.path.samestat(root, self._root.stat())
+            if not (is_same or file.exists()):
+                raise TargetError(
+                    f"{self.url} was unmounted, moved or deleted: put it back, or start again"
+                )
 
     def delete(self, name: str) -> None:
         path = self._root / name
@@ -134,10 +176,12 @@ class Directory:
     @contextmanager
     def _explained(self, action: str) -> Iterator[None]:
         try:
+            self._check_root()
             yield
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
-            raise TargetError(f"can't {action} {self.url}: {reason}") from None
+            where = error.filename if isinstance(error, PermissionError) else None
+            raise TargetError(f"can't {action} {where or self.url}: {reason}") from None
 
 
 @contextmanager
@@ -170,13 +214,6 @@ class _TemporaryFile(io.FileIO):
     def write(self, data: Any) -> int:
         with temporary_space():
             return super().write(data)
-
-
-def _make_directory(path: Path) -> None:
-    if not path.exists():
-        _make_directory(path.parent)
-        path.mkdir(mode=0o700, exist_ok=True)
-        _sync(path.parent)
 
 
 def _sync(directory: Path) -> None:

@@ -14,11 +14,16 @@ import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from kvserver.auth.passwords import COST_DEFAULT, hash_password
 from kvserver.auth.store import ENABLED, REVISION
 from kvserver.client import CallFailed, Client
+from kvserver.client.stubs import Stubs
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.storage.backend.tables import AUTH, AUTH_ROLES, AUTH_USERS
@@ -94,7 +99,7 @@ def read_version(client: Client) -> AuthVersion:
     except CallFailed as error:
         if error.code is not Code.UNIMPLEMENTED:
             raise
-        names = repr([list(client.list_users().users), list(client.list_roles().roles)])
+        names = repr([_read_list(client, "UserList"), _read_list(client, "RoleList")])
         return AuthVersion(_rejects_strangers(client), -1 - zlib.crc32(names.encode()))
     return AuthVersion(status.enabled, status.authRevision)
 
@@ -122,17 +127,27 @@ def _unless_deleted() -> Iterator[None]:
 def read_users(client: Client, version: AuthVersion) -> Users:
     """Read the users and roles without passwords. Raises `CallFailed`."""
     users, roles = {}, {}
-    for name in client.list_users().users:
+    for name in _read_list(client, "UserList"):
         with _unless_deleted():
-            user = auth_pb2.User(
-                name=name.encode(), roles=map(str.encode, client.get_user(name).roles)
-            )
-            users[user.name] = user.SerializeToString()
-    for name in client.list_roles().roles:
+            user = auth_pb2.User(name=name, roles=_read_list(client, "UserGet", name))
+            users[name] = user.SerializeToString()
+    for name in _read_list(client, "RoleList"):
         with _unless_deleted():
-            role = auth_pb2.Role(name=name.encode(), keyPermission=client.get_role(name).perm)
-            roles[role.name] = role.SerializeToString()
+            granted = map(auth_pb2.Permission.FromString, _read_list(client, "RoleGet", name))
+            roles[name] = auth_pb2.Role(name=name, keyPermission=granted).SerializeToString()
     auth = {ENABLED: bytes([version.is_enabled])}
     if version.revision > 0:
         auth[REVISION] = version.revision.to_bytes(8)
     return Users(version, {AUTH: auth, AUTH_USERS: users, AUTH_ROLES: roles}, False)
+
+
+def _read_list(client: Client, method: str, name: bytes = b"") -> list[bytes]:
+    """Call a method of Auth whose response has a list as its field 2. The API's own messages can't
+    hold a name that isn't UTF-8, which etcd accepts up to 3.5."""
+
+    def select(stubs: Stubs) -> Any:
+        path = f"/etcdserverpb.Auth/{method}"
+        return stubs.channel.unary_unary(path, BytesValue.SerializeToString, Empty.FromString)
+
+    fields: Any = UnknownFieldSet(client.read(select, BytesValue(value=name)))
+    return [field.data for field in fields if field.field_number == 2]

@@ -8,6 +8,7 @@ import shutil
 import stat
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -428,3 +429,65 @@ def test_malformed_credentials_are_explained(url: str, options: dict, reason: st
     with pytest.raises(TargetError, match=rf"^can't \w+ {url}: .*{reason}") as raised:
         read_catalog(open_target(url, options))
     assert "SECRET" not in str(raised.value)
+
+
+@pytest.mark.parametrize("seconds", [0, 1000])
+@pytest.mark.parametrize("last_snapshots", [[], [7]])
+def test_retention_loses_nothing_while_any_object_is_away(tmp_path, seconds, last_snapshots):
+    target, start = open_target(str(tmp_path)), T - 2 * 86400
+    now = T if seconds == 0 else T + 500
+    write_series(target, start, range(2, 4), snapshots=[2])
+    write_series(target, start + 20, range(3, 5), snapshots=[], continues=True)
+    write_series(target, T if seconds else start + 40, range(4, 9), last_snapshots, continues=True)
+    write_series(target, T + 100, range(20, 22), snapshots=[20], history=4)
+    for series in read_catalog(target).series.values():
+        format.write_head(target, series.origin, replace(series.head, has_snapshot=True))
+    complete = files_in(tmp_path)
+    for name, data in complete.items():
+        target.delete(name)
+        apply_retention(target, Retention(seconds), now)
+        target.write(name, io.BytesIO(data))
+        assert files_in(tmp_path) == complete, name
+
+
+def test_damage_holds_retention_until_it_is_old_unless_it_is_the_last_state(target, tmp_path):
+    for start in (T + 250, T + 300):
+        write_series(target, start, range(24, 25), snapshots=[], continues=True)
+    min(tmp_path.glob("heads/00000003-*")).unlink()
+    assert apply_retention(target, Retention(seconds=1), T + 10**7) == []
+    write_series(target, T + 400, range(30, 31), snapshots=[30])
+    assert apply_retention(target, Retention(seconds=200), T + 410) == []
+    apply_retention(target, Retention(seconds=200), T + 10**7)
+    assert len(files_in(tmp_path)) == 2
+
+
+@pytest.mark.parametrize("leaves_mount_point", [True, False])
+def test_directory_that_is_away_is_not_created_again(tmp_path: Path, leaves_mount_point: bool):
+    target = open_target(str(root := tmp_path / "mounted"))
+    write_series(target, T, range(2, 4), snapshots=[2])
+    root.rename(tmp_path / "away")
+    if leaves_mount_point:
+        root.mkdir()
+    with pytest.raises(TargetError, match="unmounted"):
+        target.write("heads/x", io.BytesIO())
+    with pytest.raises(TargetError, match="unmounted"):
+        read_catalog(target)
+    assert not any(root.glob("*"))
+    shutil.copytree(tmp_path / "away", root, dirs_exist_ok=True)
+    assert value(target) == "v3"
+
+
+def test_other_user_writes_for_the_owner_or_not_at_all(target, tmp_path: Path, monkeypatch):
+    def refuse(*_: object, **__: object) -> None:
+        raise PermissionError(1, "Operation not permitted")
+
+    owners, before = [], files_in(tmp_path)
+    system = SimpleNamespace(**vars(os))
+    system.fstat, system.fchown = lambda _: SimpleNamespace(st_uid=os.geteuid() + 1), refuse
+    monkeypatch.setattr("kvserver.backup.target.os", system)
+    with pytest.raises(TargetError, match=f"run this as the user {os.geteuid()}"):
+        target.write("snapshots/x", io.BytesIO())
+    assert files_in(tmp_path) == before
+    system.fchown = lambda _, user, group: owners.append(user)
+    target.write("users/new/x", io.BytesIO())
+    assert owners == [os.geteuid()] * 3

@@ -38,7 +38,7 @@ from kvserver.backup import (
 from kvserver.backup import runner as runner_module
 from kvserver.backup.leases import LeaseReader
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
-from kvserver.backup.users import users_in
+from kvserver.backup.users import read_users, read_version, users_in
 from kvserver.client import CallFailed, Client, Delete, Denied, Put
 from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError, Code
@@ -794,3 +794,45 @@ def _answers(client: Client) -> bool:
         return bool(client.revision())
     except CallFailed:
         return False
+
+
+def test_runner_that_was_cut_off_during_adopt_moves_to_the_new_history(client, target) -> None:
+    with backing_up(client, target) as runner, pytest.MonkeyPatch.context() as patch:
+        target.is_down = True
+        patch.setattr("kvserver.backup.single.is_being_recorded", lambda *_: False)
+        adopt(client, open_target(target.url))
+        target.is_down = False
+        revision = client.put("k", "v").header.revision
+        wait_until(
+            lambda: any(p.last_revision == revision for p in read_catalog(target).periods),
+            SECONDS_MAX,
+            "the write is stored",
+        )
+        wait_restorable(runner)
+    assert read_catalog(target).find().revision == revision
+
+
+def test_history_with_unusable_last_changes_is_not_continued(client: Client, target) -> None:
+    for number in range(3):
+        with backing_up(client, target):
+            client.put("k", str(number))
+    target.delete(format.list_origins(target)[1].name)
+    with backing_up(client, target):
+        assert read_catalog(target).newest().history != 1
+
+
+@pytest.mark.parametrize("kind", kinds("3.4", "3.5")[:2])
+def test_names_that_are_not_utf_8_are_recorded(kind: str, target, tmp_path: Path) -> None:
+    name = b"m\xfcller"
+    with running_cluster(kind, tmp_path) as [one], client_of(one) as client:
+        with backing_up(client, target):
+            for method, request in (
+                ("UserAdd", b"\x0a\x06" + name + b"\x12\x01p"),
+                ("RoleAdd", b"\x0a\x06" + name),
+                ("UserGrantRole", b"\x0a\x06" + name + b"\x12\x06" + name),
+            ):
+                path = f"/etcdserverpb.Auth/{method}"
+                client.write(lambda stubs, path=path: stubs.channel.unary_unary(path), request)
+            tables = read_users(client, read_version(client)).tables
+        assert auth_pb2.User.FromString(tables["authUsers"][name]).roles == [name]
+        assert list(tables["authRoles"]) == [name]

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-FROM_BACKUP = click.option(
-    "--backup", "backup_url", default="", metavar="URL", help="read from this continuous backup"
+HISTORY = click.option(
+    "--history", type=INTEGER, default=0, help="in this history of the backup; see `backup list`"
 )
 
 backup = CtlGroup(
@@ -48,20 +48,34 @@ backup = CtlGroup(
 )
 
 
+def backup_options(command: F) -> F:
+    """Add the options that make a command read from a backup."""
+    text = "read from this continuous backup"
+    url = click.option("--backup", "backup_url", default="", metavar="URL", help=text)
+    return url(HISTORY(command))
+
+
+def check_backup_options(url: str, history: int) -> None:
+    if history and not url:
+        bad_arguments("--history needs --backup")
+
+
 def moment_options(command: F) -> F:
     """Add the options that choose a moment of a backup."""
     rev = click.option("--rev", type=INTEGER, default=0, help="the state at this revision")
-    return AT(rev(command))
+    return AT(rev(HISTORY(command)))
 
 
-def find_moment(url: str, at: str, revision: int) -> Moment:
-    """Return the moment of a backup at the time `at` or at `revision`; by default, the newest."""
+def find_moment(url: str, at: str, revision: int, history: int) -> Moment:
+    """Return the moment of a backup at the time `at` or at `revision`; by default, the newest.
+    A `history` of 0 stands for all."""
     from kvserver.backup import open_target, read_catalog
 
     if at and revision:
         bad_arguments(TIME_AND_REVISION)
     time = time_argument(at).timestamp() if at else None
-    return read_catalog(open_target(url)).find(time=time, revision=revision)
+    catalog = read_catalog(open_target(url))
+    return (catalog.of_history(history) if history else catalog).find(time=time, revision=revision)
 
 
 def report(moment: Moment, restored: Restored) -> list[str]:
@@ -88,12 +102,12 @@ def _count(number: int, noun: str) -> str:
 
 
 def keys_in_backup(
-    url: str, keys: KeyRange, at: str, revision: int
+    url: str, keys: KeyRange, at: str, revision: int, history: int
 ) -> tuple[list[kv_pb2.KeyValue], int]:
     """Return the sorted keys of a range at a moment of a backup, and the moment's revision."""
     from kvserver.backup import read_keys
 
-    moment = find_moment(url, at, revision)
+    moment = find_moment(url, at, revision, history)
     for note in moment.notes:
         print(f"Warning: {note}", file=sys.stderr)
     return read_keys(moment, keys), moment.revision
@@ -240,6 +254,7 @@ def verify(
     arguments: tuple[str, ...],
     at: str,
     rev: int,
+    history: int,
     reads_all: bool,
     max_age: float,
 ) -> None:
@@ -253,7 +268,7 @@ def verify(
         raise CommandFailed(f"the backup is out of date: it ends at {time_text(end)}, {_age(age)}")
     if reads_all and (problems := list(find_problems(catalog))):
         raise CommandFailed("\n".join(problems))
-    moment = find_moment(arguments[0], at, rev)
+    moment = find_moment(arguments[0], at, rev, history)
     with unwinding_on_signals():
         restored = verify_moment(moment)
     print(f"Restored revision {moment.revision}", *report(moment, restored), sep="\n")
@@ -265,11 +280,13 @@ def verify(
     help="Write a moment, by default the newest, as a snapshot file for kvutl or etcdutl.",
 )
 @moment_options
-def download(settings: CtlSettings, arguments: tuple[str, ...], at: str, rev: int) -> None:
+def download(
+    settings: CtlSettings, arguments: tuple[str, ...], at: str, rev: int, history: int
+) -> None:
     from kvserver.backup import write_snapshot
 
     expect_count(arguments, 2, "backup download needs a URL or directory, and a file")
-    moment, path = find_moment(arguments[0], at, rev), arguments[1]
+    moment, path = find_moment(arguments[0], at, rev, history), arguments[1]
     try:
         with atomic_write(path) as file:
             restored = write_snapshot(moment, file)

@@ -34,7 +34,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
+from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
 from kvserver.tools.kvctl.revision_at import AT, chosen_revision
@@ -108,7 +108,7 @@ class Folder:
 )
 @click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
 @AT
-@FROM_BACKUP
+@backup_options
 @click.option("--output", "-o", default="-", help="a file instead of standard output")
 def export(
     settings: CtlSettings,
@@ -117,13 +117,15 @@ def export(
     rev: int,
     at: str,
     backup_url: str,
+    history: int,
     output: str,
 ) -> None:
     expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
+    check_backup_options(backup_url, history)
     kvs: Iterable[kv_pb2.KeyValue]
     if backup_url:
-        kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev)
+        kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev, history)
     else:
         connection = Connection(settings)
         kvs = all_keys(connection, prefix, chosen_revision(settings, at, rev, prefix))

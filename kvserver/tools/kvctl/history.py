@@ -18,7 +18,7 @@ from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arg
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
+from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
@@ -108,7 +108,7 @@ def _summary(value: bytes) -> str:
 @click.option("--from-rev", type=INTEGER, default=0, help="the earlier revision")
 @click.option("--to-rev", type=INTEGER, default=0, help="the later revision (default: now)")
 @click.option("--at", default="", help=f"the earlier time, such as {EXAMPLES}")
-@FROM_BACKUP
+@backup_options
 def diff(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -116,16 +116,18 @@ def diff(
     to_rev: int,
     at: str,
     backup_url: str,
+    history: int,
 ) -> None:
     expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
+    check_backup_options(backup_url, history)
     if not at and from_rev <= 0:
         bad_arguments("diff needs --from-rev or --at")
     keys, connect = prefix_range(prefix), cache(partial(Connection, settings))
 
     def read(at: str, revision: int, url: str) -> tuple[Iterator[kv_pb2.KeyValue], int]:
         if url:
-            kvs, revision = keys_in_backup(url, keys, at, revision)
+            kvs, revision = keys_in_backup(url, keys, at, revision, history)
             return iter(kvs), revision
         revision = chosen_revision(settings, at, revision, prefix)
         revision = revision or connect().client.revision(keys.start, keys.end)

@@ -27,7 +27,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.fields import delete_fields, put_fields, range_fields, txn_fields
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import quoted, unquoted
-from kvserver.tools.kvctl.backup import FROM_BACKUP, keys_in_backup
+from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlSettings,
@@ -140,7 +140,7 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @Switch.option("--from-key", help="all keys from this one on")
 @click.option("--rev", type=INTEGER, default=0, help="at this revision instead of now")
 @AT
-@FROM_BACKUP
+@backup_options
 @Switch.option("--keys-only", help="without values")
 @Switch.option("--count-only", help="only the number of keys, with `--write-out=fields`")
 @Switch.option("--print-value-only", help="without keys, with `--write-out=simple`")
@@ -158,6 +158,7 @@ def get(
     print_value_only: bool,
     at: str,
     backup_url: str,
+    history: int,
     **options: Any,
 ) -> None:
     request = range_request(**options)
@@ -166,10 +167,11 @@ def get(
         bad_arguments("--count-only is only for `--write-out=fields`")
     if print_value_only and output.format != "simple":
         bad_arguments("print-value-only is only for `--write-out=simple`")
+    check_backup_options(backup_url, history)
     if not backup_url:
         request.revision = chosen_revision(settings, at, request.revision, request.key)
     if backup_url:
-        response = range_in_backup(backup_url, request, at)
+        response = range_in_backup(backup_url, request, at, history)
     elif stream:
         response = streamed_range(Connection(settings), request)
     else:
@@ -245,10 +247,12 @@ def parse_consistency(text: str) -> bool:
     return text == "s"
 
 
-def range_in_backup(url: str, request: rpc_pb2.RangeRequest, at: str) -> rpc_pb2.RangeResponse:
+def range_in_backup(
+    url: str, request: rpc_pb2.RangeRequest, at: str, history: int
+) -> rpc_pb2.RangeResponse:
     """Answer a Range request from a backup. The header has only the revision that was read."""
     keys = KeyRange(request.key, request.range_end or after(request.key))
-    kvs, revision = keys_in_backup(url, keys, at, request.revision)
+    kvs, revision = keys_in_backup(url, keys, at, request.revision, history)
     count = len(kvs)
     for field, low, high in (
         ("create_revision", request.min_create_revision, request.max_create_revision),

@@ -114,6 +114,7 @@ def restore(
     arguments: tuple[str, ...],
     at: str,
     rev: int,
+    history: int,
     data_dir: str,
     wal_dir: str,
     name: str,
@@ -133,13 +134,14 @@ def restore(
     refuse_used_target(fs, target)  # before a long download
     write = partial(restore_files, fs, target=target, cluster=cluster, bump=bump)
     if "://" not in path and not os.path.isdir(path):
-        if at or rev:
-            raise CommandFailed(f"--at and --rev need a continuous backup, and {path} is none")
+        if at or rev or history:
+            text = "--history needs" if history else "--at and --rev need"
+            raise CommandFailed(f"{text} a continuous backup, and {path} is none")
         with unwinding_on_signals():
             write(path, skip_hash_check=skip_hash_check)
         print(f"restored {path} to {root}", file=sys.stderr)
         return
-    moment = find_moment(path, at, rev)
+    moment = find_moment(path, at, rev, history)
     with snapshot_file(moment, drops_history=mark_compacted) as (file, restored):
         with unwinding_on_signals():
             write(file)
