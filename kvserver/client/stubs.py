@@ -17,7 +17,7 @@ from google.protobuf.descriptor_pb2 import MethodDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.waiting import in_thread, is_blocking, wake_job
+from kvserver.client.waiting import in_thread, is_blocking, monotonic, wake_job
 from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
 OPTIONS: tuple[tuple[str, Any], ...] = (
@@ -37,6 +37,10 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     # Two clients with different credentials for one address never share a connection.
     ("grpc.use_local_subchannel_pool", 1),
 )
+MAIN_CHANNELS = 3
+SWITCH_SECONDS = 1.0
+IDLE_SECONDS_MAX = 30.0
+"""The time within which gRPC closes a connection without calls."""
 SIDE_CHANNELS = 3
 
 _grpc_loop: asyncio.AbstractEventLoop | None = None
@@ -66,13 +70,27 @@ class Stubs:
     def __init__(self, endpoint: Endpoint, config: ClientConfig, is_asyncio: bool = False) -> None:
         self.endpoint = endpoint
         api = grpc.aio if is_asyncio else grpc
-        self.channel = _open_channel(api, endpoint, config)
+        self._mains = [_open_channel(api, endpoint, config) for _ in range(MAIN_CHANNELS)]
         self.sides = [_Side(_open_channel(api, endpoint, config)) for _ in range(SIDE_CHANNELS)]
         self.side = self.sides[0]
         """The one that has answered last. The others are spares for when it is silent."""
-        self.channels = [self.channel, *(side.channel for side in self.sides)]
+        self.channels = [*self._mains, *(side.channel for side in self.sides)]
         self.well_until = 0.0
         """The time until which a write needs no probe, because the member has just answered."""
+        self._switches, self._switch_from = 0, 0.0
+        self._use(self._mains[0])
+
+    def switch_channel(self) -> None:
+        """Make new calls on another connection, which a load balancer may pass to another member.
+        After the last one, wait until the others have closed for being idle."""
+        if monotonic() >= self._switch_from:
+            self._switches = (self._switches + 1) % MAIN_CHANNELS
+            is_last = self._switches == MAIN_CHANNELS - 1
+            self._switch_from = monotonic() + (IDLE_SECONDS_MAX if is_last else SWITCH_SECONDS)
+            self._use(self._mains[self._switches])
+
+    def _use(self, channel: Any) -> None:
+        self.channel = channel
         self.kv = self._service(rpc_pb2, "KV")
         self.watch = self._service(rpc_pb2, "Watch")
         self.lease = self._service(rpc_pb2, "Lease")
