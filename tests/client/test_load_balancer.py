@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
-from kvserver.client import connect
+from kvserver.client import Client
 from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
 
@@ -27,7 +27,7 @@ def test_client_leaves_a_connection_to_a_member_without_a_leader() -> None:
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
-            with connect(f"127.0.0.1:{port}") as client:
+            with Client(f"127.0.0.1:{port}") as client:
                 assert client.get("k") is not None
         finally:
             server.stop(None).wait()
