@@ -113,14 +113,15 @@ class Stubs:
 
 
 class _Side:
-    """A channel for renewals and for checks of a silent member, which must not queue behind a large
-    message. It connects at its first call."""
+    """A channel for renewals, sign-ins and checks of a silent member, which must not queue behind a
+    large message. It connects at its first call."""
 
     def __init__(self, channel: Any) -> None:
         services = rpc_pb2.DESCRIPTOR.services_by_name
         keep_alive = services["Lease"].methods_by_name["LeaseKeepAlive"]
         self.channel = channel
         self.status = _method(channel, services["Maintenance"].methods_by_name["Status"])
+        self.authenticate = _method(channel, services["Auth"].methods_by_name["Authenticate"])
         self.keep_alive_once = _method(channel, keep_alive, is_unary=True)
         """A stream with one request and one response is a plain call, which needs no thread."""
         self.keep_alive_at_proxy = _FirstResponse(_method(channel, keep_alive))

@@ -303,6 +303,7 @@ class Transport:
     ) -> tuple[Endpoint, Any]:
         loop, is_patient = grpc_loop(), self._is_patient(deadline)
         is_renewal = select_method is renewal
+        is_side = is_renewal or select_method is _authenticate
         sides: dict[Any, tuple[Stubs, Any]] = {}
 
         def start_renewal(endpoint: Endpoint) -> Any:
@@ -332,7 +333,8 @@ class Transport:
             is_patient=is_patient,
         )
         for spare in range(1, SIDE_CHANNELS if is_renewal else 0):
-            read.retry(endpoints[0], _left(deadline) * spare * SPARE_SHARE, is_optional=True)
+            for endpoint in endpoints:  # a follower may have passed its copy to a frozen leader
+                read.retry(endpoint, _left(deadline) * spare * SPARE_SHARE, is_optional=True)
         with closing(read):
             while not (failures and monotonic() >= deadline) and (outcome := await read.next()):
                 endpoint, call = outcome
@@ -346,10 +348,10 @@ class Transport:
                     if is_renewal:
                         stubs, side = sides[call]
                         stubs.side = side
-                    self._mark_healthy(endpoint, loop, is_renewal)
+                    self._mark_healthy(endpoint, loop, is_side)
                     return endpoint, response
                 if not is_member_at_fault(failed):
-                    self._mark_healthy(endpoint, loop, is_renewal)
+                    self._mark_healthy(endpoint, loop, is_side)
                     raise failed
                 failures.pop(endpoint, None)
                 failures[endpoint] = failed
@@ -576,9 +578,7 @@ class Transport:
             usual = monotonic() + min(self.config.timeout_seconds, SECONDS_MAX)
             deadline = max(deadline, usual, needed_by if needed_by < math.inf else 0.0)
         try:
-            _, response = run(
-                self._first_response(lambda s: s.auth.Authenticate, request, deadline, ())
-            )
+            _, response = run(self._first_response(_authenticate, request, deadline, ()))
         except CallFailed as error:
             if "authentication is not enabled" not in error.message:
                 raise
@@ -586,6 +586,11 @@ class Transport:
             return None
         token = self._token = str(response.token)
         return token
+
+
+def _authenticate(stubs: Stubs) -> Any:
+    """Renewals wait for a sign-in, so it must not queue behind a large message either."""
+    return stubs.side.authenticate
 
 
 def _status(stubs: Stubs) -> Any:
