@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from django import forms
 
 from console.domain.byte_text import show
+from console.domain.records import Key
 from console.domain.values.decoders import submitted_bytes
 from console.web.forms import DurationField, Form, KeyField, LeaseField, NumberField
 from kvserver.client.txn import Put
@@ -72,7 +73,7 @@ class DraftForm(LeaseChoiceForm):
     line_endings = forms.CharField(required=False)
     """Empty if the value had no CRLF. Otherwise "crlf" or "lf", or "mixed" until one is chosen."""
     held_lease = LeaseField(required=False, widget=forms.HiddenInput)
-    """The key's lease when the edit began, only for display."""
+    """The key's lease when the edit began."""
     draft_name = forms.CharField(required=False, strip=False, widget=forms.HiddenInput)
     """The name under which the browser keeps the unsaved input (static/pages/editor.js)."""
     format = forms.CharField(required=False, widget=forms.HiddenInput)
@@ -84,6 +85,17 @@ class DraftForm(LeaseChoiceForm):
         super().__init__(*args, **options)
         if key:
             self.fields["key"].disabled, self.initial["key"] = True, show(key)
+
+    def rebased(self, theirs: Key | None) -> Draft:
+        """Return the draft for a key that has changed to `theirs`, and update the form's input.
+        The choice "keep" stood for the expiry that the user saw: never, or `held_lease`."""
+        draft, held = self.draft(), self.cleaned_data["held_lease"] or 0
+        if draft.choice != "keep" or held == (theirs.lease if theirs else 0):
+            return draft
+        choice = "attach" if held else "detach"
+        self.data = {name: self[name].value() for name in self.fields}
+        self.data |= {"choice": choice, "lease": self.data["held_lease"]}
+        return replace(draft, choice=choice, lease=held)
 
     def draft(self) -> Draft:
         data = self.cleaned_data

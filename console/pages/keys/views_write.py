@@ -150,6 +150,7 @@ def _conflict(
     request: ConsoleRequest, draft: Draft, theirs: Key | None, newest: int, page: dict[str, Any]
 ) -> HttpResponse:
     """Render the conflict page with the original value, the concurrent change and the edit."""
+    draft = page["form"].rebased(theirs)
     original = _key_at(request, draft.key, draft.base)
     _reveal_for_editing(request, original, theirs)
     base = _text(original) if original else None
@@ -250,6 +251,9 @@ def undo_put(request: WriteRequest) -> HttpResponse:
         messages.error(request, f"{show(name)}: the earlier value has been compacted.")
         return redirect(key_url(request.cluster, name))
     except ClusterError as error:
+        if error.code == "NOT_FOUND":  # spec/kv.md P2
+            messages.error(request, f"{show(name)}: its lease has ended, so nothing was undone.")
+            return redirect(key_url(request.cluster, name))
         return cluster_error(request, error, f"Undoing the write to {show(name)}", **page)
     if not written.is_done:
         messages.error(request, f"{show(name)} has changed again, so nothing was undone.")

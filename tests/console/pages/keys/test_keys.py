@@ -548,6 +548,45 @@ def test_undo_writes_nothing_if_the_key_was_changed_again(as_editor, store, pref
     assert "nothing was undone" in page_of(as_editor, prefix).text
 
 
+def test_undo_of_a_deletion_explains_that_the_lease_has_ended(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(3600)
+    post_to(as_editor, prefix, "delete_key", {"base": store.put(prefix, b"v", lease)})
+    page = listed(as_editor)
+    store.client.revoke_lease(lease)
+    assert "lease has ended" in toast(as_editor.get(undo(as_editor, page).url), "error")
+    assert store.get(prefix) is None
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_overwriting_after_a_conflict_saves_the_expiry_that_was_shown(
+    as_editor, store, prefix, is_held: bool
+) -> None:
+    held = store.grant_lease(3600) if is_held else 0
+    base = store.put(prefix, b"one", held) if is_held else 0
+    store.put(prefix, b"theirs", store.grant_lease(3600))
+    page = edit(as_editor, prefix, "yours", base, held_lease=f"{held:x}" if held else "")
+    assert "detaches their lease" in text_of(page, "#expiry")
+    post_to(as_editor, prefix, "edit_key", hidden(page.text) | {"value": "yours", "step": "put"})
+    assert (store.get(prefix).value, store.get(prefix).lease) == (b"yours", held)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_leased_key_that_is_created_again_does_not_become_permanent(
+    as_editor, store, prefix, has_ended: bool
+) -> None:
+    lease = store.grant_lease(3600)
+    base = store.put(prefix, b"one", lease)
+    store.delete(prefix)
+    if has_ended:
+        store.client.revoke_lease(lease)
+    page = edit(as_editor, prefix, "two", base, held_lease=f"{lease:x}")
+    again = as_editor.post(reverse("new_key", args=["one"]), hidden(page.text) | {"value": "two"})
+    if has_ended:
+        assert again.status_code == 422 and store.get(prefix) is None
+    else:
+        assert store.get(prefix).lease == lease
+
+
 def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
     """GET requests don't even add a Raft entry, as an Alarm request would."""
     store.put(prefix, b"v")
