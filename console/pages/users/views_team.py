@@ -6,6 +6,7 @@ continues after a failure.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlencode
@@ -140,14 +141,15 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
             plan.append(steps.grant_role(request, name, team.role))
     holders = directory_of(request).holders_of(team.role) if role else ()
     others = [permission for permission in held if permission != team.permission]
-    accounts = {each.username: each for each in Account.objects.filter(username__in=team.people)}
+    accounts = {each.username for each in Account.objects.filter(username__in=team.people)}
     new_accounts = [name for name in team.people if name not in accounts]
-    granted = [each for each in accounts.values() if each.role_on(request.cluster) is None]
+    console_role = Role.VIEWER if team.permission.kind == "read" else Role.EDITOR
+    granted = _accounts_below(request, console_role, team.people, holders)
     return {
         "team": team,
         "new_accounts": new_accounts,
         "granted_accounts": granted,
-        "console_role": Role.VIEWER if team.permission.kind == "read" else Role.EDITOR,
+        "console_role": console_role,
         "steps": plan,
         "passwords": passwords,
         "count": count_keys(request.reader, team.permission.span),
@@ -158,6 +160,20 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
         "digest": steps.digest(plan, held, new_accounts, granted),
         "command": steps.script([step.command for step in plan]) if plan else None,
     }
+
+
+def _accounts_below(
+    request: ConsoleRequest, role: Role, people: Sequence[str], holders: Sequence[str]
+) -> list[Account]:
+    """The team's existing accounts that lack `role`: those of `people`, and those that an earlier
+    use of this form gave to the `holders` of the team's etcd role."""
+    if not (request.cluster.asks_sign_in and request.user.is_admin):
+        return []
+    grants = request.cluster.grants
+    earlier = grants.filter(needs_own_user=True, account__username__in=holders)
+    names = [*people, *earlier.values_list("account__username", flat=True)]
+    accounts = Account.objects.filter(username__in=names, is_admin=False)
+    return list(accounts.exclude(pk__in=grants.filter(role__gte=role).values("account")))
 
 
 def _grant_permission(request: ConsoleRequest, team: Team) -> AuthStep:
@@ -203,8 +219,8 @@ def _give_accounts(request: ConsoleRequest, context: dict[str, Any]) -> dict[str
         grant.save()
         note(request, "create account", name, detail=f"{role.label} on {cluster}")
     for account in context["granted_accounts"]:
-        ClusterGrant.objects.create(
-            account=account, cluster=cluster, role=role, needs_own_user=True
+        ClusterGrant.objects.update_or_create(
+            account=account, cluster=cluster, defaults={"role": role, "needs_own_user": True}
         )
         note(request, "change account", account.username, detail=f"{role.label} on {cluster}")
     return passwords

@@ -167,6 +167,26 @@ def test_team_accounts_have_no_role_while_the_connection_shares_its_etcd_user(
     assert sees_only_own_keys(carl)
 
 
+def test_team_with_a_disabled_account_shows_the_new_passwords(
+    console_admin: Browser, cluster: Cluster
+) -> None:
+    make_account("dora", cluster, Role.OPERATOR)
+    Account.objects.filter(username="dora").update(is_active=False)
+    preview = console_admin.get(url("team_access", **TEAM, people="dora, emil"))
+    assert len(texts(confirm(console_admin, preview), "#accounts td.mono")) == 1
+    assert cluster.grants.get(account__username="dora").role == Role.OPERATOR
+
+
+@pytest.mark.parametrize("people", ["carl", ""])
+def test_team_that_gets_write_access_has_its_accounts_made_editors(
+    console_admin: Browser, cluster: Cluster, people: str
+) -> None:
+    for kind, names, role in (("read", "carl", Role.VIEWER), ("readwrite", people, Role.EDITOR)):
+        form = TEAM | {"users": "", "kind": kind, "people": names}
+        confirm(console_admin, console_admin.get(url("team_access", **form)))
+        assert Account.objects.get(username="carl").role_on(cluster) == role
+
+
 def test_palette_reads_no_keys_before_the_etcd_sign_in(member, cluster: Cluster) -> None:
     """Without a user the call has the access of the connection's certificate, or as here, all."""
     with closing(member.client()) as client:
