@@ -95,6 +95,8 @@ class Cluster(models.Model):
     )
     colour = models.CharField(max_length=16, default="teal")
     endpoints = models.TextField(help_text="Enter one http:// or https:// address per line.")
+    started_with = models.TextField(default="", editable=False)
+    """The endpoints that `serve` was last started with, if it created this connection."""
     is_read_only = models.BooleanField(default=False)
     tls_ca = models.TextField(blank=True, default="")
     tls_certificate = models.TextField(blank=True, default="")

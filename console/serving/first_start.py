@@ -129,12 +129,13 @@ def bootstrap_admin() -> str | None:
 
 def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
     """Store the console's connection to the cluster that `manage.py serve` was started for. If the
-    connection already exists, only its endpoints are updated."""
+    connection already exists, its endpoints are replaced only if `endpoints` differ from those of
+    the last start, so that changes made under Clusters are kept."""
     text = "\n".join(endpoints)
-    cluster, is_new = Cluster.objects.get_or_create(
+    cluster, _ = Cluster.objects.get_or_create(
         slug=LOCAL, defaults={"name": name, "endpoints": text, "colour": "teal"}
     )
-    if not is_new and cluster.endpoints != text:
-        cluster.endpoints = text
+    if cluster.started_with != text:
+        cluster.endpoints = cluster.started_with = text
         cluster.save()
     return cluster

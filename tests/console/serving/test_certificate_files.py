@@ -45,3 +45,10 @@ def test_connection_keeps_its_certificates_when_no_certificate_directory_is_set(
     read_certificates()
     cluster.refresh_from_db()
     assert cluster.tls_ca == "entered by hand"
+
+
+def test_edited_endpoints_are_kept_until_the_console_is_started_with_others() -> None:
+    register_connection("local", ["http://a:2379"])
+    Cluster.objects.update(endpoints="http://b:2379")
+    assert register_connection("local", ["http://a:2379"]).endpoints == "http://b:2379"
+    assert register_connection("local", ["http://c:2379"]).endpoints == "http://c:2379"

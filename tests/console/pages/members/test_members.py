@@ -10,7 +10,7 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import OutcomeUnknown
+from console.cluster_api import OutcomeUnknown, Reader, Unreachable
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster
@@ -20,7 +20,7 @@ from kvserver.testing.ports import free_port, free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import wait_until_in_sync
-from tests.console.support.pages import Page, errors, fact, plain, select, states, text_of
+from tests.console.support.pages import Page, errors, fact, plain, select, states, text_of, texts
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import join, running_cluster
 from tests.support.servers import ServerProcess, kinds, wait_until
@@ -123,6 +123,26 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
 
     wait_until(is_accepted, SECONDS_MAX, f"{address} is taken")
     return responses[-1]
+
+
+def test_connection_with_one_endpoint_names_the_others_and_keeps_its_member(
+    as_operator, cluster, three, monkeypatch
+) -> None:
+    cluster.endpoints = three[0].client_url
+    cluster.save()
+    address = page("remove_member", member=ids(three)[three[0].name])
+    assert select(as_operator.get(address), ".unmet[data-state=keeps-endpoint]")
+
+    def refuse(*_: object, **__: object) -> None:
+        raise Unreachable("UNAVAILABLE", "connection refused", three[0].client_url)
+
+    def names_the_others() -> bool:
+        pages = (page("overview_live"), page("key", key="a"))
+        hints = [" ".join(texts(as_operator.get(url), "#endpoints-to-add")) for url in pages]
+        return all(server.client_url in hint for hint in hints for server in three[1:])
+
+    monkeypatch.setattr(Reader, "key", refuse)
+    wait_until(names_the_others, SECONDS_MAX, "the pages name the other members")
 
 
 def audit() -> list[tuple[str, str]]:
