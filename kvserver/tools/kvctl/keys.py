@@ -445,8 +445,10 @@ def _operation(line: str) -> rpc_pb2.RequestOp:
             options = dict(context.params)
             for name in ("stream", "print_value_only"):  # ignored, as by etcdctl
                 options.pop(name, None)
-            if options.pop("at", "") or options.pop("backup_url", ""):
-                raise CommandFailed("a transaction can't use --at or --backup", EXIT_BAD_INPUT)
+            if any(options.pop(name, None) for name in ("at", "backup_url", "history")):
+                raise CommandFailed(
+                    "a transaction can't use --at, --backup or --history", EXIT_BAD_INPUT
+                )
             return rpc_pb2.RequestOp(**{field: request(**options)})
     except click.UsageError:
         raise CommandFailed(f"invalid txn request: {line}", EXIT_BAD_INPUT) from None

@@ -111,9 +111,10 @@ def test_log_refuses_an_empty_or_future_time(kvctl: Run, since: str, words: str)
     assert words in kvctl("log", f"--since={since}").err
 
 
-@pytest.mark.parametrize("option", ["--at=now", "--backup=/missing"])
+@pytest.mark.parametrize("option", ["--at=now", "--backup=/missing", "--history=1"])
 def test_transaction_refuses_to_read_at_a_time_or_from_a_backup(kvctl: Run, option: str) -> None:
-    assert "can't use --at or --backup" in kvctl("txn", stdin=f"\nget a {option}\n\n\n").err
+    assert "can't use --at" in kvctl("txn", stdin=f"\nget a {option}\n\n\n").err
+    assert kvctl("txn", stdin="\nget a\nput b v\ndel c\n\n\n").out.startswith("SUCCESS")
 
 
 def test_log_says_what_it_leaves_out(kvctl: Run, done: Done) -> None:
