@@ -472,13 +472,12 @@ class Transport:
         return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)
 
     def mark_failed(self, endpoint: Endpoint) -> None:
-        """Try this endpoint last for some seconds, or the only one on another connection."""
+        """Try this endpoint last for some seconds, and on another connection."""
         self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
         for (other, _), stubs in self._stubs.copy().items():
             if other == endpoint:
                 stubs.well_until = 0.0
-                if len(self.config.endpoints) == 1:
-                    stubs.switch_channel()
+                stubs.switch_channel()
 
     def _mark_healthy(self, endpoint: Endpoint, loop: Loop, is_side: bool) -> None:
         self._failed_until.pop(endpoint, None)

@@ -5,13 +5,15 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
+import pytest
 
 from kvserver.client import Client
 from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
 
 
-def test_client_leaves_a_connection_to_a_member_without_a_leader() -> None:
+@pytest.mark.parametrize("others", [[], ["127.0.0.1:1"]])
+def test_client_leaves_a_connection_to_a_member_without_a_leader(others: list[str]) -> None:
     peers: list[str] = []
 
     def answer(_: bytes, context: grpc.ServicerContext) -> bytes:
@@ -27,7 +29,7 @@ def test_client_leaves_a_connection_to_a_member_without_a_leader() -> None:
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
-            with Client(f"127.0.0.1:{port}") as client:
+            with Client([f"127.0.0.1:{port}", *others]) as client:
                 assert client.get("k") is not None
         finally:
             server.stop(None).wait()
