@@ -79,8 +79,8 @@ class Recording:
     """The changes after the sample `first`, or after the head of a `parent`. It does no I/O, and is
     thread-safe.
 
-    `unobserved_seconds_max` is the longest time between two samples, and so the largest
-    error of a time. After a longer one, even an equal revision may be a restored cluster's."""
+    `unobserved_seconds_max` is the longest time between two observed samples. After a longer one,
+    even an equal revision may be a restored cluster's."""
 
     def __init__(
         self,
@@ -95,6 +95,7 @@ class Recording:
         self._leases = leases
         self._changed = threading.Condition()
         self._samples = [first]
+        self._observed = first
         if parent and parent.revision < first.revision:
             earlier = replace(first, revision=parent.revision, asked=parent.time)
             self._samples.insert(0, replace(earlier, compact_revision=parent.compact_revision))
@@ -116,12 +117,19 @@ class Recording:
             self.ended.set()
             self._changed.notify_all()
 
+    def observe(self, sample: Sample) -> bool:
+        """Check a sample that was asked for after the previous one was answered, and return whether
+        the series goes on."""
+        with self._changed:
+            if reason := self._discontinuity(sample):
+                self.end(reason)
+            self._observed = sample
+            return not self.ended.is_set()
+
     def add_sample(self, sample: Sample) -> None:
-        """Add a sample that was asked for after the previous one was answered."""
+        """Add a sample that `observe` has seen. The head may then claim its time."""
         with self._changed:
             last = self._samples[-1]
-            if reason := self.discontinuity(sample):
-                self.end(reason)
             if self.ended.is_set():
                 return
             if sample.revision == last.revision:
@@ -129,9 +137,9 @@ class Recording:
             else:
                 self._samples.append(sample)
 
-    def discontinuity(self, sample: Sample) -> str:
+    def _discontinuity(self, sample: Sample) -> str:
         """Return why a sample would end the series, or ""."""
-        last = self.last_sample
+        last = self._observed
         unobserved = sample.answered - last.asked
         if sample.cluster_id != last.cluster_id:
             return "another cluster answers"

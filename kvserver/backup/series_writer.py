@@ -162,7 +162,7 @@ class SeriesWriter:
         self._begin(name, place, seen)
         threads = [self._spawn(self._samples)]  # first, because the target may be slow
         try:
-            self._announce()
+            self._announce(place.parent)
             threads += [self._spawn(work) for work in (self._watch, self._snapshots)]
             self._upload_until_end(stopping)
         finally:
@@ -182,6 +182,7 @@ class SeriesWriter:
         parent = place.parent
         # Before the first sample: reading many users takes longer than a series may be unobserved.
         users = read_users(self._client, seen.auth)
+        earlier_users = self._users_of(parent) if parent else None
         self._addresses = lineage.addresses_of(self._client)
         first = source.read_sample(self._client, seen.compact_revision)
         is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
@@ -196,7 +197,7 @@ class SeriesWriter:
         self._users_file = UsersFile(name, -1, BEGINNING, BEGINNING)
         if parent:
             since = Point.at(parent.head.sampled_revision, parent.head.time)
-            self._add_users(self._users_of(parent) or users)
+            self._add_users(earlier_users or users)
             self._change_users(users, since, self._origin.start)
             self._follow_users(first, since)
             self._follow_compaction(first, parent.head.compact_revision, since)
@@ -204,8 +205,16 @@ class SeriesWriter:
             self._add_users(users)
             self._follow_users(first, self._origin.start)
 
-    def _announce(self) -> None:
+    def _announce(self, parent: Series | None) -> None:
         try:
+            # Changed users without a head would be damage, so a head that claims nothing is first.
+            start = parent.end if parent else self._origin.start
+            head = parent.head if parent else Head(0, start.time, start.revision)
+            head = replace(head, revision=start.revision, digest="", users_files=1)
+            head = replace(head, has_snapshot=False, is_stopped=False)
+            if len(self._unstored_users) > 1:
+                format.write_users(self._target, *self._unstored_users[0])
+                format.write_head(self._target, self._origin, head)
             self._write_head()
             if self._is_replaced():  # of two runners that begin at once, one sees the other here
                 raise BackupError(f"another backup has just begun to write to {self._target.url}")
@@ -276,7 +285,7 @@ class SeriesWriter:
             since = Point.at(last.revision, last.asked)
             try:
                 sample = source.read_sample(self._client, last.compact_revision)
-                if not self._recording.discontinuity(sample):
+                if self._recording.observe(sample):
                     self._follow_users(sample, since)
                     self._follow_compaction(sample, last.compact_revision, since)
             except Denied as error:  # the watch would go on, and store keys without their users
@@ -304,8 +313,24 @@ class SeriesWriter:
         is_due = self._was_interrupted or sample.auth != self._users.version
         if is_due and not self._recording.ended.is_set():
             until = Point.at(self._client.revision(), clock.wall())
-            self._change_users(read_users(self._client, sample.auth), since, until)
+            users = read_users(self._client, sample.auth, self._observer(sample))
+            if not self._recording.ended.is_set():
+                self._change_users(users, since, until)
             self._was_interrupted = False
+
+    def _observer(self, sample: Sample) -> Callable[[], None]:
+        """Return a function that keeps the cluster observed while many users are read. Its samples
+        don't advance the head, because the users may have changed again."""
+        observed = clock.monotonic()
+
+        def observe() -> None:
+            nonlocal sample, observed
+            if clock.monotonic() - observed >= self._policy.upload_seconds / 2:
+                sample = source.read_sample(self._client, sample.compact_revision)
+                self._recording.observe(sample)
+                observed = clock.monotonic()
+
+        return observe
 
     def _change_users(self, users: Users, since: Point, until: Point) -> None:
         """Record a possible change of users. It counts from the earliest point at which it can
@@ -313,6 +338,8 @@ class SeriesWriter:
         is_opened = self._users.version.is_enabled and not users.version.is_enabled
         if users.version != self._users.version or not (users.is_empty and self._users.is_empty):
             users = users.with_passwords_of(self._users)
+            if is_opened:  # a restore of a moment in between warns
+                self._add_users(self._users, since, until)
             self._add_users(users, until if is_opened else since, until)
 
     def _add_users(self, users: Users, *window: Point) -> None:
@@ -376,8 +403,13 @@ class SeriesWriter:
                 self._sample()
                 if before.version.revision < 0:
                     users = replace(users, version=before.version)
-                is_current = self._users is before and users.version == before.version
-                self._add_users(users if is_current else self._users)
+                if self._users is not before or users.version != before.version:
+                    is_newer = users.version.revision >= before.version.revision
+                    if is_newer and not (self._users.is_complete or ended.is_set()):
+                        users = self._users.with_passwords_of(users, are_newer=True)
+                    else:
+                        users = self._users
+                self._add_users(users)
             if index is not None and self._wait_for_changes(snapshot):
                 self._target.write(snapshot.name, file)
                 self._has_snapshot, self._progress.snapshot_time = True, snapshot.time

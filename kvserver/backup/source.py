@@ -119,10 +119,12 @@ def follow(stream: WatchStream, recording: Recording, on_created: Callable[[], N
 def download(
     client: Client, series: str, index: int, revision_min: int, cancelled: threading.Event
 ) -> Iterator[tuple[StoredSnapshot, BinaryIO]]:
-    """Download a snapshot to a temporary file, and check it. Also raises `BackupError`."""
+    """Download a snapshot to a temporary file, and check it. Also raises `BackupError`.
+
+    It has its own connection: on a slow link, samples would wait behind its data."""
     endpoint = next(client.transport.reachable_endpoints())
-    with temporary_file() as file:
-        chunks = SnapshotDownload(client.transport, endpoint, DOWNLOAD_SECONDS)
+    with temporary_file() as file, Client(client.config) as own:
+        chunks = SnapshotDownload(own.transport, endpoint, DOWNLOAD_SECONDS)
         time = 0.0
         try:
             for chunk in chunks:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import secrets
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -52,12 +52,12 @@ class Users:
     def is_empty(self) -> bool:
         return not (self.tables[AUTH_USERS] or self.tables[AUTH_ROLES])
 
-    def with_passwords_of(self, other: Users) -> Users:
-        """Fill in the passwords that are missing."""
+    def with_passwords_of(self, other: Users, *, are_newer: bool = False) -> Users:
+        """Fill in the passwords that are missing; if the others `are_newer`, replace the rest."""
         known, rows = other.tables[AUTH_USERS], {}
         for name, row in self.tables[AUTH_USERS].items():
             user = auth_pb2.User.FromString(row)
-            if not (user.password or user.options.no_password) and name in known:
+            if name in known and (are_newer or not (user.password or user.options.no_password)):
                 roles, user = user.roles, auth_pb2.User.FromString(known[name])
                 user.roles[:] = roles
             rows[name] = user.SerializeToString()
@@ -124,14 +124,19 @@ def _unless_deleted() -> Iterator[None]:
             raise
 
 
-def read_users(client: Client, version: AuthVersion) -> Users:
-    """Read the users and roles without passwords. Raises `CallFailed`."""
+def read_users(
+    client: Client, version: AuthVersion, meanwhile: Callable[[], None] = lambda: None
+) -> Users:
+    """Read the users and roles without passwords, and call `meanwhile` before each of them. Raises
+    `CallFailed`."""
     users, roles = {}, {}
     for name in _read_list(client, "UserList"):
+        meanwhile()
         with _unless_deleted():
             user = auth_pb2.User(name=name, roles=_read_list(client, "UserGet", name))
             users[name] = user.SerializeToString()
     for name in _read_list(client, "RoleList"):
+        meanwhile()
         with _unless_deleted():
             granted = map(auth_pb2.Permission.FromString, _read_list(client, "RoleGet", name))
             roles[name] = auth_pb2.Role(name=name, keyPermission=granted).SerializeToString()

@@ -22,6 +22,11 @@ def sample(revision: int, time: float) -> Sample:
     return Sample(cluster_id=1, term=3, revision=revision, asked=time, answered=time + 0.5)
 
 
+def add_sample(recording: Recording, sample: Sample) -> None:
+    recording.observe(sample)
+    recording.add_sample(sample)
+
+
 def end_of(recording: Recording) -> tuple[int, float]:
     return recording.head().revision, recording.head().time
 
@@ -33,9 +38,9 @@ def recording() -> Recording:
 
 def test_revision_gets_the_time_when_the_watch_or_a_sample_first_saw_it(recording: Recording):
     recording.add_revision([put(6)], 100.75)
-    recording.add_sample(sample(8, 101))
-    recording.add_sample(sample(8, 102))
-    recording.add_sample(sample(9, 103))
+    add_sample(recording, sample(8, 101))
+    add_sample(recording, sample(8, 102))
+    add_sample(recording, sample(9, 103))
     for number in (7, 8, 9, 10):
         recording.add_revision([put(number)], 500)
     times = [revision.time_ms for revision in recording.batch()]
@@ -43,8 +48,8 @@ def test_revision_gets_the_time_when_the_watch_or_a_sample_first_saw_it(recordin
 
 
 def test_head_claims_a_time_only_when_its_revision_is_stored(recording: Recording) -> None:
-    recording.add_sample(sample(5, 101))
-    recording.add_sample(sample(7, 102))
+    add_sample(recording, sample(5, 101))
+    add_sample(recording, sample(7, 102))
     recording.add_revision([put(6)], 102)
     assert end_of(recording) == (5, 101)
     recording.mark_stored(recording.batch())
@@ -57,7 +62,7 @@ def test_head_claims_a_time_only_when_its_revision_is_stored(recording: Recordin
 def test_head_follows_samples_of_a_revision_that_was_stored_first(recording: Recording) -> None:
     recording.add_revision([put(6)], 101)
     recording.mark_stored(recording.batch())
-    recording.add_sample(sample(6, 102))
+    add_sample(recording, sample(6, 102))
     assert end_of(recording) == (6, 102)
 
 
@@ -72,7 +77,7 @@ def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None
             recording.add_revision([put(recording.received + 1)], now)
         elif step == "sample":
             sampled[now] = max(written)
-            recording.add_sample(sample(max(written), now))
+            add_sample(recording, sample(max(written), now))
         elif step == "store":
             stored += (batch := recording.batch())
             recording.mark_stored(batch)
@@ -112,8 +117,8 @@ def test_ttl_counts_only_from_a_member_that_has_the_revision(revision: int, ttl:
     ],
 )
 def test_doubtful_sample_ends_the_series(recording: Recording, second: Sample, reason: str):
-    recording.add_sample(second)
-    recording.add_sample(sample(5, 102))
+    add_sample(recording, second)
+    add_sample(recording, sample(5, 102))
     assert reason in recording.end_reason
     assert end_of(recording) == (5, 100)
 
@@ -157,5 +162,5 @@ def test_watch_waits_while_too_much_is_pending(recording: Recording, monkeypatch
 def test_number_of_waiting_samples_is_limited(recording: Recording, monkeypatch) -> None:
     monkeypatch.setattr(module, "SAMPLES_MAX", 3)
     for number in (6, 7, 8):
-        recording.add_sample(sample(number, 95 + number))
+        add_sample(recording, sample(number, 95 + number))
     assert recording.end_reason == "the target was unavailable for too long"

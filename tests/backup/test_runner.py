@@ -230,6 +230,37 @@ def test_series_outlasts_a_slow_first_read_of_the_users(client, target, monkeypa
     assert len(delays) == 1
 
 
+def test_series_outlasts_a_slow_read_of_changed_users(target, tmp_path, monkeypatch) -> None:
+    def slowly(client: Client, version, meanwhile=lambda: None):
+        for _ in range(6):
+            delays.append(SECONDS_MAX)
+            meanwhile()
+        return read_users(client, version, meanwhile)
+
+    delays: list[float] = []
+    for name, now in ("wall", time.time), ("monotonic", time.monotonic):
+        monkeypatch.setattr(type(source.clock), name, lambda _, now=now: now() + sum(delays))
+    with (
+        running_cluster(KEYDECK, tmp_path) as [member],
+        client_of(member) as client,
+        backing_up(client, target, unobserved_seconds_max=5 * SECONDS_MAX) as runner,
+    ):
+        writer = runner._writer
+        with writer._sampling, monkeypatch.context() as patch:
+            patch.setattr(series_writer, "read_users", slowly)
+            client.add_role("new")
+            writer._sample()
+            writer._sample()
+        assert delays and not writer._recording.end_reason
+
+
+def test_snapshot_has_its_own_connection(client: Client, target, monkeypatch) -> None:
+    used, download = [], source.SnapshotDownload
+    monkeypatch.setattr(source, "SnapshotDownload", lambda *a: used.append(a[0]) or download(*a))
+    save_snapshot(client, target)
+    assert [(one is client.transport, one.is_closed) for one in used] == [(False, True)]
+
+
 def test_second_runner_continues_only_after_the_first_has_stopped(client: Client, target) -> None:
     with backing_up(client, target) as first, pytest.raises(BackupError, match="is writing to"):
         second = Runner(client, target, QUICK)
@@ -766,6 +797,58 @@ def test_moment_has_its_users_also_before_their_snapshot_is_taken(
     for path in Path(target.url).glob("users/*/*"):
         path.write_bytes(b"")
     assert newest()[0] and "is damaged" in newest()[2]
+
+
+def test_password_is_recorded_although_roles_change_during_every_snapshot(
+    target, tmp_path, monkeypatch
+):
+    def describe_late(*arguments):
+        client.add_role(f"role{len(downloads)}")
+        downloads.append(arguments)
+        return describe(*arguments)
+
+    downloads, describe = [], source.describe
+    with (
+        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member) as client,
+    ):
+        client.add_user("alice", "old")
+        with backing_up(client, target):
+            monkeypatch.setattr(source, "describe", describe_late)
+            client.change_password("alice", "new")
+            count = len(downloads) + 3
+            wait_until(lambda: len(downloads) >= count, SECONDS_MAX, "the snapshots")
+    assert password_matches("new", restored_users(read_catalog(target).find())[1]["alice"].password)
+
+
+def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp_path, monkeypatch):
+    def write_until_head(name: str, file) -> None:
+        target.is_down = target.is_down or name.startswith(format.HEADS)
+        Unreliable.write(target, name, file)
+
+    with (
+        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member, user="root", password="secret") as client,
+    ):
+        for name in ("root", "leaver"):
+            client.add_user(name, "secret")
+        client.grant_role("root", "root")
+        client.enable_auth()
+        with backing_up(client, target):
+            pass
+        client.delete_user("leaver")
+        between = client.put("k", "1").header.revision
+        client.disable_auth()
+        client.put("k", "2")
+        with monkeypatch.context() as patch, pytest.raises(TargetError):
+            patch.setattr(target, "write", write_until_head)
+            run_briefly(Runner(client, target, QUICK))
+        target.is_down = False
+        assert read_catalog(target).problems == []
+        with backing_up(client, target):
+            pass
+    is_enabled, _, notes = restored_users(read_catalog(target).find(revision=between))
+    assert is_enabled and "may have changed" in notes
 
 
 def test_runner_without_a_user_records_that_authentication_is_on(target, tmp_path: Path) -> None:
