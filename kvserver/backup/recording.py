@@ -79,7 +79,7 @@ class Recording:
     """The changes after the sample `first`, or after the head of a `parent`. It does no I/O, and is
     thread-safe.
 
-    `unobserved_seconds_max` is the longest time between two observed samples. After a longer one,
+    `unobserved_seconds_max` is the longest time between two observations. After a longer one,
     even an equal revision may be a restored cluster's."""
 
     def __init__(
@@ -95,7 +95,7 @@ class Recording:
         self._leases = leases
         self._changed = threading.Condition()
         self._samples = [first]
-        self._observed = first
+        self._observed, self._heard = first, first.asked
         if parent and parent.revision < first.revision:
             earlier = replace(first, revision=parent.revision, asked=parent.time)
             self._samples.insert(0, replace(earlier, compact_revision=parent.compact_revision))
@@ -123,8 +123,15 @@ class Recording:
         with self._changed:
             if reason := self._discontinuity(sample):
                 self.end(reason)
-            self._observed = sample
+            self._observed, self._heard = sample, max(self._heard, sample.asked)
             return not self.ended.is_set()
+
+    def note_data(self, now: float) -> None:
+        """Count a chunk of a snapshot as an observation. A download can crowd out the samples, but
+        a member that is still sending hasn't been restored."""
+        with self._changed:
+            if 0 < now - self._heard <= self._unobserved_seconds_max:
+                self._heard = now
 
     def add_sample(self, sample: Sample) -> None:
         """Add a sample that `observe` has seen. The head may then claim its time."""
@@ -140,14 +147,14 @@ class Recording:
     def _discontinuity(self, sample: Sample) -> str:
         """Return why a sample would end the series, or ""."""
         last = self._observed
-        unobserved = sample.answered - last.asked
+        unobserved, set_back = sample.answered - self._heard, last.asked - sample.answered
         if sample.cluster_id != last.cluster_id:
             return "another cluster answers"
         if sample.revision < last.revision or sample.term < last.term:
             return "the cluster was restored from a backup"
         if sample.surplus_max < last.surplus_min:
             return "the cluster may have been restored from a backup"
-        if max(-unobserved, abs(sample.clock_offset - last.clock_offset)) > CLOCK_STEP_SECONDS_MAX:
+        if max(set_back, abs(sample.clock_offset - last.clock_offset)) > CLOCK_STEP_SECONDS_MAX:
             return "the clock was set"
         if unobserved > self._unobserved_seconds_max:
             return f"the cluster wasn't observed for {unobserved:.0f} s"

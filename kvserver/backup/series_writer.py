@@ -397,10 +397,16 @@ class SeriesWriter:
         """Take a snapshot and record its users. With an `index`, also store it."""
         series, revision, ended = self._origin.series, self._sample(), self._recording.ended
         before = self._users
-        with source.download(self._client, series, index or 0, revision, ended) as (snapshot, file):
+        with source.download(
+            self._client, series, index or 0, revision, ended, self._recording.note_data
+        ) as (snapshot, file):
             users = users_in(SnapshotFile("", file.fileno()).image)
+            while not ended.is_set():  # a slow link may still be congested
+                with suppress(CallFailed):
+                    self._sample()
+                    break
+                ended.wait(RETRY_SECONDS)
             with self._sampling:
-                self._sample()
                 if before.version.revision < 0:
                     users = replace(users, version=before.version)
                 if self._users is not before or users.version != before.version:

@@ -117,11 +117,17 @@ def follow(stream: WatchStream, recording: Recording, on_created: Callable[[], N
 
 @contextmanager
 def download(
-    client: Client, series: str, index: int, revision_min: int, cancelled: threading.Event
+    client: Client,
+    series: str,
+    index: int,
+    revision_min: int,
+    cancelled: threading.Event,
+    on_data: Callable[[float], None] = lambda _: None,
 ) -> Iterator[tuple[StoredSnapshot, BinaryIO]]:
     """Download a snapshot to a temporary file, and check it. Also raises `BackupError`.
 
-    It has its own connection: on a slow link, samples would wait behind its data."""
+    It has its own connection: on a slow link, samples would wait behind its data. `on_data` gets
+    the Unix time of each chunk."""
     endpoint = next(client.transport.reachable_endpoints())
     with temporary_file() as file, Client(client.config) as own:
         chunks = SnapshotDownload(own.transport, endpoint, DOWNLOAD_SECONDS)
@@ -131,6 +137,7 @@ def download(
                 time = time or clock.wall()  # the snapshot has no later change
                 if cancelled.is_set():
                     raise BackupError("the snapshot was cancelled")
+                on_data(clock.wall())
                 file.write(chunk)
         finally:
             chunks.cancel()

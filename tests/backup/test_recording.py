@@ -123,6 +123,14 @@ def test_doubtful_sample_ends_the_series(recording: Recording, second: Sample, r
     assert end_of(recording) == (5, 100)
 
 
+@pytest.mark.parametrize(("chunks", "goes_on"), [((108, 116, 124), True), ((108, 119, 124), False)])
+def test_steady_download_counts_as_observation(recording: Recording, chunks, goes_on: bool) -> None:
+    for time in chunks:
+        recording.note_data(time)
+    assert recording.observe(sample(6, 130)) == goes_on
+    assert end_of(recording) == (5, 100)
+
+
 def test_repeated_revision_must_have_the_same_content(recording: Recording) -> None:
     for event in (put(5), put(6), put(6)):
         recording.add_revision([event], 101)
