@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import sys
 import threading
@@ -206,10 +207,14 @@ def test_interrupt_inside_grpc_leaves_the_channel_usable(member, name: str, step
 
     etcd, tracer = Client(member.endpoint, timeout_seconds=SECONDS_MAX), sys.gettrace()
     etcd.put(name, "")
-    with pytest.raises(KeyboardInterrupt):
-        sys.settrace(interrupt)
-        etcd.put(name, "")
-    sys.settrace(tracer)
+    gc.disable()  # the finalizers of other tests' calls take locks too, and would swallow it
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            sys.settrace(interrupt)
+            etcd.put(name, "")
+    finally:
+        sys.settrace(tracer)
+        gc.enable()
     assert in_thread(lambda: etcd.get(name)).result(SECONDS_MAX / 6)
     etcd.close()
 
