@@ -405,6 +405,7 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     keys.press("Escape")
     expect(dialog).to_be_hidden()
     access_tab(keys, "Test permissions")
+    expect(page.locator("main [name=user]").first).to_be_focused()
     keys.type("amy")
     keys.choose("May", "put", exact=True)
     keys.field("Key", "/app/x", exact=True)
