@@ -103,13 +103,23 @@ class CachedResponse:
     """A watch response shared by all watchers with the same key range, options and next
     revision."""
 
-    __slots__ = ("bodies", "entries", "event_count", "header", "is_complete", "next_revision")
+    __slots__ = (
+        "bodies",
+        "entries",
+        "event_count",
+        "header",
+        "is_complete",
+        "is_full",
+        "next_revision",
+    )
 
     def __init__(self, entries: list[bytes], next_revision: int) -> None:
         self.entries = entries
         self.event_count = len(entries)
         self.is_complete = True
         """False while a `LongRevision` is still adding encoded events to this response."""
+        self.is_full = False
+        """Whether it ends at etcd's limit for the revisions in one response."""
         self.next_revision = next_revision
         self.header = b""
         self.bodies: dict[int, bytes] = {}

@@ -99,6 +99,7 @@ class HistoryBatch:
         begin = bisect_left(found, bisect_left(revisions, watcher.next_revision))
         next_revision = self.last + 1
         stop = bisect_left(found, bisect_left(revisions, next_revision))
+        is_full = False
         if stop - begin > WATCH_CATCH_UP_REVISIONS_MAX:
             count = previous = 0
             for index in range(begin, stop):
@@ -107,12 +108,15 @@ class HistoryBatch:
                     previous = main
                     count += 1
                     if count > WATCH_CATCH_UP_REVISIONS_MAX:
-                        stop, next_revision = index, main
+                        stop, next_revision, is_full = index, main, True
                         break
-        if not watcher.options & PREV_KV:
+        if watcher.options & PREV_KV:
+            response = self._with_previous(found[begin:stop], watcher.options, next_revision)
+        else:
             entries = self._encoded.select(found[begin:stop], watcher.options)
-            return CachedResponse(entries, next_revision)
-        return self._with_previous(found[begin:stop], watcher.options, next_revision)
+            response = CachedResponse(entries, next_revision)
+        response.is_full = is_full
+        return response
 
     def _with_previous(self, positions: list[int], options: int, end: int) -> CachedResponse:
         """Like `response`, for events with previous values, which the size of the batch doesn't

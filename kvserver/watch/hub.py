@@ -436,9 +436,7 @@ class WatchHub:
             return 1
         began = self.timer.now()
         try:
-            work, is_sent, events = self._unsynced.serve(
-                watcher, lambda: self.header(self.revision)
-            )
+            work, is_sent, events = self._unsynced.serve(watcher, self.header, self.revision)
         except Exception as error:
             self._fail([watcher], error)
             return STEP_WORK_MAX

@@ -86,16 +86,21 @@ class UnsyncedWatchers:
         self._responses.clear()
         return None
 
-    def serve(self, watcher: Watcher, header: Callable[[], bytes]) -> tuple[int, bool, int]:
+    def serve(
+        self, watcher: Watcher, header: Callable[[int], bytes], revision: int
+    ) -> tuple[int, bool, int]:
         """Send a watcher its next response of past events. Return the estimated cost in
-        microseconds, whether the stream accepted the response, and the number of events."""
+        microseconds, whether the stream accepted the response, and the number of events.
+        `revision` is the store's."""
         current = self._batch
         assert current is not None and current.can_serve(watcher)
         response = self._response(watcher, current)
         size = sum(map(len, response.entries))
         work = SERVE_WORK + response.event_count + size // BYTES_PER_WORK
         self._served_bytes += size
-        if response.entries and not response.send(watcher, header(), self._fragment_bytes):
+        # etcd's gRPC proxy takes the header to mean that no earlier event is missing.
+        revision = revision if response.is_full else response.next_revision - 1
+        if response.entries and not response.send(watcher, header(revision), self._fragment_bytes):
             return work, False, 0
         del self.ready[watcher]
         self._advance(watcher, response.next_revision)

@@ -50,6 +50,19 @@ def test_catch_up_step_does_a_bounded_amount_of_work(harness: HubHarness) -> Non
     assert revisions(harness.take()) == list(range(2, 5002))
 
 
+def test_response_that_ends_early_claims_no_later_revision(
+    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """etcd's gRPC proxy would add the watch to a live one, and drop the events in between."""
+    monkeypatch.setattr("kvserver.watch.history_batch.BATCH_EVENTS_MAX", 1)
+    for _ in range(900):
+        harness.put(b"a")
+    harness.create(b"a", start_revision=1)
+    _, *batches = harness.take()
+    assert len(batches) > 1
+    assert all(r.header.revision == r.events[-1].kv.mod_revision for r in batches)
+
+
 def test_batch_limit_counts_only_revisions_of_the_watched_range(harness: HubHarness) -> None:  # V5
     for number in range(3000):
         harness.put(b"a" if number % 2 else b"b")
@@ -191,7 +204,7 @@ def test_one_read_of_the_history_serves_many_watchers(harness: HubHarness) -> No
     assert sum(len(r.events) for r in responses) == 200 * 500 + 2 * 402
 
 
-def test_response_header_contains_the_store_revision_at_the_time_the_response_is_sent(
+def test_response_header_has_no_revision_that_was_written_after_its_events_were_read(
     harness: HubHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # V5, also when watchers share what was encoded
     monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
@@ -204,7 +217,7 @@ def test_response_header_contains_the_store_revision_at_the_time_the_response_is
         harness.hub.step()
     harness.put(b"b")
     first, second = harness.take()
-    assert (first.header.revision, second.header.revision) == (11, 12)
+    assert (first.header.revision, second.header.revision) == (11, 11)
     assert first.events == second.events
 
 
