@@ -69,6 +69,7 @@ async def compare(
 async def test_same_history_is_accepted_after_every_compaction(tmp_path: Path, damage: str) -> None:
     async with peer_and_history(tmp_path, DAMAGE[damage]) as (peer, history):
         await write(peer, 40)
+        await peer.kv.Compact(rpc.CompactionRequest(revision=4, physical=True))  # flushes
         for revision in range(5, 45):
             await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
             assert min(await compare(history, peer)) > 40 * 500

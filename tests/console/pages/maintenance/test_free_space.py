@@ -27,7 +27,7 @@ from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import errors, fact, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
 from tests.support.clusters import CALM, running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import ServerProcess, kinds, wait_until
 
 QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
 VALUE = bytes(20_000)
@@ -137,6 +137,8 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
     with running_cluster(kind, tmp_path, flags=QUOTA) as [server], closing(server.client()) as c:
         fill(server, lambda number: b"/blob/%d" % number)
         browser = operator_of(server)
+        # The reported sizes lack the last writes until these are flushed.
+        wait_until(lambda: "needs-deletions" in states(browser.get(PAGE)), 60, "the full database")
         page = browser.get(PAGE)
         assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
         with monkeypatch.context() as patch:
