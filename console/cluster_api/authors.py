@@ -10,13 +10,12 @@ from datetime import UTC, datetime
 
 from console.cluster_api.client_pool import clients
 from console.models import Cluster
-from kvserver.admin.changes_service import best_authors, revision_bounds
+from kvserver.admin.changes_service import best_authors
 from kvserver.admin.fan_out import fan_out
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
 
 CALL_SECONDS = 1.0
-LOOKUP_SECONDS = 3.0
 OTHERS_SECONDS = 0.1
 """When asking all members who wrote a revision: how long to wait after the first response."""
 REVISIONS_MAX = 1000
@@ -69,8 +68,3 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
         )
         for revision, author in found.items()
     }
-
-
-def recorded_bounds(cluster: Cluster, at: datetime) -> tuple[int, int]:
-    """Return bounds for the revision that was current at a time. An unknown bound is 0."""
-    return revision_bounds(clients.of(cluster), at.timestamp(), LOOKUP_SECONDS) or (0, 0)

@@ -1,8 +1,7 @@
 """Converts times to revisions and back.
 
-Keydeck's members record the time of each revision; etcd's don't. Each sample of the console
-contains the revision that the cluster had reached (monitoring/recorder.py). Between two samples
-nothing is known, so results are intervals.
+Each sample of the console contains the revision that the cluster had reached
+(monitoring/recorder.py). Between two samples nothing is known, so results are intervals.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from datetime import UTC, datetime
 from django.db.models import Max, Min
 from django.utils.timezone import localtime
 
-from console.cluster_api.authors import recorded_bounds
 from console.models import Cluster, Sample
 from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS
 
@@ -108,12 +106,10 @@ def sampled_revisions(cluster: Cluster) -> SampledRevisions:
 def revision_bounds(cluster: Cluster, at: datetime, newest: int) -> tuple[int, int]:
     """Return the lowest and the highest revision that may have been current at a time. The lowest
     is 0 if the records don't go back that far. `newest` is the current revision, or 0."""
-    lowest, highest = recorded_bounds(cluster, at)
-    sampled_lowest, sampled_highest = sampled_revisions(cluster).bounds(at)
-    highest = min(filter(None, (highest or sampled_highest, newest)), default=0)
+    lowest, highest = sampled_revisions(cluster).bounds(at)
+    highest = min(filter(None, (highest, newest)), default=0)
     if highest == 1:  # the empty store
         return 1, 1
-    lowest = lowest or sampled_lowest
     return (0 if 0 < highest < lowest else lowest), highest
 
 
@@ -159,8 +155,7 @@ def revision_at_time(
     lowest, highest = revision_bounds(cluster, requested, newest)
     if not lowest:
         raise NoRevisionAtTime(
-            f"Neither the cluster nor the console has a record of the revision at {at}. Enter a "
-            "later time or a revision."
+            f"The console has no record of the revision at {at}. Enter a later time or a revision."
         )
     if lowest < compacted:
         raise NoRevisionAtTime(

@@ -73,7 +73,6 @@ METHOD_ACCESS: dict[str, MethodAccess] = {
     _ELECTION + "Observe": MethodAccess.INNER,
     _ELECTION + "Resign": MethodAccess.INNER,
     "/keydeckpb.Changes/Authors": MethodAccess.ADMIN,
-    "/keydeckpb.Changes/RevisionAt": MethodAccess.USER,
     "/keydeckpb.Clients/List": MethodAccess.ADMIN,
     "/keydeckpb.Clients/BusyKeys": MethodAccess.ADMIN,
     "/keydeckpb.Clients/Disconnect": MethodAccess.ADMIN,

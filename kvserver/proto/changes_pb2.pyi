@@ -31,19 +31,3 @@ class AuthorsResponse(_message.Message):
     AUTHORS_FIELD_NUMBER: _ClassVar[int]
     authors: _containers.RepeatedCompositeFieldContainer[Author]
     def __init__(self, authors: _Optional[_Iterable[_Union[Author, _Mapping]]] = ...) -> None: ...
-
-class RevisionAtRequest(_message.Message):
-    __slots__ = ("time",)
-    TIME_FIELD_NUMBER: _ClassVar[int]
-    time: int
-    def __init__(self, time: _Optional[int] = ...) -> None: ...
-
-class RevisionAtResponse(_message.Message):
-    __slots__ = ("revision_min", "revision_max", "now")
-    REVISION_MIN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_MAX_FIELD_NUMBER: _ClassVar[int]
-    NOW_FIELD_NUMBER: _ClassVar[int]
-    revision_min: int
-    revision_max: int
-    now: float
-    def __init__(self, revision_min: _Optional[int] = ..., revision_max: _Optional[int] = ..., now: _Optional[float] = ...) -> None: ...

@@ -39,23 +39,12 @@ class ChangesStub:
                 request_serializer=kvserver_dot_proto_dot_changes__pb2.AuthorsRequest.SerializeToString,
                 response_deserializer=kvserver_dot_proto_dot_changes__pb2.AuthorsResponse.FromString,
                 _registered_method=True)
-        self.RevisionAt = channel.unary_unary(
-                '/keydeckpb.Changes/RevisionAt',
-                request_serializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtRequest.SerializeToString,
-                response_deserializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtResponse.FromString,
-                _registered_method=True)
 
 
 class ChangesServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Authors(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RevisionAt(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -68,11 +57,6 @@ def add_ChangesServicer_to_server(servicer, server):
                     servicer.Authors,
                     request_deserializer=kvserver_dot_proto_dot_changes__pb2.AuthorsRequest.FromString,
                     response_serializer=kvserver_dot_proto_dot_changes__pb2.AuthorsResponse.SerializeToString,
-            ),
-            'RevisionAt': grpc.unary_unary_rpc_method_handler(
-                    servicer.RevisionAt,
-                    request_deserializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtRequest.FromString,
-                    response_serializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -102,33 +86,6 @@ class Changes:
             '/keydeckpb.Changes/Authors',
             kvserver_dot_proto_dot_changes__pb2.AuthorsRequest.SerializeToString,
             kvserver_dot_proto_dot_changes__pb2.AuthorsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RevisionAt(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keydeckpb.Changes/RevisionAt',
-            kvserver_dot_proto_dot_changes__pb2.RevisionAtRequest.SerializeToString,
-            kvserver_dot_proto_dot_changes__pb2.RevisionAtResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -22,7 +22,7 @@ READS: Final = frozenset(
     {
         *("Range", "LeaseTimeToLive", "LeaseLeases", "MemberList", "Status", "Hash", "HashKV"),
         *("AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList", "Leader"),
-        *("Authors", "RevisionAt", "List", "BusyKeys", "Check"),
+        *("Authors", "List", "BusyKeys", "Check"),
     }
 )
 """The unary RPC methods that change nothing. All others count as writes."""

@@ -4,12 +4,10 @@ client's address.
 The log is not replicated. For writes through other members, a member only knows the user, so `kvctl
 blame` queries all members.
 
-    member/authors/<first revision>_<origin>.log   16 bytes each: revision, seconds, author
-    member/authors/<first revision>_<origin>.json  the authors: address, user, request
+    member/authors/<first revision>.log   16 bytes each: revision, seconds, author
+    member/authors/<first revision>.json  the authors: address, user, request
 
-The origin is the wall time minus the monotonic time, in milliseconds. It is constant until the
-clock is stepped or the machine restarts or sleeps; a new file begins then. So within a file,
-revisions and times only grow, and lookups use binary search. The log is written once a second
+Within a file, revisions only grow, so lookups use binary search. The log is written once a second
 without a sync, so a crash loses the last second. A snapshot from the leader leaves a gap, too. The
 oldest file is deleted when the log is too large or too old.
 
@@ -17,7 +15,7 @@ A record has the time at which this member applied the revision. That is the tim
 if this member has just proposed it. Otherwise it may be catching up, so the record is marked as
 late.
 
-Used only on the event loop; `find` and `revision_at` may run in another thread."""
+Used only on the event loop; `find` may run in another thread."""
 
 from __future__ import annotations
 
@@ -44,14 +42,9 @@ LATE: Final = 1 << (AUTHOR_BITS - 1)
 """A flag in an author record: this member may have applied the write long after the client sent it,
 so the record's time is unreliable."""
 AUTHOR_MASK: Final = LATE - 1
-LATE_SKIPPED_MAX: Final = 1000
-"""The maximum number of author records with an unreliable time (`LATE`) that a lookup by time
-skips."""
 LATE_SECONDS: Final = 1.0
 """The age of a proposal from which its record is late: other members may have served it since."""
-STEP_MS_MIN: Final = 500
-"""The smallest change of the origin that counts as a step of the clock."""
-FILE_NAME: Final = re.compile(r"([0-9]{20})_(-?[0-9]+)\.log")
+FILE_NAME: Final = re.compile(r"([0-9]{20})\.log")
 
 
 class Author(NamedTuple):
@@ -94,7 +87,7 @@ class AuthorLog:
         self._directory = directory
         self._file_bytes_max = max(bytes_max // FILES, ENTRY_BYTES)
         self._seconds_max = seconds_max
-        self.clock: Clock = clock or SystemClock()
+        self._clock: Clock = clock or SystemClock()
         self._call_later = call_later
         self._requests = requests or {}
         self._entries: list[int] = []
@@ -104,33 +97,28 @@ class AuthorLog:
         """The Unix time of the revisions in `_entries`."""
         self._batch_end = 0.0
         """The monotonic time at which the second `_seconds` ends."""
-        self._batch_origin = 0
-        """The origin of the clock when the revisions in `_entries` were written."""
         self._batch = object()
         """A marker that each flush replaces, which invalidates every cached `KnownAuthor`."""
         self._known_without_peer: KnownAuthor | None = None
         self._numbers: dict[tuple[str, str, str], int] = {}
         self._next_number = 0
         self._new_authors: list[tuple[str, str, str]] = []
-        self._origins: dict[int, int] = {}
-        """The origin of each log file, by its first revision, in ascending order."""
+        self._starts: set[int] = set()
+        """The first revision of each log file."""
         self._last = 0
         self._size = 0
         if self.is_enabled:
             self._open()
 
     def _path(self, start: int, ending: str) -> str:
-        return os.path.join(self._directory, f"{start:020}_{self._origins.get(start)}.{ending}")
-
-    def _origin(self) -> int:
-        return int((self.clock.wall() - self.clock.monotonic()) * 1000)
+        return os.path.join(self._directory, f"{start:020}.{ending}")
 
     def _open(self) -> None:
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
-        names = [FILE_NAME.fullmatch(name) for name in sorted(os.listdir(self._directory))]
-        self._origins = {int(name[1]): int(name[2]) for name in names if name}
-        if self._origins:
-            entries = self._read(max(self._origins))
+        names = [FILE_NAME.fullmatch(name) for name in os.listdir(self._directory)]
+        self._starts = {int(name[1]) for name in names if name}
+        if self._starts:
+            entries = self._read(max(self._starts))
             self._last = entries[-2] if entries else 0
         # Start a new file with the next entry: the author numbers of the last file aren't loaded.
         self._size = self._file_bytes_max
@@ -164,11 +152,9 @@ class AuthorLog:
         """Flush the buffered records, and schedule the next flush for the end of this second."""
         self.flush()
         assert self._call_later is not None
-        origin = self._origin()
-        if abs(origin - self._batch_origin) > STEP_MS_MIN:
-            self._batch_origin, self._seconds, self._size = origin, 0, self._file_bytes_max
-        self._seconds = max(self._seconds, int(origin / 1000 + now))
-        self._batch_end = self._seconds + 1 - origin / 1000
+        wall = self._clock.wall()
+        self._seconds = int(wall)
+        self._batch_end = now + self._seconds + 1 - wall
         self._call_later(self._batch_end - now, self.flush)
 
     def _known(self, remote: Any, user: str, kind: int) -> KnownAuthor:
@@ -199,7 +185,7 @@ class AuthorLog:
             self._begin_file(entries)
         if len(self._numbers) >= CACHED_AUTHORS_MAX:
             self._numbers = {}
-        start = max(self._origins)
+        start = max(self._starts)
         names = "".join(json.dumps(author) + "\n" for author in self._new_authors)
         self._new_authors = []
         try:
@@ -222,15 +208,15 @@ class AuthorLog:
         self._new_authors = [known[number] for number in used]
         self._numbers = {author: position for position, author in enumerate(self._new_authors)}
         self._next_number = len(used)
-        self._origins[entries[0]] = self._batch_origin
+        self._starts.add(entries[0])
         self._size = 0
         room = (FILES - 1) * self._file_bytes_max
-        for age, start in enumerate(sorted(self._origins, reverse=True)):
+        for age, start in enumerate(sorted(self._starts, reverse=True)):
             room -= self._file_bytes(start)
             if (age > 1 and room < 0) or age >= FILES_MAX:
                 self._delete(start)
         while self._is_expired():
-            self._delete(min(self._origins))
+            self._delete(min(self._starts))
 
     def _file_bytes(self, start: int) -> int:
         try:
@@ -240,7 +226,7 @@ class AuthorLog:
 
     def _delete_all(self) -> None:
         self.flush()
-        for start in list(self._origins):
+        for start in list(self._starts):
             self._delete(start)
         self._size = self._file_bytes_max
 
@@ -250,24 +236,24 @@ class AuthorLog:
                 os.unlink(self._path(start, ending))
             except OSError:
                 continue
-        del self._origins[start]
+        self._starts.remove(start)
 
     def _is_expired(self) -> bool:
         """Whether all records in the oldest log file are older than the retention time."""
-        if not self._seconds_max or len(self._origins) < 2:
+        if not self._seconds_max or len(self._starts) < 2:
             return False
         try:
-            written = os.path.getmtime(self._path(min(self._origins), "log"))
+            written = os.path.getmtime(self._path(min(self._starts), "log"))
         except OSError:
             return True
-        return written < self.clock.wall() - self._seconds_max
+        return written < self._clock.wall() - self._seconds_max
 
     # Reading
 
     def find(self, revisions: Iterable[int]) -> list[Author]:
         """The recorded authors of these revisions, in order. Call `flush` first."""
         by_file: dict[int, list[int]] = {}
-        starts = sorted(self._origins)
+        starts = sorted(self._starts)
         for revision in sorted(set(revisions)):
             position = bisect_right(starts, revision) - 1
             if position >= 0:
@@ -294,27 +280,6 @@ class AuthorLog:
                     seconds = 0 if number & LATE else number >> AUTHOR_BITS
                     found.append(Author(revision, seconds, address, user, request))
         return found
-
-    def revision_at(self, seconds: int) -> tuple[int, int]:
-        """Return lower and upper bounds for the store's revision at the end of the Unix second
-        `seconds`. An unknown bound is 0. Call `flush` first.
-
-        Only files that were written with the clock's current setting are used: of two settings, at
-        least one is wrong."""
-        lowest, upper_bounds, origin = 0, [], self._origin()
-        for start, written_with in list(self._origins.items()):
-            if abs(written_with - origin) > STEP_MS_MIN:
-                continue
-            entries = self._read(start)
-            numbers = entries[1::2]
-            position = bisect_left(numbers, (seconds + 1) << AUTHOR_BITS)
-            if position:
-                lowest = max(lowest, entries[2 * (position - 1)])
-            for later in range(position, min(len(numbers), position + LATE_SKIPPED_MAX)):
-                if not numbers[later] & LATE:
-                    upper_bounds.append(entries[2 * later] - 1)
-                    break
-        return lowest, min(upper_bounds, default=0)
 
     def _read(self, start: int) -> array[int]:
         entries = array("q")

@@ -16,7 +16,6 @@ from kvserver.transport.remote import Remote
 class Time:
     def __init__(self) -> None:
         self.now = 1_000_000.0
-        self.booted = 0.0
         self.error = 0.0
         self.due: list[Callable[[], None]] = []
 
@@ -24,7 +23,7 @@ class Time:
         return self.now + self.error
 
     def monotonic(self) -> float:
-        return self.now - self.booted
+        return self.now
 
     def pass_(self, seconds: float) -> None:
         """Advance the time and run all pending timers."""
@@ -106,7 +105,7 @@ def test_write_after_a_stall_gets_its_own_time_before_the_timers_have_run(
         log.record(revision, peer(""), "", 1, time.monotonic())
         time.now += 10
     log.flush()
-    assert log.revision_at(1_000_005) == (2, 2)
+    assert [author.seconds for author in log.find([2, 3])] == [1_000_000, 1_000_010]
 
 
 def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
@@ -139,67 +138,19 @@ def test_addresses_count_against_the_size_limit(tmp_path: Path, time: Time) -> N
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 1.1 * 50 * ENTRY_BYTES * FILES
 
 
-def test_lookup_by_time_returns_the_revision_at_that_time(tmp_path: Path, time: Time) -> None:
-    log = opened(tmp_path, time, entries=2)
-    for revision in range(10, 16):
-        time.pass_(60)
-        log.record(revision, peer(""), "", 1, time.monotonic())
+def test_late_record_has_no_time(tmp_path: Path, time: Time) -> None:
+    log = opened(tmp_path, time)
+    log.record(21, peer(""), "ann", 1, time.monotonic(), is_late=True)
     log.flush()
-    assert log.revision_at(1_000_000) == (0, 9)
-    assert log.revision_at(1_000_060) == (10, 10)
-    assert log.revision_at(1_000_000 + 2 * 60 + 59) == (11, 11)
-    assert log.revision_at(1_000_000 + 3 * 60 + 59) == (12, 12)
-    assert log.revision_at(2_000_000) == (15, 0)
-    assert log.revision_at(2**63 - 1) == (15, 0)
-
-
-def test_lookup_by_time_returns_a_range_of_revisions_if_write_times_are_missing(
-    tmp_path: Path, time: Time
-) -> None:
-    log = opened(tmp_path, time, entries=2)
-    for revision, is_late in ((10, False), (20, False), (21, True), (22, False)):
-        log.record(revision, peer(""), "ann", 1, time.monotonic(), is_late)
-        time.pass_(60)
-    assert log.revision_at(1_000_030) == (10, 19)
-    assert log.revision_at(1_000_090) == (20, 21)
-    assert log.revision_at(1_000_150) == (21, 21)
     assert log.find([21]) == [Author(21, 0, "", "ann", "Put")]
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_lookup_by_time_is_never_wrong_after_steps_of_the_clock_and_restarts(
-    tmp_path: Path, time: Time, seed: int
-) -> None:
-    rng, log = random.Random(seed), opened(tmp_path, time)
-    written = {1: 0.0}
-    for _ in range(30):
-        time.pass_(rng.choice([1, 3, 20, 4000]))
-        step = rng.choice(["write", "write", "set the clock", "restart", "reboot"])
-        if step == "write":
-            written[len(written) + 1] = time.now
-            log.record(len(written), peer(""), "", 1, time.monotonic())
-        elif step == "set the clock":
-            time.error = rng.choice([0, 0, -3600, -8, 8, 3600])
-        else:
-            time.booted = time.now if step == "reboot" else time.booted
-            log = opened(tmp_path, time)
-    time.pass_(1)
-    time.error = 0
-    for seconds in [int(at) + offset for at in list(written.values())[1:] for offset in (-1, 0, 9)]:
-        lowest, highest = log.revision_at(seconds)
-        revision = max(revision for revision, at in written.items() if at <= seconds)
-        assert lowest <= revision <= (highest or len(written))
-
-
-def test_lookup_by_time_is_exact_before_and_after_a_period_with_a_wrong_clock(
-    tmp_path: Path, time: Time
-) -> None:
+def test_records_follow_a_clock_that_is_set_back(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time)
-    for revision, time.error in enumerate([0, 0, -3600, 0, 0], start=2):
+    for revision, time.error in enumerate([3600, 0], start=2):
         log.record(revision, peer(""), "", 1, time.monotonic())
         time.pass_(10)
-    found = [log.revision_at(1_000_005 + seconds) for seconds in (0, 10, 20, 30)]
-    assert found == [(2, 2), (3, 4), (3, 4), (5, 5)]
+    assert [author.seconds for author in log.find([2, 3])] == [1_003_600, 1_000_010]
 
 
 def test_author_log_ignores_a_damaged_end_of_its_file(tmp_path: Path, time: Time) -> None:

@@ -1,5 +1,4 @@
-"""The Changes gRPC service. It tells who wrote a revision, and which revision was current at a
-given time.
+"""The Changes gRPC service. It tells who wrote a revision, and when.
 
 It is a Keydeck extension. If authentication is enabled, only users with the root role may ask who
 wrote a revision."""
@@ -7,9 +6,7 @@ wrote a revision."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-
-from google.protobuf.message import Message
+from collections.abc import Iterator
 
 from kvserver import errors
 from kvserver.proto import changes_pb2
@@ -33,7 +30,7 @@ class ChangesService:
         self._loop = loop
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        unary = {"Authors": self.authors, "RevisionAt": self.revision_at}
+        unary = {"Authors": self.authors}
         return self._interceptor.methods(PREFIX, unary, request_bytes_max, served_by_learners=unary)
 
     def authors(self, call: AnyCall, body: bytes) -> None:
@@ -42,21 +39,6 @@ class ChangesService:
             raise errors.RequestError(
                 f"keydeck: more than {REVISIONS_MAX} revisions", errors.Code.INVALID_ARGUMENT
             )
-        self._reply_later(call, lambda: self._found(list(request.revisions)))
-
-    def revision_at(self, call: AnyCall, body: bytes) -> None:
-        seconds = parse(changes_pb2.RevisionAtRequest, body).time
-
-        def bounds() -> changes_pb2.RevisionAtResponse:
-            lowest, highest = self._authors.revision_at(seconds)
-            now = self._authors.clock.wall()
-            return changes_pb2.RevisionAtResponse(
-                revision_min=lowest, revision_max=highest, now=now
-            )
-
-        self._reply_later(call, bounds)
-
-    def _reply_later(self, call: AnyCall, read: Callable[[], Message]) -> None:
         self._authors.flush()
 
         def answered(future: asyncio.Future[bytes]) -> None:
@@ -66,10 +48,10 @@ class ChangesService:
             else:
                 call.fail(errors.Code.INTERNAL, f"keydeck: reading the author log failed: {error}")
 
-        reading = self._loop.run_in_executor(None, lambda: read().SerializeToString())
+        reading = self._loop.run_in_executor(None, self._found, list(request.revisions))
         reading.add_done_callback(answered)
 
-    def _found(self, revisions: list[int]) -> changes_pb2.AuthorsResponse:
+    def _found(self, revisions: list[int]) -> bytes:
         return changes_pb2.AuthorsResponse(
             authors=[
                 changes_pb2.Author(
@@ -81,4 +63,4 @@ class ChangesService:
                 )
                 for author in self._authors.find(revisions)
             ]
-        )
+        ).SerializeToString()

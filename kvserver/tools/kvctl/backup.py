@@ -9,6 +9,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -16,6 +17,7 @@ import click
 from kvserver.client.key_ranges import KeyRange
 from kvserver.platform.clock import SystemClock, local
 from kvserver.platform.memory import return_freed_memory
+from kvserver.platform.times import EXAMPLES, BadTime, parse_time
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     DURATION,
@@ -30,13 +32,27 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import atomic_write, unwinding_on_signals
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
-from kvserver.tools.kvctl.revision_at import AT, TIME_AND_REVISION, time_argument
 
 if TYPE_CHECKING:
     from kvserver.backup import Catalog, Moment, Period, Restored, Runner
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+
+def _refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
+    """Refuse `--at "$UNSET"`, which would otherwise mean the newest state."""
+    source = ctx.get_parameter_source(str(option.name))
+    if not text and source is click.core.ParameterSource.COMMANDLINE:
+        bad_arguments(f"--{option.name} is empty")
+    return text
+
+
+AT = click.option(
+    "--at",
+    default="",
+    callback=_refuse_empty,
+    help=f"the backup's state at this time, such as {EXAMPLES}",
+)
 HISTORY = click.option(
     "--history", type=INTEGER, default=0, help="in this history of the backup; see `backup list`"
 )
@@ -52,10 +68,14 @@ def backup_options(command: F) -> F:
     """Add the options that make a command read from a backup."""
     text = "read from this continuous backup"
     url = click.option("--backup", "backup_url", default="", metavar="URL", help=text)
-    return url(HISTORY(command))
+    return url(AT(HISTORY(command)))
 
 
-def check_backup_options(url: str, history: int) -> None:
+def check_backup_options(url: str, at: str, history: int) -> None:
+    if at and not url:
+        bad_arguments(
+            "--at needs --backup. To read the cluster's past, choose a revision with `kvctl log`"
+        )
     if history and not url:
         bad_arguments("--history needs --backup")
 
@@ -72,8 +92,11 @@ def find_moment(url: str, at: str, revision: int, history: int) -> Moment:
     from kvserver.backup import open_target, read_catalog
 
     if at and revision:
-        bad_arguments(TIME_AND_REVISION)
-    time = time_argument(at).timestamp() if at else None
+        bad_arguments("choose a time or a revision, not both")
+    try:
+        time = parse_time(at, datetime.now(UTC), None).timestamp() if at else None
+    except BadTime as error:
+        bad_arguments(str(error))
     catalog = read_catalog(open_target(url))
     return (catalog.of_history(history) if history else catalog).find(time=time, revision=revision)
 

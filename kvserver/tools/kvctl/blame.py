@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
 
 import click
 
@@ -23,18 +22,16 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlSettings,
+    connect_to_all_members,
     ctl_command,
 )
 from kvserver.tools.kvctl.history import read_changes
-from kvserver.tools.kvctl.revision_at import (
-    NOT_RECORDED,
-    connect_to_all_members,
-    past_time,
-    recorded_bounds,
-    refuse_empty,
-)
 
 REVISIONS_PER_CALL = 5000
+NOT_RECORDED = (
+    "these endpoints don't say when and by whom keys are changed: only Keydeck members do, not "
+    "etcd or its gRPC proxy"
+)
 
 
 def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
@@ -66,50 +63,30 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
 def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("blame needs one key, and maybe the end of a range")
-    _show(settings, arguments, is_prefix=prefix, start=1, limit=limit)
+    _show(settings, arguments, is_prefix=prefix, limit=limit)
 
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
-@click.option(
-    "--since",
-    default="",
-    callback=refuse_empty,
-    help="for example 30m, 2d, yesterday or `2026-03-02 17:03`",
-)
 @click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")
-def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
-    bounds = [0, 0]
-    if since:
-        moment = past_time(since, datetime.now(UTC), is_since=True)
-        lowest, highest = recorded_bounds(settings, moment)
-        bounds = sorted((lowest, highest or sys.maxsize))
-    # Changes that may be recent enough are shown: in a gap of the records, or by any clock.
-    shown = _show(settings, (prefix,), is_prefix=True, start=bounds[0] + 1, limit=limit)
-    if unsure := [revision for revision in shown if revision <= bounds[1]]:
-        print(
-            f"Warning: the changes up to revision {max(unsure)} may be older than --since; "
-            "the members have no reliable record of their times",
-            file=sys.stderr,
-        )
+def log(settings: CtlSettings, prefix: str, limit: int) -> None:
+    _show(settings, (prefix,), is_prefix=True, limit=limit)
 
 
 def _show(
-    settings: CtlSettings, arguments: tuple[str, ...], *, is_prefix: bool, start: int, limit: int
-) -> list[int]:
-    """Print changes, the newest first, and return their revisions."""
+    settings: CtlSettings, arguments: tuple[str, ...], *, is_prefix: bool, limit: int
+) -> None:
+    """Print changes, the newest first."""
     connection = Connection(settings)
-    found, compacted = read_changes(connection, arguments, is_prefix=is_prefix, start=start)
+    found, compacted = read_changes(connection, arguments, is_prefix=is_prefix)
     events = found[::-1][: limit if limit > 0 else None]
-    revisions = [event.kv.mod_revision for event in events]
-    authors = authors_of(settings, revisions)
+    authors = authors_of(settings, [event.kv.mod_revision for event in events])
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
     connection.output.show(_lines(data), data=data)
     if len(found) > len(events):
         print(f"{len(found) - len(events)} older changes exceed --limit", file=sys.stderr)
-    elif compacted >= start:
+    elif compacted:
         print(f"The changes up to revision {compacted} are compacted", file=sys.stderr)
-    return revisions
 
 
 def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:

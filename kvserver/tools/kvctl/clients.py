@@ -15,8 +15,7 @@ from kvserver.proto import clients_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments, expect_count
 from kvserver.tools.cli.output import columns, json_fields
 from kvserver.tools.cli.printing import human_size
-from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings
-from kvserver.tools.kvctl.revision_at import connect_to_all_members
+from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings, connect_to_all_members
 
 NOT_LISTED = "this cluster doesn't say who is connected: only Keydeck does"
 COLUMNS = ("ADDRESS", "USER", "CLIENT", "CONNECTED", "REQUESTS", "RECEIVED", "SENT", "WATCHES")

@@ -20,6 +20,7 @@ from kvserver.client.config import system_certificates
 from kvserver.client.errors import is_unreachable
 from kvserver.client.stubs import MethodSelector
 from kvserver.errors import Code, FatalError
+from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     DURATION,
     EXIT_BAD_CONNECTION,
@@ -203,6 +204,28 @@ def failure_text(failure: CallFailed) -> str:
     if failure.code is Code.DEADLINE_EXCEEDED or is_unreachable(failure):
         return "context deadline exceeded"
     return f"rpc error: code = {failure.code.go_name} desc = {failure.message}"
+
+
+def connect_to_all_members(settings: CtlSettings) -> Connection:
+    """Connect to all members, for questions that each answers about its own clients.
+
+    Through a tunnel, an advertised URL such as localhost:2379 may lead to another cluster, which is
+    left out. Single members with default flags all have the same IDs, so their URL isn't tried."""
+    given = Connection(settings)
+    listed = given.client.list_members(serializable=True)
+    if len(listed.members) == 1:
+        return given
+    advertised = [url for member in listed.members for url in member.clientURLs]
+    urls = list(dict.fromkeys([*endpoint_texts(settings), *advertised]))
+    results = Connection(settings, urls).fan_out(
+        lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest()
+    )
+    ours = [
+        url
+        for url, result in zip(urls, results, strict=True)
+        if result.response is None or result.response.header.cluster_id == listed.header.cluster_id
+    ]
+    return Connection(settings, ours)
 
 
 def endpoint_texts(settings: CtlSettings) -> list[str]:

@@ -27,8 +27,7 @@ from kvserver.proto import clients_pb2, rpc_pb2
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.clients import client_cells, range_text
-from kvserver.tools.kvctl.connection import Connection, CtlSettings
-from kvserver.tools.kvctl.revision_at import connect_to_all_members
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
 
 REQUESTS = "grpc_server_handled_total"
 STREAMED = "grpc_server_msg_received_total"

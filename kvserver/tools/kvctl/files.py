@@ -37,7 +37,6 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
-from kvserver.tools.kvctl.revision_at import AT, chosen_revision
 
 KEYS_PER_READ = 100
 """How many keys of an imported file are compared with the cluster in one request."""
@@ -107,7 +106,6 @@ class Folder:
     "--format", "kind", type=click.Choice(FORMATS), default="ndjson", help="default ndjson"
 )
 @click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
-@AT
 @backup_options
 @click.option("--output", "-o", default="-", help="a file instead of standard output")
 def export(
@@ -122,13 +120,12 @@ def export(
 ) -> None:
     expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
-    check_backup_options(backup_url, history)
+    check_backup_options(backup_url, at, history)
     kvs: Iterable[kv_pb2.KeyValue]
     if backup_url:
         kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev, history)
     else:
-        connection = Connection(settings)
-        kvs = all_keys(connection, prefix, chosen_revision(settings, at, rev, prefix))
+        kvs = all_keys(Connection(settings), prefix, rev)
     if output == "-":
         _write(kvs, kind, sys.stdout.buffer)
         return

@@ -12,7 +12,6 @@ from kvserver.admin.batches import Leased
 from kvserver.admin.line_diff import hunks
 from kvserver.admin.replay import Replay
 from kvserver.client.key_ranges import prefix_range
-from kvserver.platform.times import EXAMPLES
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.output import write_lines
@@ -22,7 +21,6 @@ from kvserver.tools.kvctl.backup import backup_options, check_backup_options, ke
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
-from kvserver.tools.kvctl.revision_at import chosen_revision
 
 REPLAY_SECONDS = 60.0
 SHOWN_CHARACTERS = 60
@@ -30,7 +28,7 @@ DELETE = kv_pb2.Event.DELETE
 
 
 def read_changes(
-    connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool, start: int = 1
+    connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool
 ) -> tuple[list[kv_pb2.Event], int]:
     """Read the history of the keys that `arguments` select. Return the events, oldest first, and
     the revision of the last compaction."""
@@ -39,7 +37,7 @@ def read_changes(
         connection.client,
         key,
         range_end,
-        start=start,
+        start=1,
         until=connection.client.revision(key, range_end),
         seconds=REPLAY_SECONDS,
         has_prev=True,
@@ -107,7 +105,6 @@ def _summary(value: bytes) -> str:
 )
 @click.option("--from-rev", type=INTEGER, default=0, help="the earlier revision")
 @click.option("--to-rev", type=INTEGER, default=0, help="the later revision (default: now)")
-@click.option("--at", default="", help=f"the earlier time, such as {EXAMPLES}")
 @backup_options
 def diff(
     settings: CtlSettings,
@@ -120,16 +117,17 @@ def diff(
 ) -> None:
     expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
-    check_backup_options(backup_url, history)
+    check_backup_options(backup_url, at, history)
     if not at and from_rev <= 0:
-        bad_arguments("diff needs --from-rev or --at")
+        bad_arguments("diff needs --from-rev, or --backup and --at")
+    if to_rev < 0:
+        bad_arguments("--to-rev is negative")
     keys, connect = prefix_range(prefix), cache(partial(Connection, settings))
 
     def read(at: str, revision: int, url: str) -> tuple[Iterator[kv_pb2.KeyValue], int]:
         if url:
             kvs, revision = keys_in_backup(url, keys, at, revision, history)
             return iter(kvs), revision
-        revision = chosen_revision(settings, at, revision, prefix)
         revision = revision or connect().client.revision(keys.start, keys.end)
         return all_keys(connect(), prefix, revision), revision
 

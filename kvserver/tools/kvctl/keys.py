@@ -34,7 +34,6 @@ from kvserver.tools.kvctl.connection import (
     ctl_command,
     parse_id,
 )
-from kvserver.tools.kvctl.revision_at import AT, chosen_revision
 
 INTERRUPTIBLE_SECONDS = 2.0
 BOTH_PREFIX_AND_FROM_KEY = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
@@ -139,7 +138,6 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
 @click.option("--rev", type=INTEGER, default=0, help="at this revision instead of now")
-@AT
 @backup_options
 @Switch.option("--keys-only", help="without values")
 @Switch.option("--count-only", help="only the number of keys, with `--write-out=fields`")
@@ -167,9 +165,7 @@ def get(
         bad_arguments("--count-only is only for `--write-out=fields`")
     if print_value_only and output.format != "simple":
         bad_arguments("print-value-only is only for `--write-out=simple`")
-    check_backup_options(backup_url, history)
-    if not backup_url:
-        request.revision = chosen_revision(settings, at, request.revision, request.key)
+    check_backup_options(backup_url, at, history)
     if backup_url:
         response = range_in_backup(backup_url, request, at, history)
     elif stream:

@@ -20,15 +20,13 @@ from console.monitoring.time_lookup import (
 from console.web.revision_field import PARAMETERS
 from tests.console.support.pages import fact, numbers, select, toast
 from tests.console.support.store import Store
-from tests.support.servers import wait_until
 
 START = int(datetime(2026, 11, 29, 12, tzinfo=UTC).timestamp())
 
 
 @pytest.fixture
-def sampled(db: None, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def sampled(db: None) -> Cluster:
     """A cluster of which only the samples are known."""
-    monkeypatch.setattr("console.monitoring.time_lookup.recorded_bounds", lambda *_: (0, 0))
     return Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
 
 
@@ -136,10 +134,11 @@ def test_every_revision_field_takes_a_time(as_admin, cluster, store: Store, pref
         )
 
 
-def test_time_is_exact_on_keydeck_without_samples(as_viewer, store: Store, prefix) -> None:
+def test_time_is_read_in_the_chosen_zone(as_viewer, cluster, store: Store, prefix) -> None:
     old = store.put(prefix, b"before")
-    between = int(time()) + 1
-    wait_until(lambda: time() > between, 60, "the next second")
+    between = int(time()) - 100
+    for offset in (-20, 20):
+        sample(cluster, between + offset - START, old)
     store.put(prefix, b"after")
     typed = datetime.fromtimestamp(between, ZoneInfo("Asia/Tokyo")).strftime("%Y-%m-%d %H:%M:%S")
     as_viewer.cookies["keydeck_zone"] = "Asia%2FTokyo"

@@ -2,7 +2,6 @@
 
 TIMEOUTS = (
     "cluster_api.authors.CALL_SECONDS",
-    "cluster_api.authors.LOOKUP_SECONDS",
     "cluster_api.events.HISTORY_SECONDS",
     "cluster_api.maintenance.COMPARISON_SECONDS_MAX",
     "cluster_api.reader.READ_SECONDS",

@@ -401,7 +401,6 @@ CASES = [
         "root",
     ),
     admin(CHANGES + "Authors", changes_pb2.AuthorsRequest(revisions=range(500))),
-    unary(CHANGES + "RevisionAt", "many", changes_pb2.RevisionAtRequest(time=2**62), times=20),
     admin(CLIENTS + "List", clients_pb2.ClientsRequest()),
     admin(CLIENTS + "BusyKeys", clients_pb2.BusyKeysRequest(seconds=1)),
     admin(CLIENTS + "Disconnect", clients_pb2.DisconnectRequest(address="x"), "no client"),

@@ -29,6 +29,4 @@ async def run(choose: Choices, directory: Path) -> None:
         for _ in range(2):
             request = changes_pb2.AuthorsRequest(revisions=range(-1, 12))
             await member.call("/keydeckpb.Changes/Authors", request)
-            time = changes_pb2.RevisionAtRequest(time=choose.number(1_700_000_000) % 2**63)
-            await member.call("/keydeckpb.Changes/RevisionAt", time)
             await member.ask("KV/Put", rpc.PutRequest(key=b"a"))

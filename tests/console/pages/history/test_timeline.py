@@ -101,8 +101,7 @@ def test_timeline_is_filtered_by_author_and_time(as_editor, store, prefix) -> No
     assert errors(as_editor.get("/c/one/history", {"until": "soon"})) == {"until"}
 
 
-def test_period_without_records_is_marked_as_approximate(as_viewer, store, prefix, monkeypatch):
-    monkeypatch.setattr("console.monitoring.time_lookup.recorded_bounds", lambda *_: (0, 0))
+def test_period_without_records_is_marked_as_approximate(as_viewer, store, prefix) -> None:
     store.put(prefix, b"v")
     assert "approximate-period" in states(history(as_viewer, prefix, until="1 day ago"))
 
