@@ -381,6 +381,8 @@ class Catalog:
         note = ""
         if is_set_back:
             note = "The clock was set back after this was recorded, so the time may be wrong."
+        elif any((p.target, p.history) != (period.target, period.history) for p, _, _ in others):
+            note = f"This time was recorded twice. This is the later history, {period.history}."
         elif any(p.at_time(time, at).revision != moment.revision for p, at, _ in others[-1:]):
             note = "This time was recorded twice, as after a clock was set back. This is the later."
         return replace(moment, notes=(*moment.notes, note)) if note else moment

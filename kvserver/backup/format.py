@@ -182,6 +182,8 @@ class Head:
     """Whether a stored snapshot has led to it."""
     is_stopped: bool = False
     """Whether its runner has stopped in order."""
+    unread_revision: int = 0
+    """The first stored revision that still waits for the TTL of a lease, or 0."""
 
 
 def list_origins(target: Target, number_min: int = 0) -> list[Origin]:
@@ -334,6 +336,7 @@ def write_users(target: Target, file: UsersFile, users: Users) -> None:
         for table, rows in users.tables.items()
     }
     header = {"version": users.version, "tables": tables, "is_complete": users.is_complete}
+    header["revisions"] = users.hashes_revision, users.hidden_revision
     _write(target, file.name, _compressed(header))
 
 
@@ -343,7 +346,8 @@ def read_users(target: Target, file: UsersFile) -> Users:
         table: {bytes.fromhex(key): bytes.fromhex(value) for key, value in rows.items()}
         for table, rows in header["tables"].items()
     }
-    return Users(AuthVersion(*header["version"]), tables, header["is_complete"])
+    version = AuthVersion(*header["version"])
+    return Users(version, tables, header["is_complete"], *header.get("revisions", ()))
 
 
 # The envelope

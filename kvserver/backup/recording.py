@@ -127,7 +127,7 @@ class Recording:
             return not self.ended.is_set()
 
     def note_data(self, now: float) -> None:
-        """Count a chunk of a snapshot as an observation. A download can crowd out the samples, but
+        """Count data of a snapshot or a watch as an observation. It can crowd out the samples, but
         a member that is still sending hasn't been restored."""
         with self._changed:
             if 0 < now - self._heard <= self._unobserved_seconds_max:

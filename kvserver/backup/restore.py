@@ -9,6 +9,7 @@ name, in `TMPDIR`. All functions raise `BackupError`, or `OSError` for the file 
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
@@ -25,7 +26,7 @@ from google_crc32c import extend as extend_crc
 from kvserver.backup import format
 from kvserver.backup.catalog import PARALLEL_READS, Moment
 from kvserver.backup.errors import Damaged
-from kvserver.backup.format import ChangesFile, time_text
+from kvserver.backup.format import ChangesFile, UsersFile, time_text
 from kvserver.backup.target import temporary_file
 from kvserver.backup.users import Users, users_in
 from kvserver.client.key_ranges import KeyRange
@@ -46,7 +47,7 @@ from kvserver.storage.mvcc.revision import (
 )
 
 UNKNOWN_TTL_SECONDS = 365 * 86400
-LEASES_NAMED_MAX = 10
+NAMED_MAX = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,9 +260,8 @@ class _State:
     def _note_leases(self, leases: list[int], text: str) -> None:
         if leases:
             key_of = {lease: key for key, lease in self.lease_of.items()}
-            names = [f"{n:x} of {repr(key_of[n])[1:]}" for n in leases[:LEASES_NAMED_MAX]]
-            more = [f"and {len(leases) - len(names)} more"] if len(leases) > len(names) else []
-            self.notes.append(f"These leases {text}: {', '.join(names + more)}.")
+            names = [f"{lease:x} of {repr(key_of[lease])[1:]}" for lease in leases]
+            self.notes.append(f"These leases {text}: {_some(names)}.")
 
     def _without_alarms(self, rows: dict[bytes, bytes]) -> dict[bytes, bytes]:
         """Alarms belong to the old members. The new ones raise their own."""
@@ -275,35 +275,70 @@ class _State:
     def _users(self) -> Users:
         moment, stored = self._moment, users_in(self._image)
         try:
-            file = moment.users_file()
-            users = format.read_users(moment.target, file) if file else stored
+            users = self._recorded_users(stored)
         except Damaged as error:
-            file, users = None, stored.enabled()
-            self.notes.append(
-                f"Users are the snapshot's, and authentication is on, because {error}."
-            )
-        if file and moment.point < file.until:
-            self.notes.append("Users or roles may have changed at about this time; check them.")
+            users = stored.locked()
+            self.notes.append(f"Authentication is on, and users have no roles, because {error}.")
         head = moment.series.head if moment.series else None
         if head and head.sampled_revision < moment.revision <= head.revision:
             self.notes.append(f"Users and roles were last checked at {time_text(head.time)}.")
+        if users.is_complete:
+            return users
+        users, password = users.with_usable_root()
+        if names := [
+            one.name for one in users.users if not (one.password or one.options.no_password)
+        ]:
+            text = _some([repr(name)[1:] for name in names])
+            self.notes.append(f"These users have no password until you set one: {text}.")
+        if password:
+            self.notes.append(f"The password of root isn't known, and is now {password}")
+        return users
+
+    def _recorded_users(self, stored: Users) -> Users:
+        """Return the users of the moment. Near a change, that is what both sides share."""
+        moment, last = self._moment, self._moment.users_file()
+        if not (last and moment.series):
+            return stored
+        files = format.list_users(moment.target, last.series)
+        users = self._with_passwords(last, files, stored)
         if users.version.revision < 0:
             self.notes.append(
                 "etcd 3.4 doesn't report new passwords and permissions; they may be hours old."
             )
+        if not users.is_complete:
+            self.notes.append("The last change of users wasn't recorded in full. Check all users.")
+        if moment.point >= last.until or moment.point == moment.period.series[-1].end:
+            return users
+        known = time_text(math.ceil(last.until.time))
+        self.notes.append(
+            "Users or roles may have changed at about this time. Only the access that existed both "
+            f"before and after is restored. They are known from {known} on."
+        )
+        for file in [file for file in reversed(files) if file.index < last.index]:
+            if moment.point < last.until and (file.since, file.until) != (last.since, last.until):
+                users, last = users.common_with(self._with_passwords(file, files, stored)), file
+        return users
+
+    def _with_passwords(self, file: UsersFile, files: list[UsersFile], stored: Users) -> Users:
+        """Read users. Passwords that may have changed come from the next snapshot, or are none."""
+        read = partial(format.read_users, self._moment.target)
+        users = read(file)
         if users.is_complete:
             return users
-        is_first = file and (file.series, file.since) == (moment.snapshot.series, format.BEGINNING)
+        is_first = (file.series, file.since) == (self._moment.snapshot.series, format.BEGINNING)
         if is_first and users.version == stored.version:
             return stored
-        users, password = users.with_passwords_of(stored).with_usable_root()
-        self.notes.append(
-            "The last change of users wasn't recorded in full: changed passwords are the old ones, "
-            "and new users have none. Check all users."
-        )
-        if password:
-            self.notes.append(f"The password of root wasn't recorded, and is now {password}")
-        return users
+        if users.hashes_revision < stored.hashes_revision:
+            users = users.with_passwords_of(stored)
+        for known in chain([users], (read(one) for one in files if one.index > file.index)):
+            if known.hashes_revision >= users.hidden_revision:
+                return users.with_passwords_of(known)
+        return users.without_passwords()
+
+
+def _some(names: list[str]) -> str:
+    more = [f"and {len(names) - NAMED_MAX} more"] if len(names) > NAMED_MAX else []
+    return ", ".join(names[:NAMED_MAX] + more)
 
 
 def _records(events: Iterable[kv_pb2.Event], first: int, last: int) -> Iterator[Pair]:

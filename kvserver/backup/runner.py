@@ -20,6 +20,7 @@ from kvserver.backup.series_writer import (
     Policy,
     Progress,
     SeriesWriter,
+    UnreadLeases,
     backoff,
 )
 from kvserver.backup.source import clock
@@ -43,7 +44,7 @@ class Runner:
     def __init__(self, client: Client, target: Target, policy: Policy = Policy()) -> None:
         self.client, self.target, self.policy = client, target, policy
         self.stopping = threading.Event()
-        self.progress = Progress()
+        self.progress = Progress(policy.unobserved_seconds_max)
         self._leases = LeaseReader()
         self._writer: SeriesWriter | None = None
         self._own_series: set[str] = set()
@@ -133,13 +134,25 @@ class Runner:
             log.warning("a new period begins, because %s", place.reason)
         name = format.new_series(catalog.next_number, place.history, sample.cluster_id)
         self._own_series.add(name)
-        earlier = self._writer.unread_leases if self._writer else []
+        earlier = self._writer.unread_leases if self._writer else self._unread(catalog, place)
         self._writer = SeriesWriter(
             client, self.target, self.policy, self.progress, self._leases, earlier
         )
         reason = self._writer.run(name, place, sample, self.stopping)
         if not self.stopping.is_set():
             log.warning("the recording is interrupted, because %s", reason)
+
+    def _unread(self, catalog: Catalog, place: lineage.Place) -> UnreadLeases:
+        """Ask for the TTLs that the previous runner hasn't stored."""
+        found: UnreadLeases = []
+        if place.parent and (first := place.parent.head.unread_revision):
+            for file in catalog.newest().changes_after(first - 1):
+                with suppress(Damaged):
+                    changes = format.read_changes(self.target, file)
+                    leases = {event.kv.lease for event in changes.events}
+                    if unread := leases - {0, *changes.ttl_seconds}:
+                        found.append((file, [self._leases.request(unread, file.last)]))
+        return found
 
     def _refuse_second_writer(self, catalog: Catalog) -> None:
         """Fail while another runner is writing. One that merely stalls is replaced: it sees the

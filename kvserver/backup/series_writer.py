@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 from kvserver.backup import format, leases, lineage, source
@@ -61,7 +62,10 @@ class Policy:
 class Progress:
     """What a runner has achieved, and what currently fails. Any thread may read it."""
 
-    def __init__(self) -> None:
+    def __init__(self, unobserved_seconds_max: float) -> None:
+        self.sampled = math.inf
+        """The monotonic time of the last sample."""
+        self._unobserved_seconds_max = unobserved_seconds_max
         self.restorable_until = 0.0
         """The newest restorable Unix time; 0 if there is none."""
         self.snapshot_time = 0.0
@@ -87,7 +91,12 @@ class Progress:
     @property
     def error(self) -> str:
         """Why the runner currently fails and retries; empty if all is well."""
-        return "; ".join(dict.fromkeys(map(_text, self.errors)))
+        text, seconds = (
+            "; ".join(dict.fromkeys(map(_text, self.errors))),
+            self._unobserved_seconds_max,
+        )
+        is_late = clock.monotonic() - self.sampled > seconds
+        return text or (f"the cluster hasn't been read for more than {seconds:.0f} s" * is_late)
 
     def note_failure(self, activity: str, error: Exception) -> None:
         if activity not in self._errors:
@@ -262,7 +271,7 @@ class SeriesWriter:
         while not recording.ended.is_set():
             with (
                 self._progress.retried("watch", recording.ended),
-                closing(source.open_watch(self._client, recording.received)) as self._stream,
+                source.open_watch(self._client, recording.received) as self._stream,
             ):
                 self._sample()  # the cluster may have been replaced since the last watch
                 if not recording.ended.is_set():
@@ -290,10 +299,12 @@ class SeriesWriter:
                     self._follow_compaction(sample, last.compact_revision, since)
             except Denied as error:  # the watch would go on, and store keys without their users
                 if not self._recording.ended.is_set():
-                    self._add_users(self._users.enabled(), since, since)
+                    unknown = replace(self._users.enabled(), hidden_revision=2**64)
+                    self._add_users(unknown, since, since)
                     self._recording.end(_text(error))
                 raise
             self._recording.add_sample(sample)
+            self._progress.sampled = clock.monotonic()
         return sample.revision
 
     def _follow_compaction(self, sample: Sample, before: int, since: Point) -> None:
@@ -333,14 +344,9 @@ class SeriesWriter:
         return observe
 
     def _change_users(self, users: Users, since: Point, until: Point) -> None:
-        """Record a possible change of users. It counts from the earliest point at which it can
-        have happened, or from the latest if authentication is off afterwards."""
-        is_opened = self._users.version.is_enabled and not users.version.is_enabled
+        """Record a possible change of users, which has happened between two points."""
         if users.version != self._users.version or not (users.is_empty and self._users.is_empty):
-            users = users.with_passwords_of(self._users)
-            if is_opened:  # a restore of a moment in between warns
-                self._add_users(self._users, since, until)
-            self._add_users(users, until if is_opened else since, until)
+            self._add_users(users.after(self._users), since, until)
 
     def _add_users(self, users: Users, *window: Point) -> None:
         """Without a `window`, these are a better copy of the current users."""
@@ -412,7 +418,7 @@ class SeriesWriter:
                 if self._users is not before or users.version != before.version:
                     is_newer = users.version.revision >= before.version.revision
                     if is_newer and not (self._users.is_complete or ended.is_set()):
-                        users = self._users.with_passwords_of(users, are_newer=True)
+                        users = self._users.with_passwords_of(users)
                     else:
                         users = self._users
                 self._add_users(users)
@@ -493,7 +499,9 @@ class SeriesWriter:
             file, ttls = self.unread_leases[0]
             with suppress(Damaged):  # it has expired
                 changes = format.read_changes(self._target, file)
-                changes = replace(changes, ttl_seconds=leases.known(ttls))
+                changes = replace(
+                    changes, ttl_seconds=leases.known([{**changes.ttl_seconds}, *ttls])
+                )
                 format.write_changes(
                     self._target, file.series, file.first, file.compact_revision, changes
                 )
@@ -508,7 +516,8 @@ class SeriesWriter:
             format.write_compaction(self._target, self._unstored_compactions[0])
             self._unstored_compactions.popleft()
         head = replace(head, users_files=self._users_files, has_snapshot=self._has_snapshot)
-        head = replace(head, source=" ".join(sorted(self._addresses)))
+        unread = self.unread_leases[0][0].first if self.unread_leases else 0
+        head = replace(head, source=" ".join(sorted(self._addresses)), unread_revision=unread)
         if head != self._head:
             format.write_head(self._target, self._origin, head)
             self._head = head

@@ -7,7 +7,7 @@ import os
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import BinaryIO
 
 from kvserver.backup import format, users
@@ -68,23 +68,26 @@ def check_watch(client: Client) -> None:
     refuse_proxy(client.transport, next(client.transport.reachable_endpoints()), FROM_NUL, FROM_NUL)
 
 
-def open_watch(client: Client, start_revision: int) -> WatchStream:
+@contextmanager
+def open_watch(client: Client, start_revision: int) -> Iterator[WatchStream]:
+    """Watch all keys, on a separate connection: on a slow link, samples would wait behind them."""
     endpoint = next(client.transport.reachable_endpoints())
-    stream = WatchStream(
-        client.transport, endpoint, seconds=None, needs_leader=True, probes_idle=True
+    request = rpc_pb2.WatchCreateRequest(
+        key=FROM_NUL, range_end=FROM_NUL, start_revision=start_revision, watch_id=FIRST_CHOSEN_ID
     )
-    stream.create(
-        rpc_pb2.WatchCreateRequest(
-            key=FROM_NUL,
-            range_end=FROM_NUL,
-            start_revision=start_revision,
-            watch_id=FIRST_CHOSEN_ID,
-        )
-    )
-    return stream
+    with (
+        Client(client.config) as own,
+        closing(
+            WatchStream(own.transport, endpoint, needs_leader=True, probes_idle=True)
+        ) as stream,
+    ):
+        stream.create(request)
+        yield stream
 
 
-def _revisions(stream: WatchStream, on_created: Callable[[], None]) -> Iterator[list[kv_pb2.Event]]:
+def _revisions(
+    stream: WatchStream, on_created: Callable[[], None], on_data: Callable[[float], None]
+) -> Iterator[list[kv_pb2.Event]]:
     """Yield the events of each whole revision, and an empty list if the next one is compacted."""
     events: list[kv_pb2.Event] = []
     for response in stream:
@@ -94,6 +97,7 @@ def _revisions(stream: WatchStream, on_created: Callable[[], None]) -> Iterator[
             raise cancellation_error(response, stream.endpoint)
         elif response.created:
             on_created()
+        on_data(clock.wall())
         for event in response.events:
             if events and events[0].kv.mod_revision != event.kv.mod_revision:
                 yield events
@@ -106,7 +110,7 @@ def _revisions(stream: WatchStream, on_created: Callable[[], None]) -> Iterator[
 
 def follow(stream: WatchStream, recording: Recording, on_created: Callable[[], None]) -> None:
     """Pass whole revisions from a watch to `recording`, until one of the two ends."""
-    for events in _revisions(stream, on_created):
+    for events in _revisions(stream, on_created, recording.note_data):
         if events:
             recording.add_revision(events, clock.wall())
         else:

@@ -1,8 +1,8 @@
 """Users and roles, which no watch reports.
 
 Every sample reads their version. After a change, the API shows everything but passwords at once;
-the hashes come from a snapshot, which can take minutes. A moment in between has the right users and
-permissions, with the passwords that were known before.
+the hashes come from a snapshot, which can take minutes. Until then the old ones stay valid only if
+the visible changes account for every step of the version, so that no password can have changed.
 
 A restored cluster repeats versions, so all is read again after every interruption.
 """
@@ -13,7 +13,7 @@ import secrets
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
@@ -47,27 +47,78 @@ class Users:
     tables: Mapping[str, Mapping[bytes, bytes]]
     is_complete: bool
     """False if the passwords are missing or may be out of date."""
+    hashes_revision: int = 0
+    """The auth revision of the snapshot that the passwords come from."""
+    hidden_revision: int = 0
+    """The last auth revision up to which a password may have changed."""
+    steps_ahead: int = 0
+    """The changes that were made and seen while these users were read. It isn't stored."""
 
     @property
     def is_empty(self) -> bool:
         return not (self.tables[AUTH_USERS] or self.tables[AUTH_ROLES])
 
-    def with_passwords_of(self, other: Users, *, are_newer: bool = False) -> Users:
-        """Fill in the passwords that are missing; if the others `are_newer`, replace the rest."""
-        known, rows = other.tables[AUTH_USERS], {}
-        for name, row in self.tables[AUTH_USERS].items():
-            user = auth_pb2.User.FromString(row)
-            if name in known and (are_newer or not (user.password or user.options.no_password)):
-                roles, user = user.roles, auth_pb2.User.FromString(known[name])
+    @property
+    def users(self) -> list[auth_pb2.User]:
+        return list(map(auth_pb2.User.FromString, self.tables[AUTH_USERS].values()))
+
+    @property
+    def roles(self) -> list[auth_pb2.Role]:
+        return list(map(auth_pb2.Role.FromString, self.tables[AUTH_ROLES].values()))
+
+    def after(self, earlier: Users) -> Users:
+        """Return these users, which were read without passwords, with those of `earlier`."""
+        steps = self.version.revision - earlier.version.revision
+        ahead = earlier.steps_ahead + _steps_min(earlier, self) - steps
+        is_hidden = self.version.revision > 0 and ahead < 0
+        hidden = self.version.revision if is_hidden else earlier.hidden_revision
+        users = self.with_passwords_of(earlier)
+        return replace(users, hidden_revision=hidden, steps_ahead=max(ahead, 0))
+
+    def with_passwords_of(self, other: Users) -> Users:
+        known, users = {user.name: user for user in other.users}, self.users
+        for user in users:
+            if user.name in known:
+                roles = list(user.roles)
+                user.CopyFrom(known[user.name])
                 user.roles[:] = roles
-            rows[name] = user.SerializeToString()
-        auth = {**other.tables[AUTH], **self.tables[AUTH]}
-        return Users(self.version, {**self.tables, AUTH: auth, AUTH_USERS: rows}, False)
+        tables = {**self.tables, AUTH: {**other.tables[AUTH], **self.tables[AUTH]}}
+        return replace(self, tables=tables, hashes_revision=other.hashes_revision)._with(users)
+
+    def without_passwords(self) -> Users:
+        users = self.users
+        for user in users:
+            user.password = b""
+        return self._with(users)
+
+    def locked(self) -> Users:
+        """Return these users without passwords and roles, and with authentication on."""
+        return self.enabled()._with([auth_pb2.User(name=user.name) for user in self.users])
+
+    def common_with(self, earlier: Users) -> Users:
+        """Return only the access that both allow. Authentication is on if it is in either."""
+        facts, hashes = _facts(earlier), {user.name: user.password for user in earlier.users}
+        users = [user for user in self.users if user.name in hashes]
+        roles = [role for role in self.roles if (AUTH_ROLES, role.name) in facts]
+        for user in users:
+            user.roles[:] = [name for name in user.roles if (AUTH_USERS, user.name, name) in facts]
+            if hashes[user.name] not in (b"", user.password):
+                user.password = b""
+        for role in roles:
+            kept = [one for one in role.keyPermission if _permission(role, one) in facts]
+            role.CopyFrom(auth_pb2.Role(name=role.name, keyPermission=kept))
+        rows = {role.name: role.SerializeToString() for role in roles}
+        both = self.enabled() if earlier.version.is_enabled else self
+        return replace(both, tables={**both.tables, AUTH_ROLES: rows})._with(users)
 
     def enabled(self) -> Users:
         """Return these users after an unknown change that has left authentication on."""
-        auth = {**self.tables[AUTH], ENABLED: b"\1"}
-        return Users(AuthVersion(True, 0), {**self.tables, AUTH: auth}, False)
+        tables = {**self.tables, AUTH: {**self.tables[AUTH], ENABLED: b"\1"}}
+        return replace(self, version=AuthVersion(True, 0), tables=tables, is_complete=False)
+
+    def _with(self, users: list[auth_pb2.User]) -> Users:
+        rows = {user.name: user.SerializeToString() for user in users}
+        return replace(self, tables={**self.tables, AUTH_USERS: rows}, is_complete=False)
 
     def with_usable_root(self) -> tuple[Users, str]:
         """Give root a random password if it needs one and none is known, and return that too."""
@@ -77,8 +128,34 @@ class Users:
         password = "" if root.password or root.options.no_password else secrets.token_hex(12)
         root.name, root.roles[:] = ROOT, sorted({*root.roles, ROOT})
         root.password = hash_password(password, COST_DEFAULT) if password else root.password
-        rows = {**self.tables[AUTH_USERS], ROOT: root.SerializeToString()}
-        return Users(self.version, {**self.tables, AUTH_USERS: rows}, False), password
+        return self._with([*self.users, root]), password
+
+
+def _permission(role: auth_pb2.Role, permission: auth_pb2.Permission) -> tuple[object, ...]:
+    return AUTH_ROLES, role.name, permission.SerializeToString()
+
+
+def _facts(users: Users) -> set[tuple[object, ...]]:
+    """Return (table, name) for each user and role, and (table, name, grant) for each grant."""
+    return {
+        *((table, name) for table in (AUTH_USERS, AUTH_ROLES) for name in users.tables[table]),
+        *((AUTH_USERS, user.name, name) for user in users.users for name in user.roles),
+        *(_permission(role, one) for role in users.roles for one in role.keyPermission),
+    }
+
+
+def _steps_min(earlier: Users, later: Users) -> int:
+    """Return a lower bound for the auth revisions between two states, without new passwords. One
+    call can remove many grants, so all that were revoked count as one."""
+    old, new = _facts(earlier), _facts(later)
+    deleted = {fact for fact in old - new if len(fact) == 2}
+    regranted = {fact[:2] for fact in new - old}  # a permission's type changes in one call
+    is_revoked = any(
+        fact[:2] in new and fact[:2] not in regranted and (AUTH_ROLES, fact[2]) not in deleted
+        for fact in old - new - deleted
+    )
+    is_opened = earlier.version.is_enabled and not later.version.is_enabled
+    return len(new - old) + len(deleted) + is_revoked + is_opened
 
 
 def users_in(image: Image) -> Users:
@@ -89,7 +166,8 @@ def users_in(image: Image) -> Users:
         for table in TABLES
     }
     is_enabled, revision = tables[AUTH].get(ENABLED) == b"\1", tables[AUTH].get(REVISION, b"")
-    return Users(AuthVersion(is_enabled, int.from_bytes(revision)), tables, True)
+    version = AuthVersion(is_enabled, int.from_bytes(revision))
+    return Users(version, tables, True, version.revision)
 
 
 def read_version(client: Client) -> AuthVersion:
@@ -143,7 +221,8 @@ def read_users(
     auth = {ENABLED: bytes([version.is_enabled])}
     if version.revision > 0:
         auth[REVISION] = version.revision.to_bytes(8)
-    return Users(version, {AUTH: auth, AUTH_USERS: users, AUTH_ROLES: roles}, False)
+    tables = {AUTH: auth, AUTH_USERS: users, AUTH_ROLES: roles}
+    return Users(version, tables, False, hidden_revision=version.revision)
 
 
 def _read_list(client: Client, method: str, name: bytes = b"") -> list[bytes]:

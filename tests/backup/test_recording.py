@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
+from time import monotonic
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 from kvserver.backup import recording as module
 from kvserver.backup.leases import LeaseReader, known
 from kvserver.backup.recording import Recording, Sample
+from kvserver.backup.series_writer import Progress
 from kvserver.backup.source import follow
 from kvserver.proto import rpc_pb2
 from tests.backup.helpers import SECONDS_MAX, put
@@ -129,6 +131,24 @@ def test_steady_download_counts_as_observation(recording: Recording, chunks, goe
         recording.note_data(time)
     assert recording.observe(sample(6, 130)) == goes_on
     assert end_of(recording) == (5, 100)
+
+
+def test_steady_watch_counts_as_observation(recording: Recording, monkeypatch) -> None:
+    def responses():
+        for clock.now in (108, 116, 124):
+            yield rpc_pb2.WatchResponse(events=[put(6)], fragment=True)
+
+    clock = SimpleNamespace(wall=lambda: clock.now)
+    monkeypatch.setattr("kvserver.backup.source.clock", clock)
+    follow(responses(), recording, lambda: None)
+    assert recording.observe(sample(6, 130))
+
+
+def test_cluster_that_is_not_sampled_counts_as_failure() -> None:
+    progress = Progress(unobserved_seconds_max=10)
+    assert not progress.error
+    progress.sampled = monotonic() - 11
+    assert "hasn't been read" in progress.error
 
 
 def test_repeated_revision_must_have_the_same_content(recording: Recording) -> None:

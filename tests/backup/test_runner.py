@@ -420,6 +420,21 @@ def test_ttls_that_are_unreadable_keep_their_keys_and_are_stored_later(client, t
     assert [ttls[lease] for lease in leases] == list(range(3000, 3100)) and "TTL" not in notes
 
 
+def test_restarted_runner_reads_the_ttls_that_were_left_unread(client, target, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(LeaseReader, "read_some", lambda *_: False)
+        patch.setattr(LeaseReader, "wait_for", lambda *_: None)
+        for _ in range(2):
+            with backing_up(client, target):
+                lease = client.grant_lease(600).ID
+                client.put(f"lock/{lease}", "", lease=lease)
+    assert "unknown TTL" in restored_ttls(read_catalog(target).find())[1]
+    with backing_up(client, target):
+        pass
+    ttls, notes = restored_ttls(read_catalog(target).find())
+    assert ttls[lease] == 600 and "TTL" not in notes
+
+
 def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypatch) -> None:
     monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
     with backing_up(client, target) as runner:
@@ -796,7 +811,39 @@ def test_moment_has_its_users_also_before_their_snapshot_is_taken(
     assert not is_enabled and password_matches("old", users["leaver"].password)
     for path in Path(target.url).glob("users/*/*"):
         path.write_bytes(b"")
-    assert newest()[0] and "is damaged" in newest()[2]
+    assert newest()[0] and "is damaged" in newest()[2] and not newest()[1]["leaver"].password
+
+
+def test_passwords_are_restored_only_if_none_can_have_changed(target, tmp_path, monkeypatch):
+    def password(at: float | None = None) -> bytes:
+        return restored_users(read_catalog(target).find(time=at))[1]["alice"].password
+
+    with (
+        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member) as client,
+    ):
+        client.add_user("alice", "old")
+        with backing_up(client, target):
+            pass
+        with monkeypatch.context() as patch:
+            patch.setattr(series_writer.SeriesWriter, "_snapshot", lambda *_, **__: None)
+            client.add_role("reader")
+            client.grant_role("alice", "reader")
+            (runner := Runner(client, target, QUICK)).start()
+            try:
+                wait_restorable(runner)
+                assert password_matches("old", password())
+                client.change_password("alice", "new")
+                wait_restorable(runner)
+                changed = wait_restorable(runner)
+                client.add_role("writer")
+                wait_restorable(runner)
+                assert password(changed) == password() == b""
+                patch.undo()
+                wait_until(password, SECONDS_MAX, "the passwords", 0.2)
+            finally:
+                runner.stop()
+    assert password_matches("new", password(changed))
 
 
 def test_password_is_recorded_although_roles_change_during_every_snapshot(
@@ -830,13 +877,15 @@ def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp
         running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
         client_of(member, user="root", password="secret") as client,
     ):
-        for name in ("root", "leaver"):
+        for name in ("root", "leaver", "alice"):
             client.add_user(name, "secret")
         client.grant_role("root", "root")
         client.enable_auth()
         with backing_up(client, target):
             pass
         client.delete_user("leaver")
+        client.add_user("intruder", "secret")
+        client.change_password("alice", "new")
         between = client.put("k", "1").header.revision
         client.disable_auth()
         client.put("k", "2")
@@ -847,21 +896,24 @@ def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp
         assert read_catalog(target).problems == []
         with backing_up(client, target):
             pass
-    is_enabled, _, notes = restored_users(read_catalog(target).find(revision=between))
-    assert is_enabled and "may have changed" in notes
+    is_enabled, users, notes = restored_users(read_catalog(target).find(revision=between))
+    assert is_enabled and "may have changed" in notes and "until you set one: 'alice'." in notes
+    assert list(users) == ["alice", "root"] and password_matches("secret", users["root"].password)
 
 
 def test_runner_without_a_user_records_that_authentication_is_on(target, tmp_path: Path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
         client_of(member) as client,
-        backing_up(client, target) as runner,
     ):
-        client.add_user("root", "secret")
-        client.grant_role("root", "root")
-        client.enable_auth()
-        wait_until(lambda: runner.progress.error, SECONDS_MAX, "the error")
-    assert restored_users(read_catalog(target).find())[0]
+        client.add_user("alice", "secret")
+        with backing_up(client, target) as runner:
+            client.add_user("root", "secret")
+            client.grant_role("root", "root")
+            client.enable_auth()
+            wait_until(lambda: runner.progress.error, SECONDS_MAX, "the error")
+    is_enabled, users, _ = restored_users(read_catalog(target).find())
+    assert is_enabled and not users["alice"].password
 
 
 def _writes(client: Client) -> bool:

@@ -34,6 +34,8 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     is_newer = bool(periods) and (backup is None or spans[0].end >= backup.taken_at)
     continuous = periods[0] if is_newer else None
     revision = continuous.last_revision if continuous else backup and backup.revision
+    others = (s for s in spans if s.period and _is_other(s.period, continuous))
+    earlier = next(others, None)
     context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
@@ -43,8 +45,10 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "survivor_commands": _continue_from(survivor) if survivor else [],
         "backup": backup,
         "continuous": spans[0] if continuous else None,
-        "earlier": next((s for s in spans if s.period and _is_other(s.period, continuous)), None),
-        "download_commands": _download(continuous) if continuous else [],
+        "earlier": earlier,
+        "download_commands": _download(continuous, earlier.period if earlier else None)
+        if continuous
+        else [],
         "backup_commands": _restore(health, "moment.db" if continuous else "BACKUP-FILE"),
         "changes_lost": _changes_lost(survivor, revision or None),
     }
@@ -75,10 +79,18 @@ def _is_other(period: Period, newest: Period | None) -> bool:
     )
 
 
-def _download(period: Period) -> list[tuple[str, str]]:
-    command = f"kvctl backup download {shlex.quote(period.target.url)} moment.db"
-    earlier = f"{command} \\\n  --at '{time_text(period.end)}'"
-    return [("Newest state", command), ("A time", earlier)]
+def _download(newest: Period, earlier: Period | None) -> list[tuple[str, str]]:
+    """Return commands that name their history, because another may begin before they are run."""
+
+    def command(period: Period) -> str:
+        url = shlex.quote(period.target.url)
+        return f"kvctl backup download {url} moment.db --history {period.history}"
+
+    return [
+        ("Newest state", command(newest)),
+        ("A time", f"{command(newest)} \\\n  --at '{time_text(newest.end)}'"),
+        *([("Earlier cluster", command(earlier))] if earlier else []),
+    ]
 
 
 def _restore(health: Health, file: str) -> list[tuple[str, str]]:

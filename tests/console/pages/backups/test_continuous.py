@@ -147,8 +147,9 @@ def test_connection_to_another_cluster_keeps_the_earlier_period(
         assert new.period.cluster_id != old.period.cluster_id
         assert cell(as_admin.get(PAGE).text, "Period") == ["Restorable", "Gap", "Restorable"]
         recovery = as_admin.get(reverse("recovery", args=["one"]), {"restore": ""})
-        assert f"kvctl backup download {new.period.target.url} moment.db" in recovery.text
-        assert old.period.target.url in text_of(recovery, "[data-state=earlier-cluster]")
+        for span in (new, old):
+            assert f"download {span.period.target.url} moment.db --history 1" in recovery.text
+        assert "other data" in text_of(recovery, "[data-state=earlier-cluster]")
         refused = restore(as_admin, prefix, gap.start + (gap.end - gap.start) / 2)
         assert "has a gap from" in problem(refused)
         apply(as_admin, restore(as_admin, prefix, before))
