@@ -1,19 +1,21 @@
 """Sends one read to several members until one answers.
 
 The next endpoint is tried when the previous ones have failed or haven't answered within
-`hedge_seconds`. The first response wins.
+`hedge_seconds`. After the last one, they get further copies in turn, each after the next of
+`pauses`, for as long as a call is unanswered. The first response wins.
 
 A member that doesn't answer first gets a reachability check (a probe). If that succeeds, the member
 may be sending a large response, with which copies of the read would compete. The next copy is then
-sent only after `retry_seconds`, which doubles each time. It is needed because an etcd 3.4 follower
-never answers a read during which its leader stopped."""
+sent only after a pause. It is needed because an etcd 3.4 follower never answers a read during which
+its leader stopped."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import cycle
 from typing import Any
 
 import grpc
@@ -43,21 +45,22 @@ class HedgedRead:
 
     def __init__(
         self,
-        endpoints: Iterable[Endpoint],
+        endpoints: Sequence[Endpoint],
         start_call: StartCall,
         *,
         hedge_seconds: float,
         probe: StartCall | None = None,
-        retry_seconds: float = RETRY_SECONDS,
+        pauses: Iterable[float] = (),
         is_patient: bool = False,
     ) -> None:
         self._is_patient = is_patient
         self._start_call = start_call
         self._probe = probe
         self._hedge_seconds = hedge_seconds
-        self._retry_seconds = retry_seconds
+        self._pauses = iter(pauses)
         self._waiting = deque(endpoints)
-        self._retries: list[tuple[float, Endpoint]] = []
+        self._turns = cycle(endpoints)
+        self._retries: dict[Endpoint, float] = {}
         self._optional: set[Endpoint] = set()
         self._running: dict[Any, _Attempt] = {}
         self._probes: dict[Any, Any] = {}
@@ -68,7 +71,7 @@ class HedgedRead:
     async def next(self) -> tuple[Endpoint, Any] | None:
         """Return the next (endpoint, finished call), or None when all have finished. For a member
         that fails its reachability check, the failed check takes the place of the read."""
-        while self._waiting or self._running or {e for _, e in self._retries} - self._optional:
+        while self._waiting or self._running or self._retries.keys() - self._optional:
             self._start_due_calls()
             if outcome := self._outcome(await self._ended.take(self._next_event_at())):
                 return outcome
@@ -86,17 +89,18 @@ class HedgedRead:
     def retry(self, endpoint: Endpoint, seconds: float, *, is_optional: bool = False) -> None:
         """Schedule the read to be sent to `endpoint` again in `seconds`, after a temporary error.
         With `is_optional`, that happens only if another member's answer is still awaited."""
-        self._retries.append((monotonic() + seconds, endpoint))
+        self._retries[endpoint] = monotonic() + seconds
         (self._optional.add if is_optional else self._optional.discard)(endpoint)
 
     def _start_due_calls(self) -> None:
         now = monotonic()
-        if self._waiting and (not self._running or now >= self._next_at):
-            self._next_at = now + self._hedge_seconds * (2 if self._probe else 1)
-            self._start(_Attempt(self._waiting.popleft(), now + self._hedge_seconds))
-        due = [endpoint for at, endpoint in self._retries if now >= at]
-        self._retries = [(at, endpoint) for at, endpoint in self._retries if now < at]
-        for endpoint in due:
+        if now >= self._next_at or (self._waiting and not self._running):
+            endpoint = self._waiting.popleft() if self._waiting else next(self._turns)
+            hedge_seconds = self._hedge_seconds * (2 if self._probe else 1)
+            self._next_at = now + (hedge_seconds if self._waiting else next(self._pauses, NEVER))
+            self._start(_Attempt(endpoint, now + self._hedge_seconds))
+        for endpoint in [endpoint for endpoint, at in self._retries.items() if now >= at]:
+            del self._retries[endpoint]
             self._start(_Attempt(endpoint, NEVER))
         if self._probe is None:
             return
@@ -114,42 +118,43 @@ class HedgedRead:
 
     def _outcome(self, ended: Any) -> tuple[Endpoint, Any] | None:
         if ended in self._running:
-            if self._running[ended].endpoint not in self._optional:
+            if self._waiting and self._running[ended].endpoint not in self._optional:
                 self._next_at = monotonic()  # if the result is unusable, try the next endpoint
             return self._running.pop(ended).endpoint, ended
         call = self._probes.pop(ended, None)
         if call not in self._running:
             return None
         if ended.cancelled() or probe_succeeded(ended):
-            endpoint = self._running[call].endpoint
-            if ended.cancelled() or ended.exception() or getattr(ended.result(), "leader", True):
-                self._waiting.append(endpoint)
-                self._next_at = monotonic() + self._retry_seconds
-                self._retry_seconds *= 2
-            else:  # a member without a leader has nothing to send
-                self.retry(endpoint, RETRY_SECONDS)
+            if not ended.cancelled() and not ended.exception() and not ended.result().leader:
+                self.retry(self._running[call].endpoint, RETRY_SECONDS)  # it has nothing to send
+            elif self._waiting:
+                self._next_at = monotonic() + next(self._pauses, NEVER)
             return None
         if self._is_patient:
             return None
         call.cancel()
-        self._next_at = monotonic()
+        if self._waiting:
+            self._next_at = monotonic()
         return self._running.pop(call).endpoint, ended
 
     def _next_event_at(self) -> float:
         """Return the time at which the next call or probe is due."""
-        due = [at for at, _ in self._retries]
-        if self._waiting:
-            due.append(self._next_at)
+        due = [self._next_at, *self._retries.values()]
         if self._probe is not None:
             due += [attempt.probe_at for attempt in self._running.values()]
-        return min(due, default=NEVER)
+        return min(due)
 
 
 def probe_succeeded(probe: Any) -> bool:
     """Wait for the call `probe`, which checks that a member is reachable. Return True if the member
     responded, even with an error."""
+    return not ((failure := failure_of(probe)) and is_member_at_fault(failure))
+
+
+def failure_of(call: Any, endpoint: Endpoint | str = "") -> CallFailed | None:
+    """Wait for a read, and return its error if it has one."""
     try:
-        probe.result()
+        call.result()
     except grpc.RpcError as error:
-        return not is_member_at_fault(CallFailed.from_rpc(error, "", is_write=False))
-    return True
+        return CallFailed.from_rpc(error, str(endpoint), is_write=False)
+    return None

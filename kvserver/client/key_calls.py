@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Literal
 
 from kvserver.client.calls import Calls
 from kvserver.client.errors import CallFailed, Denied, Unavailable
 from kvserver.client.key_ranges import FROM_NUL, Text, after, bounds, to_bytes
-from kvserver.client.stubs import renewal
+from kvserver.client.stubs import renewal, renewal_at_proxy
 from kvserver.client.txn import Compare, Get, Operation, Txn, txn_request
 from kvserver.client.waiting import in_thread, monotonic, result_of, run
 from kvserver.errors import Code
@@ -19,7 +20,7 @@ SortField = Literal["key", "version", "create", "mod", "value"]
 
 PAGE_BYTES = 4 * 1024 * 1024
 PAGE_SECONDS = 10.0
-PAGE_GROWTH_MAX = 4
+PAGE_GROWTH_MAX = 4.0
 FIRST_PAGE_KEYS = 20
 """With etcd's limit for values, this many keys always fit into a response."""
 
@@ -145,7 +146,7 @@ class KeyCalls(Calls):
             if isinstance(failure, Unavailable | Denied):
                 raise
         # etcd's gRPC proxy ends that call without a response.
-        at_proxy = self.read(lambda s: s.side.keep_alive_at_proxy, request)
+        at_proxy = self.read(renewal_at_proxy, request)
         return await result_of(in_thread(lambda: run(at_proxy)))
 
     async def revoke_lease(self, lease: int) -> rpc.LeaseRevokeResponse:
@@ -182,7 +183,7 @@ class Pages:
         self._start, self._end = keys
         self._client, self._revision, self._keys_only = client, revision, keys_only
         self._limit = page_keys if keys_only else min(page_keys, FIRST_PAGE_KEYS)
-        self._limit_max = page_keys
+        self._limit_max, self._growth = page_keys, PAGE_GROWTH_MAX
 
     async def next(self) -> Sequence[KeyValue]:
         """Return the next keys; none at the end."""
@@ -200,7 +201,8 @@ class Pages:
                 may_be_large = failure.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
                 if not may_be_large or self._limit == 1:
                     raise
-                self._limit = max(1, self._limit // 8)
+                # Pages grow slowly from now on: an abandoned one still takes up the link.
+                self._limit, self._growth = max(1, self._limit // 8), 1.125
                 continue
             self._limit = 0
             if page.more:
@@ -208,7 +210,8 @@ class Pages:
                 seconds = max(monotonic() - began_at, 0.001)
                 in_time = len(page.kvs) * min(self._client._seconds / 4, PAGE_SECONDS) / seconds
                 fitting = min(fitting, max(int(in_time), min(len(page.kvs), FIRST_PAGE_KEYS)))
-                self._limit = max(1, min(fitting, len(page.kvs) * PAGE_GROWTH_MAX, self._limit_max))
+                grown = math.ceil(len(page.kvs) * self._growth)
+                self._limit = max(1, min(fitting, grown, self._limit_max))
                 self._start = after(page.kvs[-1].key)
                 self._revision = self._revision or page.header.revision
             return page.kvs

@@ -453,7 +453,7 @@ class _SharedStream:
         except CallFailed as error:
             if is_token_expired(error) and self._transport.config.user:
                 raise _NewToken from None
-            self._transport.mark_failed(endpoint)  # it may answer probes and serve no watch
+            self._transport.stream_failed(endpoint)  # it may answer probes and serve no watch
             raise
         finally:
             stream.close()

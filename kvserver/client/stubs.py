@@ -1,8 +1,9 @@
-"""Opens a gRPC channel to one endpoint and creates the stubs of etcd's services on it."""
+"""The connections to one endpoint, and the stubs of etcd's services on each."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import sys
 import threading
@@ -17,6 +18,7 @@ from google.protobuf.descriptor_pb2 import MethodDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.errors import NO_CONNECTION, CallFailed, is_member_at_fault
 from kvserver.client.waiting import in_thread, is_blocking, monotonic, wake_job
 from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
@@ -37,11 +39,11 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     # Two clients with different credentials for one address never share a connection.
     ("grpc.use_local_subchannel_pool", 1),
 )
-MAIN_CHANNELS = 3
-SWITCH_SECONDS = 1.0
-IDLE_SECONDS_MAX = 30.0
-"""The time within which gRPC closes a connection without calls."""
-SIDE_CHANNELS = 3
+CONNECTIONS_MAX = 4
+RETIRED_SECONDS = 40.0
+"""The time within which gRPC closes a connection that is unused or dead."""
+WELL_SECONDS = 3.0
+"""For how long after its last response a connection gets writes without a probe."""
 
 _grpc_loop: asyncio.AbstractEventLoop | None = None
 _grpc_loop_process = 0
@@ -64,33 +66,47 @@ def grpc_loop() -> asyncio.AbstractEventLoop | None:
     return loop
 
 
+class Pool:
+    """Connections to one endpoint, of which new calls use the `current` one. Thread-safe.
+
+    A connection that is silent or fails may be dead, be busy with a large message, or lead through
+    a load balancer to a bad member. It is retired, but not closed, because it may only be slow."""
+
+    def __init__(self, connect: Callable[[], Stubs]) -> None:
+        self._connect = connect
+        self.current = connect()
+        self.connections = [self.current]
+
+    def record(self, used: Stubs, failure: CallFailed | None = None) -> None:
+        """Take note of the outcome of a call. A connection that answers becomes the current one."""
+        if failure and is_member_at_fault(failure) and NO_CONNECTION not in failure.message:
+            self.retire(used)
+        elif failure and not failure.message.startswith("etcdserver: "):
+            used.well_until = 0.0
+        else:
+            used.well_until, used.retired_at = monotonic() + WELL_SECONDS, -math.inf
+            self.current = used
+
+    def retire(self, used: Stubs) -> None:
+        """Let new calls use another connection, if possible one that hasn't been retired lately."""
+        used.well_until, used.retired_at = 0.0, monotonic()
+        if used is self.current:
+            best = min(self.connections, key=lambda stubs: stubs.retired_at)
+            is_suspect = best.retired_at > used.retired_at - RETIRED_SECONDS
+            if is_suspect and len(self.connections) < CONNECTIONS_MAX:
+                self.connections.append(best := self._connect())
+            self.current = best
+
+
 class Stubs:
-    """The gRPC stubs of one member's services; with `is_asyncio`, those of `grpc.aio`."""
+    """One channel, which connects at its first call, and the gRPC stubs of a member's services on
+    it; with `is_asyncio`, those of `grpc.aio`."""
 
     def __init__(self, endpoint: Endpoint, config: ClientConfig, is_asyncio: bool = False) -> None:
-        self.endpoint = endpoint
-        api = grpc.aio if is_asyncio else grpc
-        self._mains = [_open_channel(api, endpoint, config) for _ in range(MAIN_CHANNELS)]
-        self.sides = [_Side(_open_channel(api, endpoint, config)) for _ in range(SIDE_CHANNELS)]
-        self.side = self.sides[0]
-        """The one that has answered last. The others are spares for when it is silent."""
-        self.channels = [*self._mains, *(side.channel for side in self.sides)]
+        self.channel = _open_channel(grpc.aio if is_asyncio else grpc, endpoint, config)
         self.well_until = 0.0
         """The time until which a write needs no probe, because the member has just answered."""
-        self._switches, self._switch_from = 0, 0.0
-        self._use(self._mains[0])
-
-    def switch_channel(self) -> None:
-        """Make new calls on another connection, which a load balancer may pass to another member.
-        After the last one, wait until the others have closed for being idle."""
-        if monotonic() >= self._switch_from:
-            self._switches = (self._switches + 1) % MAIN_CHANNELS
-            is_last = self._switches == MAIN_CHANNELS - 1
-            self._switch_from = monotonic() + (IDLE_SECONDS_MAX if is_last else SWITCH_SECONDS)
-            self._use(self._mains[self._switches])
-
-    def _use(self, channel: Any) -> None:
-        self.channel = channel
+        self.retired_at = -math.inf
         self.kv = self._service(rpc_pb2, "KV")
         self.watch = self._service(rpc_pb2, "Watch")
         self.lease = self._service(rpc_pb2, "Lease")
@@ -99,12 +115,13 @@ class Stubs:
         self.auth = self._service(rpc_pb2, "Auth")
         self.changes = self._service(changes_pb2, "Changes")
         self.clients = self._service(clients_pb2, "Clients")
+        lease_methods = rpc_pb2.DESCRIPTOR.services_by_name["Lease"].methods_by_name
+        self.keep_alive_once = _method(self.channel, lease_methods["LeaseKeepAlive"], is_unary=True)
 
     @property
     def has_background_calls(self) -> bool:
         """Whether a thread of gRPC still serves a stream or a future, even a cancelled one."""
-        states = (getattr(c, "_call_state", None) for c in self.channels)
-        return any(getattr(state, "managed_calls", 0) for state in states)
+        return bool(getattr(getattr(self.channel, "_call_state", None), "managed_calls", 0))
 
     def _service(self, module: Any, name: str) -> Any:
         """Create a stub. The generated ones refuse to work with older releases of gRPC."""
@@ -112,24 +129,14 @@ class Stubs:
         return SimpleNamespace(**{m.name: _method(self.channel, m) for m in service.methods})
 
 
-class _Side:
-    """A channel for renewals, sign-ins and checks of a silent member, which must not queue behind a
-    large message. It connects at its first call."""
-
-    def __init__(self, channel: Any) -> None:
-        services = rpc_pb2.DESCRIPTOR.services_by_name
-        keep_alive = services["Lease"].methods_by_name["LeaseKeepAlive"]
-        self.channel = channel
-        self.status = _method(channel, services["Maintenance"].methods_by_name["Status"])
-        self.authenticate = _method(channel, services["Auth"].methods_by_name["Authenticate"])
-        self.keep_alive_once = _method(channel, keep_alive, is_unary=True)
-        """A stream with one request and one response is a plain call, which needs no thread."""
-        self.keep_alive_at_proxy = _FirstResponse(_method(channel, keep_alive))
-
-
 def renewal(stubs: Stubs) -> Any:
-    """Select the method that renews a lease."""
-    return stubs.side.keep_alive_once
+    """Select the method that renews a lease. A stream with one request and one response is a plain
+    call, which needs no thread."""
+    return stubs.keep_alive_once
+
+
+def renewal_at_proxy(stubs: Stubs) -> Any:
+    return _FirstResponse(stubs.lease.LeaseKeepAlive)
 
 
 def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:

@@ -1,12 +1,15 @@
 """Chooses a member for each call, and keeps the channels and the auth token.
 
-A read goes to the member that answered last, in a plain call. If that fails or is slow, the read is
-sent to the other members (hedged_read.py). A write is sent to a member that has just answered, if
-necessary a probe, and again only if it has provably been refused. An endpoint that has failed is
-tried last for some seconds.
+A read goes to the member that answered last; while it is unanswered, it is joined by copies to
+each member in turn (hedged_read.py). A write is sent on a connection that has just answered, if
+necessary a probe, and again only if it has provably been refused. A connection on which any call
+fails or needs a copy is replaced, and one that answers is used again (`Pool`).
 
-A slow call is joined by another attempt, not cancelled. The exception is the plain call, which
-can't be left running; after it was slow once, reads do without it for a while."""
+Renewals, sign-ins and the checks of a silent member are reads like any other, but have a separate
+pool, because gRPC would queue them behind large messages.
+
+The first attempt of an ordinary read is a plain call, which is cheaper but can't be left running.
+After it was slow once, reads do without it for a while."""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
@@ -37,8 +40,16 @@ from kvserver.client.errors import (
     is_member_at_fault,
     is_token_expired,
 )
-from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, probe_succeeded
-from kvserver.client.stubs import SIDE_CHANNELS, MethodSelector, Stubs, grpc_loop, renewal
+from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, failure_of, probe_succeeded
+from kvserver.client.stubs import (
+    WELL_SECONDS,
+    MethodSelector,
+    Pool,
+    Stubs,
+    grpc_loop,
+    renewal,
+    renewal_at_proxy,
+)
 from kvserver.client.tls import explained, may_be_tls
 from kvserver.client.waiting import (
     FORK_SECONDS_MAX,
@@ -72,10 +83,6 @@ HEDGE_SECONDS = 0.5
 don't notice it."""
 SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
-SPARE_SHARE = 0.25
-"""The part of its time after which an unanswered renewal is also sent on another connection."""
-WELL_SECONDS = 3.0
-"""For how long after its last response a member gets writes without a probe."""
 CALL_SECONDS_MIN = 0.05
 CLOSE_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
@@ -110,7 +117,7 @@ class Transport:
 
     def _begin_in_process(self) -> None:
         self._lock = threading.RLock()  # a finalizer may run while it is held
-        self._stubs: dict[tuple[Endpoint, Loop], Stubs] = {}
+        self._pools: dict[tuple[Endpoint, Loop, bool], Pool] = {}
         self._sign_in: Future[str | None] | None = None
         self._shared = weakref.WeakValueDictionary[Callable[[Transport], Any], Any]()
 
@@ -126,33 +133,35 @@ class Transport:
             return
         with self._lock:
             self.is_closed = True
-            opened, self._stubs = self._stubs, {}
-        for (_, loop), stubs in opened.items():
-            for channel in stubs.channels:
-                await _close_channel(channel, loop)
+            opened, self._pools = self._pools, {}
+        for (_, loop, _), pool in opened.items():
+            for stubs in pool.connections:
+                await _close_channel(stubs.channel, loop)
 
-    def stubs(self, endpoint: Endpoint, loop: Loop = None) -> Stubs:
-        """Return the stubs of an ordinary channel, or those of `grpc.aio` for the running loop."""
-        if stubs := self._stubs.get((endpoint, loop)):
-            return stubs
+    def stubs(self, endpoint: Endpoint) -> Stubs:
+        """Return the stubs of the connection that an ordinary blocking call would use."""
+        return self._pool(endpoint).current
+
+    def _pool(self, endpoint: Endpoint, loop: Loop = None, is_urgent: bool = False) -> Pool:
+        """Return a pool of ordinary channels, or of those of `grpc.aio` for the running loop."""
+        if pool := self._pools.get(key := (endpoint, loop, is_urgent)):
+            return pool
         with self._lock:
             if self.is_closed:
                 raise _closed(endpoint)
             if _is_unusable:
                 raise RuntimeError(UNUSABLE_AFTER_FORK)
-            for key in [key for key in self._stubs if key[1] and key[1].is_closed()]:
-                del self._stubs[key]
-            if (endpoint, loop) not in self._stubs:
-                self._stubs[endpoint, loop] = Stubs(endpoint, self.config, loop is not None)
-            return self._stubs[endpoint, loop]
+            for ended in [other for other in self._pools if other[1] and other[1].is_closed()]:
+                del self._pools[ended]
+            if key not in self._pools:
+                self._pools[key] = Pool(partial(Stubs, endpoint, self.config, loop is not None))
+            return self._pools[key]
 
     @contextmanager
-    def _calling(
-        self, endpoint: Endpoint, select_method: MethodSelector, loop: Loop = None
-    ) -> Iterator[Any]:
-        """Provide a gRPC method, whose channel may be closed meanwhile."""
+    def _calling(self, endpoint: Endpoint) -> Iterator[None]:
+        """Surround the start of a call, whose channel may be closed meanwhile."""
         try:
-            yield select_method(self.stubs(endpoint, loop))
+            yield
         except (ValueError, grpc.aio.UsageError):
             if self.is_closed:
                 raise _closed(endpoint) from None
@@ -200,16 +209,23 @@ class Transport:
         loop: Loop = None,
     ) -> Any:
         """Start a call to one endpoint and return gRPC's future, or a task of `loop`."""
-        with self._calling(endpoint, select_method, loop) as method:
-            if loop is None:
-                return method.future(request, timeout=seconds, metadata=metadata)
+        pool = self._pool(endpoint, loop, select_method in URGENT)
+        method = select_method(stubs := pool.current)
 
-        async def call() -> Any:
+        async def on_loop() -> Any:
             return await method(request, timeout=seconds, metadata=metadata)
 
-        task = loop.create_task(call())
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or it is logged
-        return task
+        def record(ended: Any) -> None:
+            if not ended.cancelled() and not self.is_closed:
+                pool.record(stubs, failure_of(ended, endpoint))
+
+        with self._calling(endpoint):
+            if loop:
+                call = loop.create_task(on_loop())
+            else:
+                call = method.future(request, timeout=seconds, metadata=metadata)
+        call.add_done_callback(record)
+        return call
 
     def stream(
         self,
@@ -221,7 +237,8 @@ class Transport:
     ) -> Any:
         """Start a streaming call to `endpoint` and return gRPC's response iterator. `requests` is
         one request or an iterator of requests. The iterator raises gRPC's errors."""
-        with self._calling(endpoint, select_method) as method:
+        method = select_method(self.stubs(endpoint))
+        with self._calling(endpoint):
             return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
 
     async def _call(
@@ -235,8 +252,8 @@ class Transport:
     ) -> Any:
         """Make one call in the cheapest way: without a thread, a task or a future."""
         loop = grpc_loop()
-        stubs = self.stubs(endpoint, loop)
-        method, seconds = select_method(stubs), _left(deadline)
+        pool = self._pool(endpoint, loop, select_method in URGENT)
+        method, seconds = select_method(stubs := pool.current), _left(deadline)
         try:
             if loop:
                 response = await method(request, timeout=seconds, metadata=metadata)
@@ -247,10 +264,8 @@ class Transport:
                     method.future(request, timeout=seconds, metadata=metadata)
                 )
         except grpc.RpcError as error:
-            stubs.well_until = 0.0
             failure = CallFailed.from_rpc(error, str(endpoint), is_write=is_write)
-            if failure.message.startswith("etcdserver: ") and not is_member_at_fault(failure):
-                stubs.well_until = monotonic() + WELL_SECONDS
+            pool.record(stubs, failure)
             raise failure from None
         except (ValueError, grpc.aio.UsageError):
             if self.is_closed:
@@ -260,8 +275,7 @@ class Transport:
             if self.is_closed and (task := asyncio.current_task()) and not task.cancelling():
                 raise _closed(endpoint, is_sent_write=is_write) from None
             raise
-        if select_method is not renewal:  # that has another connection
-            stubs.well_until = monotonic() + WELL_SECONDS
+        pool.record(stubs)
         return response
 
     async def _first_response(
@@ -275,7 +289,7 @@ class Transport:
         hedged = partial(self._hedged, select_method, request, deadline, metadata)
         first, is_alone = self._preferred, len(self.config.endpoints) == 1
         is_suspect = monotonic() < self._slow_until or self._has_failed(first)
-        if skipped or is_suspect or select_method is renewal:
+        if skipped or is_suspect or select_method in URGENT:
             return await hedged(self._in_order(skipped), {})
         # A busy member gets the whole time if there is no other.
         limit = deadline if is_alone else min(deadline, monotonic() + HEDGE_SECONDS)
@@ -289,7 +303,7 @@ class Transport:
             self._slow_until = monotonic() + SLOW_SECONDS
         if monotonic() < deadline and (is_slow or failure.message == LEADER_CHANGED):
             return await hedged([*self._in_order([first]), first], {})
-        self.mark_failed(first)
+        self._mark_failed(first)
         return await hedged(self._in_order([first]), {first: failure})
 
     async def _hedged(
@@ -302,66 +316,70 @@ class Transport:
         failures: dict[Endpoint, CallFailed],
     ) -> tuple[Endpoint, Any]:
         loop, is_patient = grpc_loop(), self._is_patient(deadline)
-        is_renewal = select_method is renewal
-        is_side = is_renewal or select_method is _authenticate
-        sides: dict[Any, tuple[Stubs, Any]] = {}
+        latest: dict[Endpoint, tuple[Any, Pool, Stubs]] = {}
 
-        def start_renewal(endpoint: Endpoint) -> Any:
-            """Use a connection on which no copy is waiting, if there is one."""
-            stubs = self.stubs(endpoint, loop)
-            busy = [side for call, (_, side) in sides.items() if not call.done()]
-            side = min([stubs.side, *stubs.sides], key=busy.count)
-            call = self.start_call(
-                endpoint, lambda _: side.keep_alive_once, request, _left(deadline), metadata, loop
-            )
-            sides[call] = stubs, side
-            return call
+        def give_up(endpoint: Endpoint) -> None:
+            call, pool, stubs = latest.pop(endpoint)
+            if (call.cancelled() or not call.done()) and not self.is_closed:
+                pool.retire(stubs)
 
         def start(endpoint: Endpoint) -> Any:
-            seconds = _left(deadline)
+            if endpoint in latest:
+                give_up(endpoint)
+            pool, seconds = self._pool(endpoint, loop, select_method in URGENT), _left(deadline)
             if select_method is _status and not is_patient:
                 seconds = min(seconds, self._probe_seconds(endpoint))
-            return self.start_call(endpoint, select_method, request, seconds, metadata, loop)
+            stubs = pool.current
+            call = self.start_call(endpoint, select_method, request, seconds, metadata, loop)
+            latest[endpoint] = call, pool, stubs
+            return call
 
-        needs_probes = select_method not in (_status, renewal) and len(self.config.endpoints) > 1
+        needs_probes = select_method not in CHEAP and len(self.config.endpoints) > 1
         read = HedgedRead(
             endpoints,
-            start_renewal if is_renewal else start,
+            start,
             hedge_seconds=0.0 if all(map(self._has_failed, endpoints)) else HEDGE_SECONDS,
             probe=partial(self._probe, loop=loop) if needs_probes else None,
-            retry_seconds=max(RETRY_SECONDS, min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)),
+            pauses=self._pauses(select_method, deadline),
             is_patient=is_patient,
         )
-        for spare in range(1, SIDE_CHANNELS if is_renewal else 0):
-            for endpoint in endpoints:  # a follower may have passed its copy to a frozen leader
-                read.retry(endpoint, _left(deadline) * spare * SPARE_SHARE, is_optional=True)
-        with closing(read):
+        try:
             while not (failures and monotonic() >= deadline) and (outcome := await read.next()):
                 endpoint, call = outcome
                 if self.is_closed:
                     raise _closed(endpoint)
-                try:
-                    response = call.result()
-                except grpc.RpcError as error:
-                    failed = CallFailed.from_rpc(error, str(endpoint), is_write=False)
-                else:
-                    if is_renewal:
-                        stubs, side = sides[call]
-                        stubs.side = side
-                    self._mark_healthy(endpoint, loop, is_side)
-                    return endpoint, response
-                if not is_member_at_fault(failed):
-                    self._mark_healthy(endpoint, loop, is_side)
-                    raise failed
+                failed = failure_of(call, endpoint)
+                if not failed or not is_member_at_fault(failed):
+                    self._failed_until.pop(endpoint, None)
+                    self._preferred = endpoint
+                    del latest[endpoint]
+                    if failed:
+                        raise failed
+                    return endpoint, call.result()
                 failures.pop(endpoint, None)
                 failures[endpoint] = failed
                 if failed.message == LEADER_CHANGED:
                     read.retry(endpoint, LEADER_CHANGE_RETRY_SECONDS)
                 else:
-                    self.mark_failed(endpoint)
+                    self._mark_failed(endpoint)
                     if is_patient:
                         read.retry(endpoint, HEDGE_SECONDS, is_optional=True)
+        finally:
+            read.close()
+            for endpoint in [*latest]:
+                give_up(endpoint)
         raise await self._explained(failures, deadline) if failures else self.unavailable()
+
+    def _pauses(self, select_method: MethodSelector, deadline: float) -> Iterable[float]:
+        """Return the seconds between the copies of a read. Cheap ones reach every member several
+        times, because a follower may have passed the first to a frozen leader."""
+        if select_method is _status and not self._is_patient(deadline):
+            return ()
+        if select_method in CHEAP:
+            seconds = min(_left(deadline) / 4, RETRY_SECONDS) / len(self.config.endpoints)
+            return (seconds * 1.1**number for number in count())
+        seconds = 0.0 if select_method in URGENT else min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)
+        return (max(seconds, RETRY_SECONDS) * 2**number for number in count())
 
     def _is_patient(self, deadline: float) -> bool:
         """Whether only the caller's deadline ends the wait for a silent member."""
@@ -374,7 +392,7 @@ class Transport:
         refusals: dict[Endpoint, CallFailed] = {}
         while True:
             endpoint = self._preferred
-            if refusals or monotonic() >= self.stubs(endpoint, grpc_loop()).well_until:
+            if refusals or monotonic() >= self._pool(endpoint, grpc_loop()).current.well_until:
                 try:
                     endpoint = await self.reachable(refusals, deadline)
                 except Unavailable:
@@ -388,7 +406,7 @@ class Transport:
                 )
             except CallFailed as failure:
                 if is_member_at_fault(failure):
-                    self.mark_failed(endpoint)
+                    self._mark_failed(endpoint)
                 if not failure.message.startswith((NO_CONNECTION, NO_LEADER, NOT_FOR_LEARNER)):
                     raise
                 refusals[endpoint] = CallFailed(
@@ -471,19 +489,14 @@ class Transport:
         tried = ", ".join(map(str, self.config.endpoints))
         return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)
 
-    def mark_failed(self, endpoint: Endpoint) -> None:
+    def stream_failed(self, endpoint: Endpoint) -> None:
         """Try this endpoint last for some seconds, and on another connection."""
-        self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
-        for (other, _), stubs in self._stubs.copy().items():
-            if other == endpoint:
-                stubs.well_until = 0.0
-                stubs.switch_channel()
+        self._mark_failed(endpoint)
+        if pool := self._pools.get((endpoint, None, False)):
+            pool.retire(pool.current)
 
-    def _mark_healthy(self, endpoint: Endpoint, loop: Loop, is_side: bool) -> None:
-        self._failed_until.pop(endpoint, None)
-        self._preferred = endpoint
-        if not is_side:
-            self.stubs(endpoint, loop).well_until = monotonic() + WELL_SECONDS
+    def _mark_failed(self, endpoint: Endpoint) -> None:
+        self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
 
     def _has_failed(self, endpoint: Endpoint) -> bool:
         return self._failed_until.get(endpoint, 0.0) > monotonic()
@@ -498,7 +511,7 @@ class Transport:
         """Start a Status call to check whether `endpoint` is reachable, and return its future."""
         request, seconds = rpc_pb2.StatusRequest(), self._probe_seconds(endpoint)
         metadata = self._token_metadata()
-        return self.start_call(endpoint, lambda s: s.side.status, request, seconds, metadata, loop)
+        return self.start_call(endpoint, _urgent_status, request, seconds, metadata, loop)
 
     def _probe_seconds(self, endpoint: Endpoint) -> float:
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
@@ -588,13 +601,20 @@ class Transport:
 
 
 def _authenticate(stubs: Stubs) -> Any:
-    """Renewals wait for a sign-in, so it must not queue behind a large message either."""
-    return stubs.side.authenticate
+    return stubs.auth.Authenticate
 
 
 def _status(stubs: Stubs) -> Any:
-    """Select the method of a probe."""
+    """Select the method of a probe that checks the connection for ordinary calls."""
     return stubs.maintenance.Status
+
+
+def _urgent_status(stubs: Stubs) -> Any:
+    return stubs.maintenance.Status
+
+
+URGENT = frozenset({renewal, renewal_at_proxy, _authenticate, _urgent_status})
+CHEAP = frozenset({renewal, renewal_at_proxy, _status})
 
 
 async def _close_channel(channel: Any, loop: Loop) -> None:
@@ -635,18 +655,20 @@ def _before_fork() -> None:
         forks[forking] = False  # no call begins during the check
         has_calls = callers or any(thread.name == THREAD_NAME for thread in threading.enumerate())
         in_use = [transport for transport in _transports if not transport.is_closed]
-        stubs = [item for transport in in_use for item in transport._stubs.copy().items()]
+        pools = [item for transport in in_use for item in transport._pools.copy().items()]
+        stubs = [found for _, pool in pools for found in pool.connections]
         shared = [part for transport in in_use for part in [*transport._shared.values()]]
-        if any(loop for (_, loop), _ in stubs) or not all(part.stop_if_idle() for part in shared):
+        if any(loop for (_, loop, _), _ in pools) or not all(
+            part.stop_if_idle() for part in shared
+        ):
             break
-        if not has_calls and not any(found.has_background_calls for _, found in stubs):
+        if not has_calls and not any(found.has_background_calls for found in stubs):
             if not stubs:
                 return
             for transport in in_use:
-                transport._stubs = {}
-            for _, found in stubs:  # in threads, because it can hang
-                for channel in found.channels:
-                    in_thread(channel.close)
+                transport._pools = {}
+            for found in stubs:  # in threads, because it can hang
+                in_thread(found.channel.close)
         forks[forking] = True
         threading.Event().wait(0.002)
     forks[forking] = True
@@ -659,7 +681,7 @@ def _after_fork() -> None:
     forks.clear()
     callers.clear()
     for transport in _transports:
-        _inherited.append((transport._stubs, [*transport._shared.values()]))
+        _inherited.append((transport._pools, [*transport._shared.values()]))
         transport._begin_in_process()
 
 

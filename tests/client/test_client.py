@@ -138,8 +138,8 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead: Endpoint) -
 def test_calls_to_a_member_that_is_well_need_no_probe_and_no_thread(
     server: ServerProcess, dead: Endpoint, connect, calls: list[str], monkeypatch
 ) -> None:
-    for name in ("WELL_SECONDS", "HEDGE_SECONDS"):
-        monkeypatch.setattr(f"kvserver.client.transport.{name}", SECONDS_MAX)
+    for name in ("stubs.WELL_SECONDS", "transport.HEDGE_SECONDS"):
+        monkeypatch.setattr(f"kvserver.client.{name}", SECONDS_MAX)
     etcd = connect([server.client_url, str(dead)])
     etcd.put("k", "v")
     assert calls == ["StatusRequest", "PutRequest"]

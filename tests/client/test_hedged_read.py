@@ -21,6 +21,7 @@ from tests.support.servers import ServerProcess, kinds
 
 GET = rpc_pb2.RangeRequest(key=b"k")
 A, B, C = (Endpoint("h", port) for port in (1, 2, 3))
+HAS_LEADER = rpc_pb2.StatusResponse(leader=1)
 FOREVER = 3600.0
 WAIT_SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
@@ -81,7 +82,7 @@ def test_call_to_an_unreachable_member_is_cancelled() -> None:
     assert all(call.cancelled() for call in members.calls)
 
 
-@pytest.mark.parametrize("probe_result", ["status", Failed(grpc.StatusCode.PERMISSION_DENIED)])
+@pytest.mark.parametrize("probe_result", [HAS_LEADER, Failed(grpc.StatusCode.PERMISSION_DENIED)])
 def test_read_is_retried_on_a_slow_member_that_answers_the_probe(probe_result: object) -> None:
     """An error response to the probe also shows that the member is running."""
     members, probes = Members(), Members(a=probe_result)
@@ -90,7 +91,7 @@ def test_read_is_retried_on_a_slow_member_that_answers_the_probe(probe_result: o
         members.outcomes = {"a": "late"} if members.calls else {}
         return members.begin(endpoint)
 
-    read = HedgedRead([A], begin, hedge_seconds=0.0, probe=probes.begin, retry_seconds=0.0)
+    read = HedgedRead([A], begin, hedge_seconds=0.0, probe=probes.begin, pauses=[0.0])
     assert next(iter(read))[1].result() == "late"
     assert members.called == [A, A]
 
@@ -100,7 +101,7 @@ def test_read_is_not_copied_while_its_member_answers_the_probe(monkeypatch) -> N
     members, now = Members(), [0.0]
     monkeypatch.setattr("kvserver.client.hedged_read.monotonic", lambda: now[0])
     read = HedgedRead(
-        [A, B], members.begin, hedge_seconds=1, probe=Members(a="ok").begin, retry_seconds=10
+        [A, B], members.begin, hedge_seconds=1, probe=Members(a=HAS_LEADER).begin, pauses=[10]
     )
 
     async def take(deadline: float) -> object:

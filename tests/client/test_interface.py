@@ -140,7 +140,7 @@ def test_iteration_shrinks_a_page_that_times_out(etcd: Client, key: str, monkeyp
     etcd.txn(then=[Put(f"{key}/{n}", "") for n in range(5)])
     monkeypatch.setattr(AsyncClient, "range", slow_range)
     assert len([*etcd.iterate(key)]) == 5
-    assert limits[:2] == [20, 2] and limits[2] <= 8
+    assert limits[:2] == [20, 2] and limits[2] <= 3
     keys_max = 0
     with pytest.raises(CallFailed):
         next(etcd.iterate(key))

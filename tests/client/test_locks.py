@@ -9,7 +9,7 @@ import sys
 import threading
 import uuid
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import grpc
@@ -155,26 +155,6 @@ async def test_lease_is_renewed_while_revocations_hang(member: Member, monkeypat
         is_renewed = await renewed.wait(monotonic() + SECONDS_MAX)
         may_revoke.put(None)
     assert is_renewed and all(session.is_lost for session in sessions)
-
-
-@pytest.mark.parametrize("is_late", [False, True])
-def test_silent_renewal_is_joined_on_another_connection(other, is_late: bool, monkeypatch) -> None:
-    """The first connection is dead, or it answers only after the copy was sent."""
-    monkeypatch.setattr("kvserver.client.transport.SPARE_SHARE", 0.0)
-    lease, first = other.grant_lease(600).ID, Future[object]()
-    stubs = other.transport.stubs(other.config.endpoints[0])
-    silent, *spares = stubs.sides
-    silent.keep_alive_once = SimpleNamespace(future=lambda *_, **__: first)
-
-    def answer_first(*_: object, **__: object) -> Future[object]:
-        if not first.done():
-            first.set_result(SimpleNamespace(TTL=600))
-        return Future()
-
-    for spare in spares if is_late else ():
-        spare.keep_alive_once = SimpleNamespace(future=answer_first)
-    assert other.renew_lease(lease).TTL == 600
-    assert (stubs.side is silent) == is_late
 
 
 def test_only_its_end_releases_a_block(etcd: Client, name: str) -> None:

@@ -76,22 +76,13 @@ def test_new_watch_on_a_stream_with_an_old_token_disturbs_no_other(server, root:
                 assert events.get(SECONDS_MAX).kv.value == b"after"
 
 
-@pytest.mark.parametrize(
-    ("refused", "code", "text"),
-    [
-        ("PutRequest", Code.INVALID_ARGUMENT, "revision of auth store is old"),
-        ("LeaseRevokeRequest", Code.INVALID_ARGUMENT, "revision of auth store is old"),
-        ("AuthenticateRequest", Code.UNAVAILABLE, "request timed out"),
-    ],
-)
-def test_sign_in_is_repeated_until_the_timeout(
-    root: Client, refused: str, code: Code, text: str, monkeypatch
-) -> None:
-    real, refusals = Transport._call, [text] * 3
+@pytest.mark.parametrize("refused", ["PutRequest", "LeaseRevokeRequest"])
+def test_sign_in_is_repeated_until_the_timeout(root: Client, refused: str, monkeypatch) -> None:
+    real, refusals = Transport._call, ["etcdserver: revision of auth store is old"] * 3
 
     async def call(self, endpoint, method, request, *rest):
         if type(request).__name__ == refused and refusals:
-            raise CallFailed(code, f"etcdserver: {refusals.pop()}", "", was_sent=True)
+            raise CallFailed(Code.INVALID_ARGUMENT, refusals.pop(), "", was_sent=True)
         return await real(self, endpoint, method, request, *rest)
 
     monkeypatch.setattr(Transport, "_call", call)

@@ -13,7 +13,7 @@ from console.cluster_api.directory_cache import CALLS_MAX as DIRECTORY_CALLS
 from console.models import Cluster
 from console.pages.leases.views import PAGE_LEASES
 from kvserver.admin.locks import LEASES_MAX
-from kvserver.client.transport import Transport, _status
+from kvserver.client.transport import Transport, _status, _urgent_status
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
@@ -104,7 +104,7 @@ def calls(monkeypatch) -> Iterator[list[str]]:
     real_call, real_begin, real_stream = Transport._call, Transport.start_call, Transport.stream
 
     def record(pick, request) -> None:
-        if pick is not _status:  # a probe
+        if pick not in (_status, _urgent_status):  # a probe
             recorded.append(type(request).__name__)
 
     def call(self, endpoint, pick, request, *rest, **named):

@@ -174,15 +174,15 @@ def test_running_job_does_not_block_another_change(as_editor, cluster, page) -> 
 def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
     as_editor, cluster: Cluster, page, monkeypatch
 ) -> None:
-    real = Transport.stubs
+    real = Transport._pool
 
     def change_connection(client, *arguments):
-        stubs = real(client, *arguments)
+        pool = real(client, *arguments)
         cluster.save()
         clients.of(cluster)  # as the next page does
-        return stubs
+        return pool
 
-    monkeypatch.setattr(Transport, "stubs", change_connection)
+    monkeypatch.setattr(Transport, "_pool", change_connection)
     assert states(apply(as_editor, page)) == ["done"]
 
 
