@@ -28,7 +28,7 @@ DELETE = kv_pb2.Event.DELETE
 
 
 def read_changes(
-    connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool
+    connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool, start: int = 1
 ) -> tuple[list[kv_pb2.Event], int]:
     """Read the history of the keys that `arguments` select. Return the events, oldest first, and
     the revision of the last compaction."""
@@ -37,7 +37,7 @@ def read_changes(
         connection.client,
         key,
         range_end,
-        start=1,
+        start=start,
         until=connection.client.revision(key, range_end),
         seconds=REPLAY_SECONDS,
         has_prev=True,
