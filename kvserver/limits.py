@@ -25,7 +25,9 @@ member's memory. On the peer port, it limits requests and also responses."""
 HELD_RESPONSES_BYTES_MAX: Final = 1024 * 1024 * 1024
 """The memory for unread responses on the client port; also at most a quarter of the member's."""
 HELD_METRICS_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The memory for requests on the metrics port, and also for responses."""
+"""The memory for requests on the metrics port, and also for responses and for connections."""
+PEER_CONNECTIONS_BYTES_MAX: Final = 128 * 1024 * 1024
+"""The memory for the connections of the peer port, which is enough for a thousand with TLS."""
 SHUTDOWN_GRACE_SECONDS_MIN: Final = 0.1
 """Minimum time that open requests get to finish when a member stops."""
 REQUEST_TIMEOUT_BASE_SECONDS: Final = 5.0

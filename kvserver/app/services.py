@@ -33,6 +33,7 @@ from kvserver.limits import (
     HELD_METRICS_BYTES_MAX,
     HELD_REQUESTS_BYTES_MAX,
     HELD_RESPONSES_BYTES_MAX,
+    PEER_CONNECTIONS_BYTES_MAX,
 )
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
@@ -161,6 +162,7 @@ class Services:
         limits = TransportLimits(
             all_requests_bytes_max=min(HELD_REQUESTS_BYTES_MAX, memory_bytes // 8),
             all_responses_bytes_max=min(HELD_RESPONSES_BYTES_MAX, memory_bytes // 4),
+            all_connections_bytes_max=memory_bytes // 4,
             connections_max=shares.clients,
             concurrent_streams_max=min(config.max_concurrent_streams, 2**31 - 1),
             ping_interval_seconds_min=config.grpc_keepalive_min_time,
@@ -196,6 +198,7 @@ class Services:
                 connections_max=shares.peers,
                 all_requests_bytes_max=HELD_REQUESTS_BYTES_MAX,
                 all_responses_bytes_max=HELD_REQUESTS_BYTES_MAX,
+                all_connections_bytes_max=PEER_CONNECTIONS_BYTES_MAX,
             ),
             self._transport_log,
             wants_body_stream=wants_body_stream,
@@ -211,6 +214,7 @@ class Services:
                 connections_max=shares.metrics,
                 all_requests_bytes_max=HELD_METRICS_BYTES_MAX,
                 all_responses_bytes_max=HELD_METRICS_BYTES_MAX,
+                all_connections_bytes_max=HELD_METRICS_BYTES_MAX,
             ),
             self._transport_log,
             turns=Turns(deps.scheduler),

@@ -4,11 +4,7 @@ Without TLS, the HTTP/2 preface selects HTTP/2 (spec/wire-api.md §3.4). With TL
 protocol; without ALPN, the first bytes decide. A listener that accepts both recognises TLS by the
 first byte. Handshake and preface have deadlines. If there are too many connections or handshakes,
 an older one is closed (`admission.py`). Handshakes take turns, so that a burst doesn't block the
-event loop.
-
-TLS starts after the first bytes have arrived, and they are then passed to the loop's TLS layer:
-uvloop can't pause reading in `connection_made`, so bytes of the handshake may arrive before
-`start_tls`. Used only on the event loop.
+event loop. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -23,8 +19,9 @@ from kvserver.transport.http1.connection import Http1Connection
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.connection import Http2Connection
 from kvserver.transport.http2.request_head import HeadFactory
-from kvserver.transport.remote import Remote, address_of, host_of, remote_of
-from kvserver.transport.tls import TlsRefused, TlsSource, server_name_of, start_tls
+from kvserver.transport.memory_limit import CONNECTION_BYTES, Usage
+from kvserver.transport.remote import Remote, address_of, common_name_of, host_of
+from kvserver.transport.tls import TlsLayer, TlsRefused, TlsSource, server_name_of
 from kvserver.transport.turns import Turns
 
 _TLS_HANDSHAKE = 0x16
@@ -81,136 +78,144 @@ class ProtocolDetector(asyncio.Protocol):
         self._deadline: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._has_hello = False
-        self._pending = False
         self._rejected = False
-        self._address = ""
         self._host = ""
+        self.remote = Remote("", grew=self._context.memory.grew)
         self._tls: ssl.SSLObject | None = None
-        self._encrypted: asyncio.Transport | None = None
+        """The session, once its handshake is complete."""
         self._server_name = ""
         self._expects_http = acceptor.tls is None
         """Whether the next input is HTTP, not a TLS handshake."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]
-        self._address = address_of(transport)
+        self.remote.address = address_of(transport)
         self._host = host_of(transport)
         context = self._context
         limits = context.limits
         context.connections_accepted += 1
-        context.connections_pending += 1
-        self._pending = True
+        context.pending.add(self)
+        context.memory.grew(CONNECTION_BYTES)
         if self._acceptor.accept_plain:
             self._await_preface()
         else:
-            seconds = limits.handshake_seconds
-            self._deadline = context.loop.call_later(seconds, self._reject, "i/o timeout")
+            self._await_handshake()
         context.unused.add(self, self._host, self._reject)
-        if len(context.connections) + context.connections_pending > limits.connections_max:
+        if len(context.connections) + len(context.pending) > limits.connections_max:
             context.unused.evict("too many open connections")
 
     def data_received(self, data: bytes) -> None:
         if self._rejected:
             return
         self._data += data
-        acceptor = self._acceptor
-        if not self._expects_http and not self._has_hello and self._transport is not None:
-            if data[0] == _TLS_HANDSHAKE:
-                self._begin_handshake(data)
-            elif acceptor.accept_plain:
-                self._expects_http = True
-            else:
-                self._transport.pause_reading()
-                self._reject("tls: first record does not look like a TLS handshake")
+        self._context.memory.grew(len(data))
         if self._expects_http:
             self._sniff()
-
-    def _begin_handshake(self, hello: bytes) -> None:
-        acceptor = self._acceptor
-        assert self._transport is not None
-        self._transport.pause_reading()
-        self._has_hello = True
-        self._cancel_deadline()
-        self._server_name = server_name_of(hello)
-        acceptor.starts.add(self._start_task)
-
-    def _start_task(self) -> None:
-        acceptor = self._acceptor
-        assert acceptor.tls is not None
-        acceptor.starts.is_over = True  # one per iteration, as connections are accepted
-        self._task = self._context.loop.create_task(self._handshake(acceptor.tls, acceptor.steps))
+            return
+        acceptor, transport = self._acceptor, self._transport
+        assert transport is not None
+        if self._has_hello:
+            transport.pause_reading()
+            acceptor.steps.add(self._continue_handshake)
+        elif data[0] == _TLS_HANDSHAKE:
+            transport.pause_reading()
+            self._has_hello = True
+            self._cancel_deadline()
+            self._server_name = server_name_of(data)
+            acceptor.starts.add(self._begin_handshake)
+        elif acceptor.accept_plain:
+            self._expects_http = True
+            self._sniff()
+        else:
+            self._reject("tls: first record does not look like a TLS handshake")
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport = None
+        self._transport = self.remote.tls = None
+        self._data = b""
         self._no_longer_pending()
         if self._tls is None and (self._has_hello or not self._acceptor.accept_plain):
             self._reject(_ENDED)
 
-    async def _handshake(self, tls: TlsSource, turns: Turns) -> None:
-        transport, limits = self._transport, self._context.limits
-        if transport is None or transport.is_closing():
+    def measure(self) -> Usage:
+        return Usage(len(self._data), 0, 0)
+
+    def abort(self) -> None:
+        self._rejected = True
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _begin_handshake(self) -> None:
+        acceptor = self._acceptor
+        acceptor.starts.is_over = True  # one per iteration, as connections are accepted
+        if self._transport is None or self._transport.is_closing():
             return
-        handshakes = self._acceptor.handshakes
-        if len(handshakes) >= limits.handshakes_max:
-            handshakes.evict("too many TLS handshakes in progress")
-        handshakes.add(self, self._host, self._reject)
-        hello, self._data = self._data, b""
+        if len(acceptor.handshakes) >= self._context.limits.handshakes_max:
+            acceptor.handshakes.evict("too many TLS handshakes in progress")
+        acceptor.handshakes.add(self, self._host, self._reject)
+        self._await_handshake()
+        acceptor.steps.add(self._continue_handshake)
+
+    def _continue_handshake(self) -> None:
+        source, transport = self._acceptor.tls, self._transport
+        if source is None or transport is None or transport.is_closing():
+            return
+        data, self._data = self._data, b""
         try:
-            seconds = limits.handshake_seconds
-            tls_transport = await start_tls(transport, self, tls.context(), hello, seconds, turns)
-            if tls_transport is None or tls_transport.is_closing() or self._rejected:
-                self._no_longer_pending()
-                return
-            self._transport, self._encrypted = tls_transport, transport
-            self._tls = tls_transport.get_extra_info("ssl_object")
-            await self._check(tls, tls_transport)
+            layer = self.remote.tls = self.remote.tls or TlsLayer(transport, source.context())
+            is_complete = layer.shake_hands(data)
+        except (OSError, ValueError) as error:
+            self._reject(source.explain(error))
+            return
+        self._context.memory.grew(layer.memory_bytes)
+        if is_complete:
+            self._tls = layer.session
+            self._task = self._context.loop.create_task(self._check(source, layer))
+        elif not transport.is_closing():
+            transport.resume_reading()
+
+    async def _check(self, source: TlsSource, layer: TlsLayer) -> None:
+        """Check the client's certificate, which may wait for DNS, and then accept its input."""
+        self._cancel_deadline()
+        try:
+            async with asyncio.timeout(self._context.limits.handshake_seconds):
+                await source.check(layer.session, self._host)
         except TlsRefused as refusal:
             self._reject(str(refusal))
-            return
         except (OSError, ValueError) as error:
-            self._reject(tls.explain(error))
+            self._reject(source.explain(error))
+        if layer.is_closing():
             return
-        handshakes.discard(self)
-        if tls_transport.is_closing() or self._rejected:
-            self._no_longer_pending()
-            return
-        self._expects_http = True
+        self._acceptor.handshakes.discard(self)
+        remote = self.remote
+        remote.is_tls, remote.certificate = True, layer.session.getpeercert() or None
+        remote.common_name = common_name_of(remote.certificate)
+        self._transport, self._expects_http = layer, True
+        layer.set_protocol(self)
         self._await_preface()
-        assert self._tls is not None
-        if self._tls.selected_alpn_protocol() == "http/1.1":
+        if layer.session.selected_alpn_protocol() == "http/1.1":
             self._become_http1()
-        else:
-            self._sniff()
-
-    async def _check(self, tls: TlsSource, tls_transport: asyncio.Transport) -> None:
-        """Check the client's certificate. Reading pauses, because the check may wait for DNS."""
-        assert self._tls is not None
-        tls_transport.pause_reading()
-        async with asyncio.timeout(self._context.limits.handshake_seconds):
-            await tls.check(self._tls, self._host)
-        if not tls_transport.is_closing():
-            tls_transport.resume_reading()
+        layer.start()
 
     def _cancel_deadline(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
 
-    def _await_preface(self) -> None:
-        context = self._context
-        self._deadline = context.loop.call_later(context.limits.preface_seconds, self._abort)
+    def _await_handshake(self) -> None:
+        seconds = self._context.limits.handshake_seconds
+        self._deadline = self._context.loop.call_later(seconds, self._reject, "i/o timeout")
 
-    def _abort(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
+    def _await_preface(self) -> None:
+        self._cancel_deadline()
+        context = self._context
+        self._deadline = context.loop.call_later(context.limits.preface_seconds, self.abort)
 
     def _reject(self, reason: str) -> None:
         self._no_longer_pending()
         if self._rejected:
             return
-        self._rejected = True
-        context = self._context
-        fields: dict[str, Any] = {"remote-addr": self._address, "server-name": self._server_name}
+        context, address = self._context, self.remote.address
+        fields: dict[str, Any] = {"remote-addr": address, "server-name": self._server_name}
         if self._tls is not None:
             fields |= _names_of(self._tls)
         fields["error"] = reason
@@ -218,8 +223,7 @@ class ProtocolDetector(asyncio.Protocol):
         level = "debug" if reason == _ENDED else "warn"
         if context.kind != "peer" or self._acceptor.should_log(self._host, reason):
             context.log(level, f"rejected connection on {context.kind} endpoint", fields)
-        if self._transport is not None:
-            self._transport.abort()
+        self.abort()
 
     def _sniff(self) -> None:
         data = self._data
@@ -230,7 +234,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._become_http1()
 
     def _become_http2(self) -> None:
-        acceptor, remote = self._acceptor, self._remote()
+        acceptor, remote = self._acceptor, self.remote
         # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
         serve_http = acceptor.serve_http and remote.is_tls
         transport = self._hand_over()
@@ -247,13 +251,8 @@ class ProtocolDetector(asyncio.Protocol):
         if self._data[:1] == bytes((_TLS_HANDSHAKE,)) or not self._acceptor.serve_http:
             transport.abort()
             return
-        connection = Http1Connection(self._context, transport, self._remote())
+        connection = Http1Connection(self._context, transport, self.remote)
         self._start(transport, connection, self._data)
-
-    def _remote(self) -> Remote:
-        remote = remote_of(self._address, self._tls)
-        remote.encrypted, remote.grew = self._encrypted, self._context.memory.grew
-        return remote
 
     def _hand_over(self) -> asyncio.Transport:
         assert self._transport is not None
@@ -277,9 +276,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._cancel_deadline()
         self._context.unused.discard(self)
         self._acceptor.handshakes.discard(self)
-        if self._pending:
-            self._pending = False
-            self._context.connections_pending -= 1
+        self._context.pending.discard(self)
 
 
 def _names_of(tls: ssl.SSLObject) -> dict[str, list[str]]:

@@ -58,14 +58,14 @@ class ServerContext:
     outbox: Outbox
     sending_threads: SendingThreads | None
     connections: set[Connection]
+    pending: set[Holder]
+    """The accepted connections whose protocol isn't known yet."""
     memory: MemoryLimit
     expansion: ExpansionLimit
     unused: Evictable = field(default_factory=Evictable)
     """The connections that have sent no request yet."""
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)
     connections_accepted: int = 0
-    connections_pending: int = 0
-    """Number of accepted connections whose protocol isn't known yet."""
     is_draining: bool = False
     has_websocket_module: bool = False
 

@@ -44,8 +44,11 @@ class TransportLimits:
     # All connections together (memory_limit.py)
     all_requests_bytes_max: int = 256 * 1024 * 1024
     all_responses_bytes_max: int = 1024 * 1024 * 1024
-    uncounted_bytes: int = 64 * 1024
-    """Each connection may hold this much of requests, and of responses, whatever the others do."""
+    all_connections_bytes_max: int = 1024 * 1024 * 1024
+    """For the connections themselves, with their TLS sessions and their `own_bytes`."""
+    own_bytes: int = 64 * 1024
+    """This much of a connection's requests, and of its responses, counts as the connection's own
+    memory, so that large requests of other clients don't get it closed."""
     connections_max: int = 2**31 - 1
     """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
     that hasn't sent a request yet, if there is one."""

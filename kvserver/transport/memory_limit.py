@@ -6,13 +6,14 @@ closed: anonymous ones first, and among those the largest ones of the client add
 most. Refusing new work instead would let one client block all others.
 
 Requests and responses have separate limits, because a client needs no permission to send a request,
-while lists and watches legitimately need much more. Used only on the event loop."""
+while lists and watches legitimately need much more. A third limit is for the connections
+themselves, however little they do. Used only on the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvserver.transport.limits import TransportLimits
@@ -20,6 +21,8 @@ from kvserver.transport.remote import Remote
 
 SLACK: Final = 8
 """Memory can exceed a limit by one part in this many before it is measured again."""
+CONNECTION_BYTES: Final = 10 * 1024
+"""The memory of an idle connection without TLS."""
 
 
 class Usage(NamedTuple):
@@ -46,14 +49,14 @@ class MemoryLimit:
         self,
         loop: asyncio.AbstractEventLoop,
         limits: TransportLimits,
-        connections: Iterable[Holder],
+        connections: Callable[[], list[Holder]],
         log: Callable[[str, str, dict[str, Any]], None],
     ) -> None:
         self._loop = loop
         self._limits = limits
         self._connections = connections
         self._log = log
-        self._room = min(limits.all_requests_bytes_max, limits.all_responses_bytes_max)
+        self._room = 0
         self._is_due = False
 
     def grew(self, size: int) -> None:
@@ -65,7 +68,7 @@ class MemoryLimit:
 
     def _enforce(self) -> None:
         limits = self._limits
-        usages = {connection: connection.measure() for connection in self._connections}
+        usages = {connection: connection.measure() for connection in self._connections()}
         requests = {connection: usage.request_bytes for connection, usage in usages.items()}
         responses = {connection: usage.response_bytes for connection, usage in usages.items()}
         counted: dict[int, int] = {}
@@ -77,16 +80,24 @@ class MemoryLimit:
         if usages:  # a response of any size can be read, one at a time
             exempt = max(usages, key=lambda connection: usages[connection].largest_response_bytes)
             responses[exempt] -= usages[exempt].largest_response_bytes
+        own: dict[Holder, int] = {}
+        for connection in usages:
+            tls = connection.remote.tls
+            own[connection] = CONNECTION_BYTES + (0 if tls is None else tls.memory_bytes)
+            for sizes in (requests, responses):
+                size = min(sizes[connection], limits.own_bytes)
+                sizes[connection] -= size
+                own[connection] += size
         self._room = min(
             self._reduce("requests", requests, limits.all_requests_bytes_max),
             self._reduce("responses", responses, limits.all_responses_bytes_max),
+            self._reduce("connections", own, limits.all_connections_bytes_max),
         )
         self._is_due = False
 
     def _reduce(self, what: str, held: dict[Holder, int], bytes_max: int) -> int:
         """Close connections until they hold at most `bytes_max`. Return the room that is left."""
-        uncounted = self._limits.uncounted_bytes
-        sizes = {holder: size - uncounted for holder, size in held.items() if size > uncounted}
+        sizes = {holder: size for holder, size in held.items() if size > 0}
         total = sum(sizes.values())
         if total > bytes_max:
             by_host: Counter[str] = Counter()
@@ -94,12 +105,16 @@ class MemoryLimit:
                 by_host[holder.remote.host] += size
             ranked = sorted(
                 sizes,
-                key=lambda one: (not one.remote.has_user, by_host[one.remote.host], sizes[one]),
+                key=lambda one: (_anonymity(one.remote), by_host[one.remote.host], sizes[one]),
             )
             while total > bytes_max - bytes_max // SLACK:
                 holder = ranked.pop()
                 total -= sizes[holder]
-                fields = {"remote-addr": holder.remote.address, "bytes": held[holder]}
+                fields = {"remote-addr": holder.remote.address, "bytes": sizes[holder]}
                 self._log("warn", f"closed a connection: {what} use too much memory", fields)
                 holder.abort()
         return max(bytes_max - total, bytes_max // SLACK)
+
+
+def _anonymity(remote: Remote) -> int:
+    return 0 if remote.has_user else 1 if remote.certificate else 2

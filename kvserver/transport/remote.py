@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
+
+from kvserver.transport.tls import TlsLayer
 
 _IPV4_IN_IPV6 = "::ffff:"
 
@@ -24,8 +25,7 @@ class Remote:
     author: Any = field(default=None, compare=False, repr=False)
     """A cached description of this client, which is recorded as the author of the revisions that it
     writes (author_log.py)."""
-    encrypted: asyncio.Transport | None = field(default=None, compare=False, repr=False)
-    """The transport below TLS, which has its own output buffer."""
+    tls: TlsLayer | None = field(default=None, compare=False, repr=False)
     has_user: bool = field(default=False, compare=False)
     """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
@@ -48,9 +48,8 @@ class Remote:
             self.grew(max(size - before, 0))
 
     def unsent_bytes(self, transport: asyncio.Transport) -> int:
-        """Return the size of the output in `transport`, below it, and in HTTP handlers."""
-        below = 0 if self.encrypted is None else self.encrypted.get_write_buffer_size()
-        return transport.get_write_buffer_size() + below + sum(self.responses.values())
+        """Return the size of the output in `transport` and in HTTP handlers."""
+        return transport.get_write_buffer_size() + sum(self.responses.values())
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
@@ -83,10 +82,3 @@ def common_name_of(certificate: Any) -> str | None:
         value for relative_name in subject for key, value in relative_name if key == "commonName"
     ]
     return str(names[-1]) if names else None
-
-
-def remote_of(address: str, tls: ssl.SSLObject | None) -> Remote:
-    if tls is None:
-        return Remote(address)
-    certificate = tls.getpeercert() or None
-    return Remote(address, True, common_name_of(certificate), certificate)

@@ -22,7 +22,7 @@ from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.grpc.expansion_limit import ExpansionLimit
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_limit import MemoryLimit
+from kvserver.transport.memory_limit import Holder, MemoryLimit
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.sockets import bound_socket
 from kvserver.transport.tls import TlsSource
@@ -57,6 +57,7 @@ class Server:
         turns = turns or Turns(Scheduler(loop, loop.time))
         traffic = traffic or Traffic(loop)
         threads = SendingThreads(loop, limits.sending_threads) if limits.sending_threads else None
+        pending: set[Holder] = set()
         self.context = ServerContext(
             loop=loop,
             limits=limits,
@@ -72,7 +73,8 @@ class Server:
             outbox=traffic.outbox,
             sending_threads=threads,
             connections=traffic.connections,
-            memory=MemoryLimit(loop, limits, traffic.connections, log),
+            pending=pending,
+            memory=MemoryLimit(loop, limits, lambda: [*traffic.connections, *pending], log),
             expansion=ExpansionLimit(loop.time),
         )
         self._listeners: list[asyncio.Server] = []

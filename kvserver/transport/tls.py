@@ -1,13 +1,20 @@
-"""TLS for the transport: the `TlsSource` interface, the server's handshake, and a parser for the
-server name in a ClientHello, which a failed handshake doesn't report."""
+"""TLS for the transport: the `TlsSource` interface, the layer that encrypts a connection, and a
+parser for the server name in a ClientHello, which a failed handshake doesn't report."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
+from contextlib import suppress
 from typing import Any, Protocol
 
-from kvserver.transport.turns import Turns
+RECORD_BYTES = 16 * 1024
+SESSION_BYTES = 20 * 1024
+"""The memory of an established TLS session whose buffers are empty."""
+HANDSHAKE_BYTES = 48 * 1024
+"""The memory that OpenSSL needs in addition during a handshake."""
+LINGER_SECONDS = 30.0
+"""How long a client may take to read the last output of a closed connection, and to close it."""
 
 _CLIENT_HELLO = 1
 _SERVER_NAME = 0
@@ -33,82 +40,142 @@ class TlsSource(Protocol):
         """Why a handshake failed, for the log."""
 
 
-async def start_tls(
-    transport: asyncio.Transport,
-    protocol: asyncio.BaseProtocol,
-    context: ssl.SSLContext,
-    received: bytes,
-    seconds_max: float,
-    turns: Turns,
-) -> asyncio.Transport | None:
-    """Run the server's TLS handshake on a paused `transport`. `received` is input already read."""
-    loop = asyncio.get_running_loop()
-    paced = _PacedHandshake(transport, received, turns)
-    loop.call_soon(paced.begin)  # after `start_tls` has installed the TLS layer, before any input
-    tls_transport = await loop.start_tls(
-        transport, protocol, context, server_side=True, ssl_handshake_timeout=seconds_max
-    )
-    paced.end()
-    return tls_transport
+class TlsLayer(asyncio.Transport, asyncio.Protocol):
+    """The server's side of TLS: the protocol of a socket, and the transport of a connection.
 
+    The event loop's own TLS layer can't be measured, and keeps buffers as large as its largest read
+    and write until the connection ends. This one gives OpenSSL one record at a time, and leaves all
+    other buffering to the socket's transport. Used only on the event loop."""
 
-class _PacedHandshake(asyncio.Protocol):
-    """Delays the input of a TLS handshake until the event loop has time for it. Each handshake step
-    takes milliseconds, so many simultaneous handshakes would otherwise block the loop."""
+    def __init__(self, socket: asyncio.Transport, context: ssl.SSLContext) -> None:
+        self._socket = socket
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._protocol: Any = None
+        self._linger: asyncio.TimerHandle | None = None
+        self._is_established = False
+        self._early = b""
+        """The input that followed the handshake, until `start`."""
+        self._handshake_bytes = self._largest_input = self._largest_output = 0
 
-    def __init__(self, transport: asyncio.Transport, received: bytes, turns: Turns) -> None:
-        self._transport = transport
-        self._held = received
-        self._turns = turns
-        self._tls_protocol: Any = None
-        """The loop's TLS protocol, a BufferedProtocol in both asyncio and uvloop."""
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate: a session keeps the client's certificates; a `MemoryBIO` never shrinks."""
+        size = SESSION_BYTES + 2 * self._handshake_bytes + len(self._early)
+        size += (self._largest_input + self._largest_output) * 4 // 3
+        return size if self._is_established else size + HANDSHAKE_BYTES
 
-    def begin(self) -> None:
-        if not self._transport.is_closing():
-            self._tls_protocol = self._transport.get_protocol()
-            self._transport.set_protocol(self)
-            self._turns.add(self._take_turn)
+    def shake_hands(self, data: bytes) -> bool:
+        """Process input of the handshake. Return whether it is complete. Raises `ssl.SSLError`."""
+        for at in range(0, len(data), RECORD_BYTES):
+            self._handshake_bytes += self._incoming.write(data[at : at + RECORD_BYTES])
+            with suppress(ssl.SSLWantReadError):
+                self.session.do_handshake()
+                self._is_established, self._early = True, data[at + RECORD_BYTES :]
+                break
+        self._socket.write(self._outgoing.read())
+        return self._is_established
 
-    def end(self) -> None:
-        if not self._transport.is_closing():
-            self._transport.set_protocol(self._tls_protocol)
-            self._pass_on()
+    def start(self) -> None:
+        """Pass input to the protocol from now on. Call after the handshake and `set_protocol`."""
+        early, self._early = self._early, b""
+        self.resume_reading()
+        if not self._socket.is_closing():
+            self.data_received(early)
+
+    # The socket's protocol
 
     def data_received(self, data: bytes) -> None:
-        if not self._held:
-            self._turns.add(self._take_turn)
-        self._held += data
-        self._transport.pause_reading()
-
-    def eof_received(self) -> bool:
-        self._pass_on()
-        return bool(self._tls_protocol.eof_received())
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._tls_protocol.connection_lost(error)
+        incoming = self._incoming
+        parts: list[bytes] = []
+        has_ended = False
+        try:
+            for at in range(0, len(data) or 1, RECORD_BYTES):
+                size = incoming.write(data[at : at + RECORD_BYTES])
+                self._largest_input = max(size, self._largest_input)
+                try:
+                    while incoming.pending:
+                        parts.append(self.session.read(RECORD_BYTES))
+                        if not parts[-1]:
+                            raise ssl.SSLZeroReturnError
+                except ssl.SSLWantReadError:
+                    self._largest_input = RECORD_BYTES  # OpenSSL keeps the incomplete record
+        except ssl.SSLZeroReturnError:
+            has_ended = True
+        except ssl.SSLError:
+            self.abort()
+            return
+        if self._linger is None and (plain := b"".join(parts)):
+            self._protocol.data_received(plain)
+        if has_ended:  # TLS can't half-close
+            self.close()
+            self._socket.close()
 
     def pause_writing(self) -> None:
-        self._tls_protocol.pause_writing()
+        self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._tls_protocol.resume_writing()
+        self._protocol.resume_writing()
 
-    def _take_turn(self) -> None:
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
+        protocol, self._protocol = self._protocol, None  # it refers to this object
+        protocol.connection_lost(error)
+
+    # The connection's transport
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self.is_closing():
+            return
+        records, rest = [], memoryview(data)
         try:
-            self._pass_on()
-        except Exception:  # as for any protocol, this ends the connection and not the server
-            self._transport.abort()
+            while rest:
+                rest = rest[self.session.write(rest[:RECORD_BYTES]) :]
+                self._largest_output = max(self._outgoing.pending, self._largest_output)
+                records.append(self._outgoing.read())
+        except ssl.SSLError:
+            self.abort()
+            return
+        self._socket.write(b"".join(records))
 
-    def _pass_on(self) -> None:
-        view, self._held = memoryview(self._held), b""
-        if view and not self._transport.is_closing():
-            self._transport.resume_reading()
-        while view and not self._transport.is_closing():
-            buffer = self._tls_protocol.get_buffer(len(view))
-            size = min(len(buffer), len(view))
-            buffer[:size] = view[:size]
-            self._tls_protocol.buffer_updated(size)
-            view = view[size:]
+    def close(self) -> None:
+        """Send close_notify, and discard input until the client closes: unread input would reset
+        the connection, and the client could lose the last response."""
+        if self.is_closing():
+            return
+        with suppress(ssl.SSLError):
+            self.session.unwrap()
+        self._socket.write(self._outgoing.read())
+        self.resume_reading()
+        self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, self.abort)
+
+    def abort(self) -> None:
+        self._socket.abort()
+
+    def is_closing(self) -> bool:
+        return self._linger is not None or self._socket.is_closing()
+
+    def pause_reading(self) -> None:
+        if not self.is_closing():
+            self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        if not self.is_closing():
+            self._socket.resume_reading()
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = protocol
+        self._socket.set_protocol(self)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._socket.set_write_buffer_limits(high, low)
+
+    def get_write_buffer_size(self) -> int:
+        return self._socket.get_write_buffer_size()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self.session if name == "ssl_object" else default
 
 
 def server_name_of(hello: bytes) -> str:

@@ -179,7 +179,9 @@ async def closed_among(usages: dict[str, Usage]) -> list[str]:
     connections: Any = [
         Connection(remote=Remote(address, has_user=address.endswith("user"))) for address in usages
     ]
-    MemoryLimit(asyncio.get_running_loop(), LIMITS, connections, lambda *_: None).grew(10**9)
+    MemoryLimit(asyncio.get_running_loop(), LIMITS, lambda: connections, lambda *_: None).grew(
+        10**9
+    )
     await asyncio.sleep(0)
     return closed
 
@@ -195,8 +197,8 @@ async def test_anonymous_connections_are_closed_before_those_of_users() -> None:
     assert await closed_among(usages) == ["a:1"]
 
 
-async def test_small_connections_are_never_closed() -> None:
-    small = Usage(LIMITS.uncounted_bytes, LIMITS.uncounted_bytes, 0)
+async def test_small_connections_are_not_closed_for_large_requests_of_others() -> None:
+    small = Usage(LIMITS.own_bytes, LIMITS.own_bytes, 0)
     usages = {f"a:{port}": small for port in range(100)} | {"a:100": Usage(10**7, 0, 0)}
     assert await closed_among(usages) == ["a:100"]
 

@@ -259,10 +259,10 @@ async def test_oldest_stalled_handshake_is_evicted_at_the_connection_limit(
         stalled = [await RawClient.connect(run.port, HALF_A_HELLO) for _ in range(3)]
         assert (await rejected(run))["error"] == "too many TLS handshakes in progress"
         client = await served(run, client_context(certificates, ["h2"]))
-        await run.until(lambda: run.server.context.connections_pending == 1)
+        await run.until(lambda: len(run.server.context.pending) == 1)
         for connection in (client, *stalled):
             await connection.close()
-        await run.until(lambda: run.server.context.connections_pending == 0)
+        await run.until(lambda: not run.server.context.pending)
 
 
 @pytest.mark.parametrize("sent", [b"", HALF_A_HELLO, b"GET / H", frames.PREFACE])
@@ -355,7 +355,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
         assert len(set(seen)) == len(clients)
         for client in clients:
             client.close()
-        await run.until(lambda: run.server.context.connections_pending == 0)
+        await run.until(lambda: not run.server.context.pending)
 
 
 async def test_disconnect_at_any_handshake_step_leaks_nothing(certificates: Certificates) -> None:
@@ -374,7 +374,7 @@ async def test_disconnect_at_any_handshake_step_leaks_nothing(certificates: Cert
             await connect(iterations)
             await asyncio.gather(*(connect(iterations + more) for more in range(6)))
         await (await served(run, context)).close()
-        await run.until(lambda: run.server.context.connections_pending == 0)
+        await run.until(lambda: not run.server.context.pending)
         await run.until(lambda: not run.server.context.unused)
 
 
@@ -394,12 +394,51 @@ async def test_number_of_open_connections_is_limited(certificates: Certificates)
             failed = await RawClient.connect(run.port, garbage)
             await failed.until_closed()
             await failed.close()
-        await run.until(lambda: context.connections_pending == 0)
+        await run.until(lambda: not context.pending)
         again = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
         call = again.request("/pkg.Svc/Echo", message(b"x"))
         assert (await again.answer(call))[0]["grpc-status"] == "0"
         await third.close()
         await again.close()
+        await client.close()
+
+
+@pytest.mark.parametrize("state", ["plain", "silent", "handshake", "h2", "http/1.1"])
+async def test_idle_connections_above_the_memory_limit_are_closed_but_not_those_with_a_certificate(
+    certificates: Certificates, state: str
+) -> None:
+    context = server_context(certificates, client_auth=True)
+    context.verify_mode = ssl.CERT_OPTIONAL
+    seconds = 2 * WAIT_SECONDS
+    limits = TransportLimits(
+        all_connections_bytes_max=300_000, handshake_seconds=seconds, preface_seconds=seconds
+    )
+    async with running(limits, ssl=context, accept_plain=True) as run:
+        known = await served(run, client_context(certificates, ["h2"], with_certificate=True))
+        sent = {"plain": frames.PREFACE, "h2": frames.PREFACE, "handshake": HALF_A_HELLO}
+        tls = client_context(certificates, [state]) if state in ALPN_PROTOCOLS else None
+        idle = []
+        for _ in range(40):
+            with suppress(OSError):
+                idle.append(await RawClient.connect(run.port, sent.get(state, b""), ssl=tls))
+        await run.until(lambda: any("connections use too much" in text for _, text, _ in run.log))
+        call = known.request("/pkg.Svc/Echo", message(b"x"))
+        assert (await known.answer(call))[0]["grpc-status"] == "0"
+        for client in (known, *idle):
+            await client.close()
+
+
+async def test_large_request_and_response_leave_only_small_tls_buffers(
+    certificates: Certificates,
+) -> None:
+    async with running(ssl=server_context(certificates)) as run:
+        client = await RawClient.connect(run.port, ssl=client_context(certificates, ["h2"]))
+        client.send(frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, 2**30)]))
+        client.send(frames.window_update(0, 2**30))
+        client.call(1, bytes(1_000_000))
+        assert (await client.answered(1))["grpc-status"] == "0"
+        (connection,) = run.server.context.connections
+        assert connection.remote.tls is not None and connection.remote.tls.memory_bytes < 128_000
         await client.close()
 
 
@@ -424,7 +463,7 @@ async def test_mixed_listener_serves_grpc_and_http_with_and_without_tls(
             writer.close()
         for client in silent:
             await client.close()
-        await run.until(lambda: run.server.context.connections_pending == 0)
+        await run.until(lambda: not run.server.context.pending)
 
 
 async def test_connection_is_released_if_the_client_is_rejected_after_the_handshake(
@@ -442,7 +481,7 @@ async def test_connection_is_released_if_the_client_is_rejected_after_the_handsh
         assert fields["error"] == "not you"
         assert fields["dns-names"] == ["localhost"]
         assert fields["ip-addresses"] == ["127.0.0.1"]
-        await run.until(lambda: run.server.context.connections_pending == 0)
+        await run.until(lambda: not run.server.context.pending)
 
 
 @pytest.mark.parametrize("name", ["localhost", "db.internal", ""])

@@ -11,6 +11,7 @@ exception. Used only on the event loop."""
 from __future__ import annotations
 
 import asyncio
+from sys import getsizeof
 from typing import Final
 
 from kvserver.transport.context import ServerContext
@@ -38,6 +39,9 @@ LINGER_SECONDS: Final = 5.0
 STREAMS_CANCELLED_PER_TURN: Final = 128
 STREAM_BYTES: Final = 4096
 """The typical memory of an open call with its handler, without headers and messages."""
+STREAM_TABLES: Final = 3
+"""The tables of a connection's streams are about this many times as large as `StreamTable.streams`.
+They don't shrink when streams end."""
 
 
 class Http2Connection(asyncio.Protocol):
@@ -238,6 +242,8 @@ class Http2Connection(asyncio.Protocol):
         heads = {stream.head for stream in self.table.streams.values()}
         requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
         requests += len(self._held) + (0 if block is None else block.held_bytes)
+        requests += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
+        requests += STREAM_TABLES * getsizeof(self.table.streams)
         largest = max([0, *self.remote.responses.values()])
         shared: list[tuple[int, int]] = []
         for stream in self.table.streams.values():

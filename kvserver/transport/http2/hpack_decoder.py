@@ -110,6 +110,13 @@ class HeaderDecoder:
         decoded = next(reversed((self._heads or self._blocks).values()), None)
         return None if decoded is None else decoded[0]
 
+    @property
+    def memory_bytes(self) -> int:
+        """The memory of the HPACK table and of the head that `trim` keeps."""
+        head = self.newest_head
+        size = sum(self._sizes) + len(self._sizes) * ENTRY_BYTES
+        return size if head is None else size + head.memory_bytes
+
     def trim(self) -> None:
         """Empty the caches, except for the newest head."""
         self._blocks.clear()
