@@ -7,6 +7,7 @@ import pytest
 
 from kvserver.auth.method_access import METHOD_ACCESS
 from kvserver.errors import FatalError
+from kvserver.proto.election_pb2 import LeaderRequest
 from kvserver.rpc.access import Access
 from kvserver.transport import Method
 from tests.auth.fakes import AuthSetup
@@ -79,3 +80,19 @@ def test_caller_with_an_invalid_token_can_call_only_public_rpc_methods(
     outcome = caller.outcome(name, **row.request)
     is_public = row.anonymous == OK and name != "KV/Txn"  # an empty one needs no user
     assert outcome == (OK if is_public else "invalid auth token")
+
+
+def test_observer_that_has_fallen_behind_continues_after_its_token_has_ended(
+    session: AuthSession,
+) -> None:
+    root, user = session.enable()
+    root("KV/Put", key=b"a/1")
+    observe = user.channel.unary_stream("/v3electionpb.Election/Observe")
+    request = LeaderRequest(name=b"a").SerializeToString()
+    responses = observe(request, metadata=list(user.metadata.items()), timeout=120)
+    next(responses)
+    root("Auth/UserChangePassword", name="u", password="up")
+    for _ in range(5):
+        root("KV/Put", key=b"a/1", value=bytes(1_000_000))
+    assert all(len(next(responses)) > 1_000_000 for _ in range(5))
+    responses.cancel()

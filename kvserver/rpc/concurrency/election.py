@@ -176,7 +176,7 @@ class ElectionService:
         if response.kvs:
             kv = response.kvs[0]
         else:
-            found = await self._first_put(stream, prefix, header.revision)
+            found = await self._first_put(prefix, header.revision)
             if found is None:
                 return b"", 0
             kv = found
@@ -185,16 +185,14 @@ class ElectionService:
         _send_leader(stream, header, kv)
         return key, header.revision
 
-    async def _first_put(
-        self, stream: AnyStream, prefix: bytes, revision: int
-    ) -> kv_pb2.KeyValue | None:
+    async def _first_put(self, prefix: bytes, revision: int) -> kv_pb2.KeyValue | None:
         request = rpc_pb2.WatchCreateRequest(
             key=prefix,
             range_end=oldest_participant(prefix).range_end,
             start_revision=revision + 1,
             filters=[_NO_DELETES],
         )
-        with closing(self._client.watch(stream, request)) as watch:
+        with closing(self._client.watch(request)) as watch:
             async for response in watch:
                 return response.events[0].kv
         return None
@@ -205,7 +203,7 @@ class ElectionService:
         while revision:
             await stream.drain()
             request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
-            with closing(self._client.watch(stream, request)) as watch:
+            with closing(self._client.watch(request)) as watch:
                 while revision := _send_values(stream, await anext(watch, None)):
                     if not stream.writable:
                         break

@@ -67,8 +67,9 @@ class LocalClient:
         with closing(stream), suppress(RequestError):
             await self._lease.keep_alive(stream)
 
-    def watch(self, caller: Caller, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:
-        self._access.permit_watch(caller, request.key, request.range_end)
+    def watch(self, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:
+        """Start a watch, without a permission check: the caller must have read its keys with
+        `range_`. Like a client's watch, it then outlasts the token."""
         return LocalWatch(self._member, request)
 
     async def _request(self, caller: Caller, handler: Handler, request: Any) -> bytes:

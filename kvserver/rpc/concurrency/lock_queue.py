@@ -183,14 +183,14 @@ class LockQueue:
         request.serializable = serializable
         while (response := await self.client.range_(call, request)).kvs:
             key = awaited_key(prefix, response.kvs[0].key)
-            await self._wait_for_deletion(call, key, response.header.revision)
+            await self._wait_for_deletion(key, response.header.revision)
 
-    async def _wait_for_deletion(self, call: AnyCall, key: bytes, revision: int) -> None:
+    async def _wait_for_deletion(self, key: bytes, revision: int) -> None:
         """Wait until `key` is deleted after `revision`, or until that revision is compacted."""
         request = rpc_pb2.WatchCreateRequest(
             key=key, start_revision=revision + 1, filters=[rpc_pb2.WatchCreateRequest.NOPUT]
         )
-        with closing(self.client.watch(call, request)) as watch:
+        with closing(self.client.watch(request)) as watch:
             async for _ in watch:
                 return
 

@@ -34,7 +34,7 @@ def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> No
         )
         response = await self.client.range_(call, request)
         if response.kvs:
-            await self._wait_for_deletion(call, response.kvs[0].key, response.header.revision)
+            await self._wait_for_deletion(response.kvs[0].key, response.header.revision)
 
     monkeypatch.setattr(lock_queue.LockQueue, "wait", wait)
 
