@@ -12,10 +12,12 @@ from dataclasses import dataclass
 class TransportLimits:
     # Receiving
     stream_window_bytes: int = 1024 * 1024
-    """How much a peer may send on one stream before the server reads it."""
+    """How much a peer may send on a streaming call or HTTP request before the server reads it."""
     connection_window_bytes: int = 16 * 1024 * 1024
-    received_bytes_max: int = 64 * 1024 * 1024
-    """Maximum unread request bytes per connection. Further streams are refused."""
+    window_update_seconds: float = 1.0
+    """While a request is arriving, the connection's window is restored at least this often."""
+    large_requests_bytes_max: int = 32 * 1024 * 1024
+    """Maximum size of a connection's unanswered large unary requests. Further ones wait."""
     concurrent_streams_max: int = 65_536
     header_list_bytes_max: int = 1024 * 1024 + 4096
     """Maximum decoded size of a request's headers, in HTTP/2 and HTTP/1.1."""
@@ -78,7 +80,6 @@ class TransportLimits:
     def __post_init__(self) -> None:
         assert 65_535 <= self.connection_window_bytes < 2**31
         assert 0 < self.stream_window_bytes <= self.connection_window_bytes
-        assert self.connection_window_bytes <= self.received_bytes_max
         assert self.header_list_bytes_max <= self.header_block_bytes_max
         assert 0 <= self.stream_low_water_bytes < self.stream_high_water_bytes
         assert 0 < self.concurrent_streams_max < 2**32

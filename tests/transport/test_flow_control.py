@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 import pytest
 
-from kvserver.transport.errors import REFUSED_STREAM
 from kvserver.transport.http2 import frames
 from kvserver.transport.limits import TransportLimits
 from tests.transport.raw import RawClient, block, replaced, slow_socket
@@ -124,7 +124,6 @@ async def test_server_sends_larger_frames_if_the_client_allows_them() -> None:
 
 
 async def test_request_can_be_larger_than_the_stream_window() -> None:
-    """The server sends one WINDOW_UPDATE per half window."""
     async with running() as run:
         client = await H2Client.connect(run.port)
         body = message(b"u" * 2_000_000)
@@ -208,23 +207,40 @@ async def test_call_is_answered_while_a_huge_response_of_its_connection_is_unsen
         await client.close()
 
 
-async def test_buffered_bytes_of_incomplete_requests_are_limited() -> None:
-    """The stream gets REFUSED_STREAM, so the client may retry."""
-    limits = TransportLimits(
-        stream_window_bytes=65_536, connection_window_bytes=65_536, received_bytes_max=65_536
-    )
+async def test_large_requests_get_their_windows_in_order_as_earlier_ones_end() -> None:
+    limits = TransportLimits(large_requests_bytes_max=200_000, window_update_seconds=math.inf)
     async with running(limits) as run:
         client = await RawClient.connect(run.port)
-        prefix = b"\x00" + (100_000).to_bytes(4, "big") + bytes(9000)
-        for n in range(8):
-            fields = frames.frame(frames.HEADERS, 4, 2 * n + 1, block())
-            client.send(fields, frames.frame(frames.DATA, 0, 2 * n + 1, prefix))
-        assert (await client.first(frames.RST_STREAM)).error_code == REFUSED_STREAM
-        assert (await client.first(frames.RST_STREAM)).stream_id == 15
-        (connection,) = run.server.context.connections
-        assert connection.table.held_bytes == 7 * 9005
-        client.send(*(frames.rst_stream(2 * n + 1, 8) for n in range(7)))
-        await run.until(lambda: connection.table.held_bytes == 0)
+        client.send(frames.window_update(0, 2**30))
+        body = message(bytes(100_000))
+        for stream_id in (1, 3, 5, 7, 9):
+            client.send(frames.frame(frames.HEADERS, frames.END_HEADERS, stream_id, block()))
+            client.send(frames.frame(frames.DATA, 0, stream_id, body[:9000]))
+
+        async def opened_windows(small_call: int) -> list[int]:
+            client.call(small_call, b"x")
+            await client.answered(small_call)
+            updates = [one for one in client.frames if one.kind == frames.WINDOW_UPDATE]
+            return [one.stream_id for one in updates if one.payload == len(body).to_bytes(4)]
+
+        assert await opened_windows(11) == [1, 3]
+        client.send(frames.rst_stream(5, 8), frames.rst_stream(1, 8))
+        assert await opened_windows(13) == [1, 3, 7]
+        for at in range(9000, len(body), 16_000):
+            client.send(frames.frame(frames.DATA, 0, 3, body[at : at + 16_000]))
+        client.send(frames.frame(frames.DATA, frames.END_STREAM, 3))
+        assert await opened_windows(15) == [1, 3, 7, 9]
+        await client.close()
+
+
+async def test_slowly_arriving_request_gets_window_updates_that_keep_the_client_alive() -> None:
+    async with running(TransportLimits(window_update_seconds=0.0)) as run:
+        client = await RawClient.connect(run.port)
+        client.send(frames.frame(frames.HEADERS, frames.END_HEADERS, 1, block()))
+        client.send(frames.frame(frames.DATA, 0, 1, message(bytes(20_000))[:16_384]))
+        client.send(frames.ping(bytes(8)))
+        await client.first(frames.PING)
+        assert any(one.payload == (16_384).to_bytes(4) for one in client.frames)
         await client.close()
 
 
@@ -240,11 +256,10 @@ async def test_server_does_not_reopen_a_stream_window_while_the_handler_has_unre
             client.h2.send_data(stream, message(b"m" * 16_000))
         client.flush()
         handler = run.service.streams[0]
-        await run.until(lambda: handler.table.held_bytes == 64_000)
+        await run.until(lambda: handler.request_bytes() > 64_000)
         assert client.h2.local_flow_control_window(stream) <= before - 64_000
         run.service.release.set()
         await client.ended(stream)
-        assert handler.table.held_bytes == 0
         await client.close()
 
 

@@ -92,7 +92,6 @@ async def test_message_stays_compressed_until_it_is_handled(run: Running, method
     client.send(frames.ping(bytes(8)))
     await client.first(frames.PING)
     (connection,) = run.server.context.connections
-    assert connection.table.held_bytes <= 10 * len(BOMB)
     assert connection.measure().request_bytes < 100_000
     await client.close()
 

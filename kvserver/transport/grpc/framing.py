@@ -91,12 +91,13 @@ class MessageReader:
     `size_max` plus one frame.
     """
 
-    __slots__ = ("_buffer", "_bytes_needed", "_size_max")
+    __slots__ = ("_buffer", "_size_max", "bytes_needed")
 
     def __init__(self, size_max: int) -> None:
         self._buffer = bytearray()
         self._size_max = size_max
-        self._bytes_needed = PREFIX_BYTES
+        self.bytes_needed = PREFIX_BYTES
+        """The size of the incomplete message with its prefix, as far as it is known."""
 
     @property
     def held_bytes(self) -> int:
@@ -108,13 +109,13 @@ class MessageReader:
         buffer = self._buffer
         if buffer:
             buffer += data
-            if len(buffer) < self._bytes_needed:
+            if len(buffer) < self.bytes_needed:
                 return []
             data = bytes(buffer)
             buffer.clear()
         messages: list[bytes | Compressed] = []
         position = 0
-        self._bytes_needed = PREFIX_BYTES
+        self.bytes_needed = PREFIX_BYTES
         while position + PREFIX_BYTES <= len(data):
             size = message_length(data, position)
             if size > self._size_max:
@@ -123,7 +124,7 @@ class MessageReader:
                 raise RpcError(INTERNAL, f"grpc: unexpected payload format {data[position]}")
             end = position + PREFIX_BYTES + size
             if end > len(data):
-                self._bytes_needed += size
+                self.bytes_needed += size
                 break
             body = data[position + PREFIX_BYTES : end]
             messages.append(Compressed(body) if data[position] else body)

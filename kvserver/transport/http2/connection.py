@@ -93,7 +93,7 @@ class Http2Connection(asyncio.Protocol):
             frames.settings(
                 [
                     (frames.SETTING_MAX_CONCURRENT_STREAMS, limits.concurrent_streams_max),
-                    (frames.SETTING_INITIAL_WINDOW_SIZE, limits.stream_window_bytes),
+                    (frames.SETTING_INITIAL_WINDOW_SIZE, self.table.initial_window),
                     (frames.SETTING_MAX_HEADER_LIST_SIZE, limits.header_list_bytes_max),
                 ]
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from kvserver.transport.body_stream import BodyStream
-from kvserver.transport.errors import ENHANCE_YOUR_CALM, INTERNAL_ERROR
+from kvserver.transport.errors import INTERNAL_ERROR
 from kvserver.transport.http2 import hpack_encoder
 from kvserver.transport.http2.request_head import RequestHead
 from kvserver.transport.http2.stream import Http2Stream
@@ -36,6 +36,7 @@ class HttpExchange(Http2Stream):
         self._path, _, self._query = target.partition("?")
 
     def start(self, ended: bool) -> None:
+        self.table.widen_window(self)
         if self.context.wants_body_stream(self._method, self._path):
             self._chunks = BodyStream(lambda size: self.table.consumed(self, size))
             self._run(b"")
@@ -56,10 +57,9 @@ class HttpExchange(Http2Stream):
         if len(self._body) > limits.http_body_bytes_max:
             self._send_whole(text_response(413, "Request Entity Too Large"))
             return
-        if self.table.hold(self, len(payload), ENHANCE_YOUR_CALM):
-            self.table.consumed(self, len(payload))
-            if ended:
-                self._run(bytes(self._body))
+        self.table.consumed(self, len(payload))
+        if ended:
+            self._run(bytes(self._body))
 
     def request_bytes(self) -> int:
         """The headers count again, because each HTTP request has a decoded copy."""
@@ -85,7 +85,6 @@ class HttpExchange(Http2Stream):
             self.table.finish(self, self.trailers)
 
     def _settle(self) -> None:
-        self.table.held_bytes -= len(self._body)
         self._body = bytearray()
         if self._chunks is not None:
             self._chunks.fail()

@@ -1,7 +1,8 @@
 """Reads the frames of requests (HEADERS, CONTINUATION, DATA), and opens their streams.
 
 Invariants: every byte of DATA reduces the connection's window, which is restored when half of it is
-used; a request's head is checked before its handler runs. Used only on the event loop.
+used, or sooner on a slow link; a request's head is checked before its handler runs. Used only on
+the event loop.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class RequestReader:
         self._limits = table.limits
         self.on_first_request = on_first_request
         self._window = table.limits.connection_window_bytes
+        self._restored_at = table.context.loop.time()
 
     # Header blocks
 
@@ -140,14 +142,14 @@ class RequestReader:
     def on_data(self, stream_id: int, flags: int, payload: bytes) -> None:
         frame_bytes, full = len(payload), self._limits.connection_window_bytes
         self._window -= frame_bytes
-        if self._window < full // 2:
+        ended = bool(flags & frames.END_STREAM)
+        if self._window < full // 2 or (not ended and self._is_update_due()):
             if self._window < 0:
                 raise ConnectionFault(FLOW_CONTROL_ERROR, "connection window overrun")
             self._writer.emit(frames.window_update(0, full - self._window))
-            self._window = full
+            self._window, self._restored_at = full, self._table.context.loop.time()
         if flags & frames.PADDED:
             payload = _unpadded(payload)
-        ended = bool(flags & frames.END_STREAM)
         if not payload and not ended:
             self._table.count_control_frame()
         stream = self._table.streams.get(stream_id)
@@ -159,6 +161,15 @@ class RequestReader:
             if len(payload) < frame_bytes:  # padding
                 self._table.consumed(stream, frame_bytes - len(payload))
             self._deliver(stream, payload, ended)
+
+    def _is_update_due(self) -> bool:
+        """On a slow link, a client's keepalive ping waits behind its request. The client closes the
+        connection unless it receives something else meanwhile."""
+        limits = self._limits
+        return (
+            limits.connection_window_bytes - self._window >= frames.FRAME_BYTES_DEFAULT
+            and self._table.context.loop.time() - self._restored_at >= limits.window_update_seconds
+        )
 
     def _on_stray_data(self, stream_id: int, ended: bool) -> None:
         if stream_id in self._table.half_open:

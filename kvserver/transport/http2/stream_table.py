@@ -42,8 +42,13 @@ class StreamTable:
         self.last_stream_id = 0
         self.is_draining = False
         self.is_accepting = True
-        self.held_bytes = 0
-        """The total size of the buffered request data that handlers haven't read yet."""
+        self.initial_window = min(frames.WINDOW_BYTES_DEFAULT, limits.stream_window_bytes)
+        """How much the client may send on a new stream. It is small, because clients send on all
+        their streams at once."""
+        self._waiting: OrderedDict[Http2Stream, int] = OrderedDict()
+        """The streams that wait for a window for their large request, and the request's size."""
+        self._reserved: dict[Http2Stream, int] = {}
+        self._reserved_bytes = 0
         self.calls_ended = 0
         self.on_drained = on_drained
         self._limiter = ControlFrameLimiter(
@@ -54,14 +59,28 @@ class StreamTable:
         """Whether the client has never opened this stream (RFC 9113 §5.1)."""
         return stream_id > self.last_stream_id or not stream_id & 1
 
-    def hold(self, stream: Http2Stream, growth: int, code: int) -> bool:
-        """Add `growth` to the connection's count of buffered request bytes. If the count exceeds
-        the limit, reset `stream` with the error `code` and return False."""
-        self.held_bytes += growth
-        if self.held_bytes <= self.limits.received_bytes_max:
-            return True
-        self.reset(stream, code)
-        return False
+    def reserve(self, stream: Http2Stream, size: int) -> None:
+        """Open the stream's window for a whole request of `size` bytes, once the connection's
+        earlier large requests leave room. So a request never waits for a later one."""
+        self._waiting[stream] = size
+        self._open_windows()
+
+    def end_reservation(self, stream: Http2Stream) -> None:
+        self._waiting.pop(stream, None)
+        self._reserved_bytes -= self._reserved.pop(stream, 0)
+        self._open_windows()
+
+    def _open_windows(self) -> None:
+        while self._waiting and self._reserved_bytes < self.limits.large_requests_bytes_max:
+            stream, size = self._waiting.popitem(last=False)
+            self._reserved[stream] = size
+            self._reserved_bytes += size
+            if not stream.ended:
+                self.writer.emit(frames.window_update(stream.stream_id, size))
+
+    def widen_window(self, stream: Http2Stream) -> None:
+        """Let the first WINDOW_UPDATE of a new stream raise its window to `stream_window_bytes`."""
+        stream.unacknowledged_bytes = self.limits.stream_window_bytes - self.initial_window
 
     def consumed(self, stream: Http2Stream, size: int) -> None:
         """Let the client send `size` more bytes on the stream. WINDOW_UPDATE frames are batched."""

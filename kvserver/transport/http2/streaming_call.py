@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvserver.transport.body_stream import PIECE_BYTES
-from kvserver.transport.errors import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
+from kvserver.transport.errors import FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
 from kvserver.transport.grpc.framing import (
     PREFIX_BYTES,
     Compressed,
@@ -55,6 +55,7 @@ class StreamingCall(GrpcCall):
 
     def start(self) -> None:
         self._messages = deque()
+        self.table.widen_window(self)
         self._turn_end = self.context.turns.clock() + TASK_SECONDS
         self._reader = MessageReader(self.method.request_bytes_max)
         self._run()
@@ -110,7 +111,7 @@ class StreamingCall(GrpcCall):
 
     def _release(self, count: int, size: int) -> None:
         """Let the client send more, after the handler has read `count` messages of `size` bytes."""
-        self._hold(-size)
+        self._held_bytes -= size
         credit = self._uncredited
         if self._messages:
             credit = min(credit, size + count * PREFIX_BYTES)
@@ -141,19 +142,12 @@ class StreamingCall(GrpcCall):
         if not self._messages:
             # Part of a message: the handler cannot take it before the rest has come.
             self._credit(self._uncredited)
-        growth = size + reader.held_bytes - before
-        self._held_bytes += growth
-        if not self.table.hold(self, growth, ENHANCE_YOUR_CALM):
-            return
+        self._held_bytes += size + reader.held_bytes - before
         if messages or ended:
             self._wake()
 
     def request_bytes(self) -> int:
         return self._held_bytes + len(self._messages) * PIECE_BYTES + self._handled_bytes
-
-    def _hold(self, growth: int) -> None:
-        self._held_bytes += growth
-        self.table.held_bytes += growth
 
     def _credit(self, size: int) -> None:
         self._uncredited -= size
@@ -264,7 +258,7 @@ class StreamingCall(GrpcCall):
 
     def _settle(self, code: int) -> None:
         super()._settle(code)
-        self._hold(-self._held_bytes)
+        self._held_bytes = 0
         self._messages.clear()
         self._reader = None
         self.on_writable = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from kvserver.transport.errors import INTERNAL, OK, REFUSED_STREAM, RpcError
+from kvserver.transport.errors import INTERNAL, OK, RpcError
 from kvserver.transport.grpc.framing import (
     PREFIX_BYTES,
     Compressed,
@@ -22,7 +22,7 @@ class UnaryCall(GrpcCall):
     _body: bytes | None = None
     _is_compressed = False
     request = b""
-    _held_bytes = 0
+    _is_large = False
     _parsed_bytes = 0
     is_monitored = False
     """Whether the call will be reported when it ends, usually because it is slow
@@ -60,6 +60,8 @@ class UnaryCall(GrpcCall):
         if self.done:
             return
         super()._settle(OK)
+        if self._is_large:
+            self.table.end_reservation(self)
         self.method.counters.sent(1, len(body) + sum(map(len, more)) if more else len(body))
         if self.on_end is not None:
             self.on_end(OK, (body, *more))
@@ -91,25 +93,24 @@ class UnaryCall(GrpcCall):
                 self._body = body.data if isinstance(body, Compressed) else body
             if ended and reader.held_bytes:
                 raise RpcError(INTERNAL, "unexpected EOF")
+            if self._body is not None and reader.held_bytes:
+                raise RpcError(INTERNAL, "more than one message in a unary request")
             if ended and self._body is None:
                 raise RpcError(INTERNAL, "no message in a unary request")
             if ended and self._body is not None and self._is_compressed:
                 self._body = self._decompress(self._body)
         except RpcError as error:
-            self._release_held()
             self.fail(error.code, error.message)
             self.context.turns.check_clock()
             return
         if ended:
             request_body, self._body, self._reader = self._body, None, None
-            self._release_held()
             assert request_body is not None
             self.dispatch(request_body)
             self.context.turns.check_clock()  # a short frame has completed a long request
-            return
-        self._held_bytes += len(payload)
-        if self.table.hold(self, len(payload), REFUSED_STREAM):
-            self.table.consumed(self, len(payload))
+        elif not self._is_large and reader.bytes_needed * 2 > self.table.initial_window:
+            self._is_large = True  # the other half of the window is for padding
+            self.table.reserve(self, reader.bytes_needed)
 
     def count_parsed(self, size: int) -> None:
         """Count `size` bytes that the parsed request takes beyond its encoding, until the call
@@ -118,20 +119,15 @@ class UnaryCall(GrpcCall):
         self.context.memory.grew(size)
 
     def request_bytes(self) -> int:
-        return self._held_bytes + len(self.request) + self._parsed_bytes
-
-    def closed(self) -> None:
-        self._release_held()
-        super().closed()
-
-    def _release_held(self) -> None:
-        self.table.held_bytes -= self._held_bytes
-        self._held_bytes = 0
+        size = len(self.request) + len(self._body or b"") + self._parsed_bytes
+        return size if self._reader is None else size + self._reader.held_bytes
 
     def _settle(self, code: int) -> None:
         super()._settle(code)
         self._reader = None
         self._body = None
+        if self._is_large:
+            self.table.end_reservation(self)
         if self.on_end is not None:
             self.on_end(code, ())
 
