@@ -111,6 +111,7 @@ class Transport:
         self._preferred = config.endpoints[0]
         self._failed_until: dict[Endpoint, float] = {}
         self._token: str | None = None
+        self._has_signed_in = False
         self._auth_is_off_until = self._slow_until = 0.0
         self._begin_in_process()
         _transports.add(self)
@@ -216,7 +217,8 @@ class Transport:
             return await method(request, timeout=seconds, metadata=metadata)
 
         def record(ended: Any) -> None:
-            if not ended.cancelled() and not self.is_closed:
+            # The exception is always retrieved, or asyncio would log it.
+            if not ended.cancelled() and not (ended.exception() and self.is_closed):
                 pool.record(stubs, failure_of(ended, endpoint))
 
         with self._calling(endpoint):
@@ -378,7 +380,10 @@ class Transport:
         if select_method in CHEAP:
             seconds = min(_left(deadline) / 4, RETRY_SECONDS) / len(self.config.endpoints)
             return (seconds * 1.1**number for number in count())
-        seconds = 0.0 if select_method in URGENT else min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)
+        seconds = min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)
+        # A lease may depend on a later sign-in. Copies of the first would add to a mass start.
+        if select_method is _authenticate and self._has_signed_in:
+            seconds = 0.0
         return (max(seconds, RETRY_SECONDS) * 2**number for number in count())
 
     def _is_patient(self, deadline: float) -> bool:
@@ -591,6 +596,7 @@ class Transport:
             deadline = max(deadline, usual, needed_by if needed_by < math.inf else 0.0)
         try:
             _, response = run(self._first_response(_authenticate, request, deadline, ()))
+            self._has_signed_in = True
         except CallFailed as error:
             if "authentication is not enabled" not in error.message:
                 raise
