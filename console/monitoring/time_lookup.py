@@ -2,6 +2,7 @@
 
 Each sample of the console contains the revision that the cluster had reached
 (monitoring/recorder.py). Between two samples nothing is known, so results are intervals.
+Samples without a leader are ignored: the members that the console can't reach may have been ahead.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from django.db.models import Max, Min
+from django.db.models import Count, Max, Min, Q
 from django.utils.timezone import localtime
 
 from console.models import Cluster, Sample
@@ -33,6 +34,8 @@ class SampledRevisions:
         """For each revision, the end of the first sample that has it."""
         self._current_until = array("q")
         """For each revision, the last time at which it was certainly the newest."""
+        self._discarded: list[tuple[int, int]] = []
+        """The periods whose revisions a restore has discarded."""
         self._members: set[str] = set()
         self._read_until = 0
 
@@ -44,13 +47,16 @@ class SampledRevisions:
                 cluster=cluster,
                 grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),
                 second__gt=self._read_until,
-                is_up=True,
-                revision__gt=0,
             )
             rows = samples.order_by("second").values_list("second", "grain_seconds")
-            for second, grain, revision, *members in rows.annotate(
-                Max("revision"), Min("member"), Max("member")
+            for second, grain, revision, leaders, *members in rows.annotate(
+                newest=Max("revision"),
+                leaders=Count("pk", filter=Q(is_leader=True)),
+                first=Min("member"),
+                last=Max("member"),
             ):
+                if not revision or not leaders:
+                    continue
                 if self._members.isdisjoint(members):  # the connection leads to another cluster
                     del self._revisions[:], self._reached_by[:], self._current_until[:]
                     self._members.clear()
@@ -61,6 +67,8 @@ class SampledRevisions:
     def _add(self, second: int, grain: int, revision: int) -> None:
         # A restored cluster has a lower revision; forget the higher ones.
         kept = bisect_right(self._revisions, revision)
+        if kept < len(self._revisions):
+            self._discarded.append((self._current_until[kept - 1] if kept else 0, second + grain))
         del self._revisions[kept:], self._reached_by[kept:], self._current_until[kept:]
         if not kept or self._revisions[-1] < revision:
             self._revisions.append(revision)
@@ -79,6 +87,8 @@ class SampledRevisions:
     def bounds(self, at: datetime) -> tuple[int, int]:
         """Bounds for the revision that was current at a time. An unknown bound is 0."""
         with self._lock:
+            if any(start < at.timestamp() < end for start, end in self._discarded):
+                return 0, 0
             earlier = bisect_right(self._reached_by, at.timestamp())
             later = bisect_left(self._current_until, at.timestamp())
             return (
@@ -134,11 +144,11 @@ class RevisionAtTime:
     def description(self) -> str:
         at = time_text(self.requested)
         if self.is_exact:
-            return f"At {at}, the cluster was at revision {self.revision}."
-        revisions = f"to {self.latest}" if self.latest else "or later"
+            return f"The console saw revision {self.revision} both before and after {at}."
+        following = f", and {self.latest} after it" if self.latest else ""
         return (
-            f"The exact revision at {at} isn't known: it was {self.revision} {revisions}. "
-            f"Using {self.revision}."
+            f"The exact revision at {at} isn't known: the console saw {self.revision} before that "
+            f"time{following}. Using {self.revision}."
         )
 
 

@@ -72,7 +72,7 @@ def test_record_of_a_reused_revision_number_is_ignored(
     if difference == "time":  # the cluster was seen at a lower revision after the record was made
         records.update(at=F("at") - timedelta(minutes=5))
         seen = {"second": int(time()) - 60, "grain_seconds": 10, "is_up": True}
-        Sample.objects.create(cluster=cluster, revision=first, **seen)
+        Sample.objects.create(cluster=cluster, revision=first, is_leader=True, **seen)
     assert "eddie" not in authors(as_editor, prefix)
 
 

@@ -38,6 +38,7 @@ def sample(cluster: Cluster, second: int, revision: int, *, grain: int = 10, mem
         member=member,
         name=member,
         is_up=revision > 0,
+        is_leader=True,
         revision=revision,
     )
 
@@ -107,7 +108,24 @@ def test_time_without_samples_is_rejected_with_a_reason(sampled: Cluster) -> Non
 def test_time_before_a_restore_is_not_mapped_to_a_reused_revision(sampled: Cluster) -> None:
     for second, revision in ((0, 5), (10, 100), (100, 20), (110, 200)):
         sample(sampled, second, revision)
-    assert moment(sampled, 50).revision == 5
+    with pytest.raises(NoRevisionAtTime):
+        moment(sampled, 50)
+    assert moment(sampled, 115).revision == 20
+
+
+def test_member_that_is_cut_off_does_not_prove_that_nothing_was_written(sampled: Cluster) -> None:
+    for second in range(0, 70, 10):
+        sample(sampled, second, 4 if second == 60 else 2)
+    Sample.objects.filter(second__range=(START + 10, START + 50)).update(is_leader=False)
+    found = moment(sampled, 30)
+    assert (found.revision, found.latest) == (2, 4)
+
+
+def test_samples_are_kept_when_only_one_member_responds(sampled: Cluster) -> None:
+    for member in "abc":
+        sample(sampled, 0, 5, member=member)
+        sample(sampled, 20, 5 if member == "b" else 0, member=member)
+    assert moment(sampled, 15).is_exact
 
 
 def test_revision_maps_to_the_times_of_the_samples_around_it(sampled: Cluster) -> None:

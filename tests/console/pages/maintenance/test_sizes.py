@@ -383,6 +383,7 @@ def sample(cluster, at, revision: int, in_use: int, member: str = "1") -> None:
         member=member,
         name="m" + member,
         is_up=True,
+        is_leader=True,
         revision=revision,
         db_in_use_bytes=in_use,
     )
