@@ -40,10 +40,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
-    """Refuse `--at "$UNSET"`, which would otherwise mean the newest state."""
+    """Refuse an unset variable as the value, which would otherwise mean the newest state."""
     source = ctx.get_parameter_source(str(option.name))
     if not text and source is click.core.ParameterSource.COMMANDLINE:
-        bad_arguments(f"--{option.name} is empty")
+        bad_arguments(f"{option.opts[0]} is empty")
     return text
 
 
@@ -67,7 +67,9 @@ backup = CtlGroup(
 def backup_options(command: F) -> F:
     """Add the options that make a command read from a backup."""
     text = "read from this continuous backup"
-    url = click.option("--backup", "backup_url", default="", metavar="URL", help=text)
+    url = click.option(
+        "--backup", "backup_url", default="", callback=_refuse_empty, metavar="URL", help=text
+    )
     return url(AT(HISTORY(command)))
 
 

@@ -78,13 +78,14 @@ def _show(
 ) -> None:
     """Print changes, the newest first."""
     connection = Connection(settings)
-    found, compacted = read_changes(connection, arguments, is_prefix=is_prefix)
+    one_more = limit + 1 if limit > 0 else 0
+    found, compacted = read_changes(connection, arguments, is_prefix=is_prefix, limit=one_more)
     events = found[::-1][: limit if limit > 0 else None]
     authors = authors_of(settings, [event.kv.mod_revision for event in events])
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
     connection.output.show(_lines(data), data=data)
     if len(found) > len(events):
-        print(f"{len(found) - len(events)} older changes exceed --limit", file=sys.stderr)
+        print("Older changes exceed --limit", file=sys.stderr)
     elif compacted:
         print(f"The changes up to revision {compacted} are compacted", file=sys.stderr)
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Iterator
 from functools import cache, partial
+from itertools import chain
 
 import click
 
 from kvserver.admin.batches import Leased
 from kvserver.admin.line_diff import hunks
 from kvserver.admin.replay import Replay
-from kvserver.client.key_ranges import prefix_range
+from kvserver.client.key_ranges import FROM_NUL, prefix_range
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.output import write_lines
@@ -28,21 +30,30 @@ DELETE = kv_pb2.Event.DELETE
 
 
 def read_changes(
-    connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool, start: int = 1
+    connection: Connection,
+    arguments: tuple[str, ...],
+    *,
+    is_prefix: bool,
+    start: int = 1,
+    limit: int = 0,
 ) -> tuple[list[kv_pb2.Event], int]:
-    """Read the history of the keys that `arguments` select. Return the events, oldest first, and
-    the revision of the last compaction."""
+    """Read the history of the keys that `arguments` select, from the revision `start`. Return the
+    events, oldest first, and the revision of the last compaction, if that has removed any. A
+    positive `limit` keeps only so many of the newest events."""
     key, range_end = key_range(arguments, is_prefix=is_prefix)
+    until = connection.client.revision(key, range_end)
+    if limit > 0 and key == range_end == FROM_NUL:
+        start = max(start, until - limit + 1)  # every revision has an event
     replay = Replay(
         connection.client,
         key,
         range_end,
         start=start,
-        until=connection.client.revision(key, range_end),
+        until=until,
         seconds=REPLAY_SECONDS,
         has_prev=True,
     )
-    events = [event for batch in replay.batches() for event in batch]
+    events = list(deque(chain.from_iterable(replay.batches()), limit if limit > 0 else None))
     if not replay.is_complete:
         raise CommandFailed(
             f"the history is too long to read within {REPLAY_SECONDS:.0f} s; choose fewer keys"
@@ -61,8 +72,8 @@ def history(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, lim
     if not 1 <= len(arguments) <= 2:
         bad_arguments("history needs one key, and maybe the end of a range")
     connection = Connection(settings)
-    events, compacted = read_changes(connection, arguments, is_prefix=prefix)
-    events = events[::-1][: limit if limit > 0 else None]
+    events, compacted = read_changes(connection, arguments, is_prefix=prefix, limit=limit)
+    events.reverse()
     data = [
         {
             "revision": event.kv.mod_revision,

@@ -32,6 +32,7 @@ def blame(member: ServerProcess) -> list[dict[str, Any]]:
 def test_reading_at_a_time_needs_a_backup(kvctl: Run, command: str) -> None:
     result = kvctl(*command.split(), "--at=5 min ago")
     assert result.code != 0 and "--at needs --backup" in result.err
+    assert "--backup is empty" in kvctl(*command.split(), "--backup=").err
 
 
 def test_blame_shows_the_author_of_each_change(done: Done) -> None:
@@ -70,7 +71,13 @@ def test_transaction_refuses_to_read_at_a_time_or_from_a_backup(kvctl: Run, opti
 def test_log_says_what_it_leaves_out(kvctl: Run, done: Done) -> None:
     for value in "abc":
         revision = json.loads(done("put", "left/a", value, "-w", "json"))["header"]["revision"]
-    assert "2 older changes" in kvctl("log", "--prefix=left/", "--limit=1").err
+    for prefix in ("left/", ""):
+        result = kvctl("log", f"--prefix={prefix}", "--limit=2")
+        assert [int(line.split()[0]) for line in result.out.splitlines()] == [
+            revision,
+            revision - 1,
+        ]
+        assert "Older changes" in result.err
     done("compaction", str(revision))
     assert f"up to revision {revision} are compacted" in kvctl("log", "--prefix=left/").err
 
