@@ -26,6 +26,7 @@ from console.domain.values import message_pack
 from console.domain.values.encodings import GZIP_MAGIC, INFLATED_BYTES_MAX, from_base64, from_gzip
 from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
+from kvserver.admin.value_check import YamlReader, is_json
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.objects import MAGIC
 from kvserver.kubernetes.objects import decode as decode_object
@@ -38,8 +39,6 @@ YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
 
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
-
-YamlReader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,17 +109,6 @@ def is_text(value: bytes) -> bool:
     except UnicodeDecodeError:
         return False
     return CONTROL.search(text) is None
-
-
-def is_json(value: bytes) -> bool:
-    """Whether the value is a JSON object or array. A single number or word is shown as text."""
-    if value.lstrip()[:1] not in (b"{", b"["):
-        return False
-    try:
-        json.loads(value, parse_int=str)
-    except (ValueError, RecursionError):
-        return False
-    return True
 
 
 def visible(text: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import shutil
@@ -14,22 +13,20 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import click
-import yaml
 
 from kvserver.admin.batches import Change, txn_of
+from kvserver.admin.value_check import check, format_of
 from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, call_errors, ctl_command
-
-KINDS = {".json": "json", ".yaml": "yaml", ".yml": "yaml"}
 
 
 @ctl_command(
     "edit",
     arguments="<key>",
     help="Change a value in $EDITOR. It is stored only if nobody else has changed it meanwhile, "
-    "and if JSON or YAML is still valid.",
+    "and if JSON, YAML or TOML is still valid.",
 )
 def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "edit needs one key")
@@ -37,7 +34,7 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings)
     found = connection.client.get(key)
     before, revision = (found.value, found.mod_revision) if found else (b"", 0)
-    kind = kind_of(arguments[0], before)
+    kind = kind_of(key, before)
     with draft(before, kind) as path, call_errors():
         after = edited(path, before, kind)
         if after == before and found:
@@ -102,24 +99,16 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
             raise CommandFailed(f"{text}. Nothing was stored")
 
 
-def kind_of(name: str, value: bytes) -> str:
-    """Guess a value's format from the key's name or the content: `json`, `yaml` or ""."""
-    kind = KINDS.get(os.path.splitext(name)[1].lower(), "")
-    if kind:
-        return kind
-    if value.strip()[:1] in (b"{", b"[") and not problem(value, "json"):
-        return "json"
+def kind_of(key: bytes, value: bytes) -> str:
+    """Guess a value's format from its key or its content: `json`, `yaml`, `toml` or ""."""
     is_mapping = b": " in value and b"\n" in value.strip() and not problem(value, "yaml")
-    return "yaml" if is_mapping else ""
+    return format_of(key, value) or ("yaml" if is_mapping else "")
 
 
 def problem(value: bytes, kind: str) -> str:
-    """Return the syntax error of a JSON or YAML value, or "" if it is valid."""
+    """Describe the syntax error in a value of this format, or return "" if it is valid."""
     try:
-        if kind == "json":
-            json.loads(value)
-        elif kind == "yaml":
-            list(yaml.parse(value, Loader=yaml.SafeLoader))
-    except (ValueError, yaml.YAMLError) as error:
-        return " ".join(str(error).split())
-    return ""
+        found = check(kind, value.decode()) if kind else None
+    except UnicodeDecodeError:
+        return "it isn't UTF-8"
+    return f"{found.message} (line {found.line}, column {found.column})" if found else ""

@@ -121,10 +121,11 @@ def test_table_for_a_terminal_has_aligned_columns() -> None:
     ],
 )
 def test_edit_command_detects_the_format_of_a_value(name: str, value: bytes, kind: str) -> None:
-    assert kind_of(name, value) == kind
+    assert kind_of(name.encode(), value) == kind
 
 
 def test_edit_command_reports_syntax_errors_of_a_value() -> None:
-    assert "line 1 column 2" in problem(b"{", "json")
-    assert "line 1" in problem(b"a: [", "yaml")
+    assert "line 1, column 2" in problem(b"{", "json")
+    assert "line 1" in problem(b"a: ]", "yaml")
+    assert "NaN" in problem(b"[NaN]", "json")
     assert problem(b"{", "") == ""

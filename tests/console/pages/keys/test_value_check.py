@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from console.domain.values.masking import request_scope
-from console.domain.values.value_check import problem_of
 from console.domain.values.value_summary import version_summaries
 from console.models import AuditRow
+from kvserver.admin.value_check import problem_of
 from tests.console.support.keys import page_of, post_to
 from tests.console.support.pages import counts, fact, select, states
 from tests.console.support.store import Store
@@ -28,10 +28,11 @@ from tests.console.support.store import Store
         (b"/a.json", None, '{"a": {"a": 1, "b": 2}, "b": "a",\n"\\u0061": 3}', ("JSON", 2, 1)),
         (b"/a.yaml", None, "a: &x 1\nb: *x\n---\nlog: *x\n", ("YAML", 4, 6)),
         (b"/a.yaml", None, "a: [a, a, a]\nb: {a: b}\nc: c\n'b': 2\n", ("YAML", 4, 1)),
-        (b"/a.yaml", None, 'a: "\\UFFFFFFFF"', ("YAML", 1, 1)),
+        (b"/a.yaml", None, 'a: "\\UFFFFFFFF"', ("YAML", 1, 7)),
         pytest.param(b"/a.json", None, f"[{'9' * 5000}]", None, id="long JSON number"),
         pytest.param(b"/a.toml", None, f"a = {'9' * 5000}", ("TOML", 1, 1), id="long TOML number"),
         pytest.param(b"/a.toml", None, "a = " + "[" * 5000, ("TOML", 1, 1), id="deep TOML"),
+        pytest.param(b"/a.yaml", None, "[" * 200 + "]" * 200, ("YAML", 1, 100), id="deep YAML"),
     ],
 )
 def test_syntax_error_in_a_value_has_a_line_and_column(

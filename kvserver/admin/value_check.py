@@ -11,8 +11,9 @@ from itertools import cycle, repeat
 
 import yaml
 
-from console.domain.values.decoders import YAML_BYTES_MAX, is_json
-
+YamlReader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+YAML_DEPTH_MAX = 100
+"""The parser's time for each token grows with the depth."""
 JSON_TOKEN = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*:)?|[{}]|NaN|Infinity')
 
 
@@ -49,6 +50,17 @@ def format_of(key: bytes, before: bytes | None) -> str:
     if ending in CHECKS:
         return "yaml" if ending == b"yml" else ending.decode()
     return "json" if before is not None and is_json(before) else ""
+
+
+def is_json(value: bytes) -> bool:
+    """Whether the value is a JSON object or array. A single number or word is shown as text."""
+    if value.lstrip()[:1] not in (b"{", b"["):
+        return False
+    try:
+        json.loads(value, parse_int=str)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def _json(text: str) -> Problem | None:
@@ -97,15 +109,15 @@ def _check_yaml_events(events: Iterable[yaml.Event]) -> None:
             anchors.add(event.anchor)
             if isinstance(event, yaml.CollectionStartEvent):
                 levels.append((set(), cycle((isinstance(event, yaml.MappingStartEvent), False))))
+        if len(levels) > YAML_DEPTH_MAX:
+            problem = "nested too deeply"
         if problem:
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)  # type: ignore[arg-type]
 
 
 def _yaml(text: str) -> Problem | None:
-    if len(text) > YAML_BYTES_MAX:
-        return None
     try:
-        _check_yaml_events(yaml.parse(text, Loader=yaml.SafeLoader))
+        _check_yaml_events(yaml.parse(text, Loader=YamlReader))
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         position = (mark.line + 1, mark.column + 1) if mark else (1, 1)
