@@ -1,5 +1,5 @@
-"""The cluster duties of a member: it publishes its name and URLs, monitors the other members'
-versions while it leads, and transfers its leadership when it stops."""
+"""The cluster duties of a member: it publishes its name and URLs, confirms its member list,
+monitors the other members' versions while it leads, and transfers its leadership when it stops."""
 
 from __future__ import annotations
 
@@ -18,9 +18,13 @@ from kvserver.member.proposals import CallbackWaiter
 from kvserver.member.runtime import Runtime
 from kvserver.membership.legacy_requests import refuse_v2_keys
 from kvserver.proto import membership_pb2
+from kvserver.rafthttp.http_client import PeerUnreachable
+from kvserver.rafthttp.joining import UNCONFIRMED_HEADER, members_of
 from kvserver.rafthttp.network import PeerNetwork
+from kvserver.rafthttp.new_term import has_quorum
 from kvserver.rafthttp.version_monitor import VersionMonitor, Versions
 
+CONFIRM_RETRY_SECONDS = 0.5
 FAST_FORWARD_PEERS_MIN = 2
 FAST_FORWARD_SECONDS_MAX = 5.0
 PROPOSE_RETRY_SECONDS = 0.2
@@ -45,6 +49,7 @@ class ClusterMember:
         self._forms = member.proposals.forms
         self._network = network
         self._tasks: set[asyncio.Task[None]] = set()
+        self._is_confirming = False
         self._versions = VersionMonitor(
             client=network.client,
             member_id=member.member_id,
@@ -62,6 +67,7 @@ class ClusterMember:
         self._network.reconcile()
         self._run(self._publish_and_monitor_versions())
         self._run(self._fast_forward())
+        self.confirm_members()
 
     def stop(self) -> None:
         self._versions.stop()
@@ -86,6 +92,47 @@ class ClusterMember:
                 async with asyncio.timeout(FAST_FORWARD_SECONDS_MAX):
                     await self._network.connected(FAST_FORWARD_PEERS_MIN)
                     self._member.fast_forward(self._config.election_ticks - 2)
+
+    # -- confirming the member list (spec/raft-wire.md §4)
+
+    def confirm_members(self) -> None:
+        """Start to compare an unconfirmed member list with that of another member."""
+        if self._membership.is_unconfirmed and not self._is_confirming:
+            self._is_confirming = True
+            self._run(self._confirm_members())
+
+    async def _confirm_members(self) -> None:
+        member = self._member
+        while self._membership.is_unconfirmed:
+            await member.leader_known()
+            others = [m for m in self._membership.known_members() if m.id != member.member_id]
+            others.sort(key=lambda other: (other.id != member.leader, not other.is_started))
+            for url in [url for other in others for url in other.peer_urls]:
+                with suppress(errors.RequestError, PeerUnreachable):
+                    await self._confirm_with(url)
+                if not self._membership.is_unconfirmed:
+                    break
+            else:
+                await asyncio.sleep(CONFIRM_RETRY_SECONDS)
+        self._is_confirming = False
+
+    async def _confirm_with(self, url: str) -> None:
+        """Adopt the list of the peer at `url`. It is fetched between two linearizable reads, so it
+        reflects the same conf changes as this member's if none is applied between them."""
+        member, client = self._member, self._network.client
+        await member.reads.readable()
+        updates = member.membership_updates
+        if not await has_quorum(client, url):
+            return
+        response = await client.request(url, "GET", "/members")
+        found = members_of(response)
+        if not found or found[0] != self._network.identity.cluster_id:
+            return
+        await member.reads.readable()
+        awaits_snapshot = member.node.term_at(member.applied_index) is None
+        is_current = member.membership_updates == updates and not awaits_snapshot
+        if is_current and UNCONFIRMED_HEADER not in response.headers:
+            member.confirm_members(found[1])
 
     # -- leading
 

@@ -112,7 +112,7 @@ class Core:
             network,
             deps.clients,
             deps.plan,
-            self._record_members,
+            self._membership_changed,
         )
         self.member = member
         if interrupted_compaction is not None:
@@ -121,6 +121,10 @@ class Core:
         self.periodic = PeriodicTasks(runtime, member, storage, deps.lag_probe_seconds)
         self._save_record = deps.save_record
         self.cluster.published.add_done_callback(lambda _: self._record_members())
+
+    def _membership_changed(self) -> None:
+        self.cluster.confirm_members()
+        self._record_members()
 
     def _record_members(self) -> None:
         """Store the member list outside the database. Until this member has caught up, its list may

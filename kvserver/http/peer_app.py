@@ -21,6 +21,7 @@ from kvserver.platform import failpoints
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
+from kvserver.rafthttp.joining import UNCONFIRMED_HEADER
 from kvserver.rafthttp.server import RaftHttp
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.peers.peer_hashes import (
@@ -95,6 +96,8 @@ class PeerApp:
 
     def _member_list(self, members: list[Member]) -> HttpResponse:
         headers = {**JSON_HEADERS, "X-Etcd-Cluster-ID": format_id(self._identity.cluster_id)}
+        if self._member.membership.is_unconfirmed:
+            headers[UNCONFIRMED_HEADER] = "true"
         body = json.dumps([member_fields(member) for member in members], separators=(",", ":"))
         return HttpResponse(200, headers, body.encode() + b"\n")
 

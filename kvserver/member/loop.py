@@ -31,6 +31,7 @@ from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import SlicedReads
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership.ids import RequestIds
+from kvserver.membership.member import Member
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Job
@@ -45,7 +46,7 @@ from kvserver.raft.plan import (
 )
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.ready import Ready
-from kvserver.raft.types import HardState, Snapshot
+from kvserver.raft.types import ConfChange, ConfChangeType, HardState, Snapshot
 from kvserver.transport.traffic import Traffic
 from kvserver.watch.hub import WatchHub
 from kvserver.wire.response_header import ResponseHeaderEncoder
@@ -109,6 +110,8 @@ class MemberLoop:
         self.is_leader = False
         self.is_learner = node.id in node.conf_state.learners
         self.is_stopped = False
+        self.membership_updates = 0
+        """A number that grows with every applied conf change, even a refused one, and snapshot."""
         self._is_conf_change_committed = False
         """Whether this follower must apply a conf change before it responds to the leader."""
         self._unsynced_hard_state: HardState | None = None
@@ -358,8 +361,18 @@ class MemberLoop:
             self._unsynced_hard_state = None
         self.wake()
 
+    def confirm_members(self, listed: Iterable[Member]) -> None:
+        """Adopt the list that another member has after the same conf changes."""
+        for kind, number in self.membership.confirm(listed):
+            self._log.warn("corrected a member from the cluster's list", member_id=f"{number:x}")
+            self.node.apply_conf_change(ConfChange(0, ConfChangeType(kind), number, b""))
+        self._storage.note_conf_state(self.node.conf_state, self.applied_index)
+        self._storage.note_applied(self.applied_index, self.node.term_at(self.applied_index) or 0)
+        self._conf_changed()
+
     def _follow_membership(self) -> None:
         """Update this member's components after the cluster's membership has changed."""
+        self.membership_updates += 1
         self.is_learner = self.member_id in self.node.conf_state.learners
         if self.membership.get(self.member_id) and not self.node.is_repairing:
             self.membership.joined_members = ()

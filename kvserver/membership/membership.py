@@ -21,6 +21,8 @@ ADD_VOTER, REMOVE, UPDATE, ADD_LEARNER = range(4)
 V2_KEY_PREFIX = b"v2Key"
 """The prefix of the rows in `meta` that record the names of v2 API keys."""
 V2_PATH_BYTES_MAX = 400
+UNCONFIRMED_KEY = b"unconfirmedMembers"
+"""The row in `meta` that stores `Membership.is_unconfirmed`."""
 
 
 class Tables(Protocol):
@@ -49,6 +51,8 @@ class Membership:
         self.learners_max = learners_max
         self._members: dict[int, Member] = {}
         self._removed: set[int] = set()
+        self.is_unconfirmed = False
+        """Whether the member list may differ from the cluster's (`assume_learners_max`)."""
         self.version: str | None = None
         self.downgrade_target = ""
         """The target version of the current downgrade, or "" (spec/cluster.md §6.4)."""
@@ -60,6 +64,7 @@ class Membership:
             member = decode_member(record)
             self._members[member.id] = member
         self._removed = {int(key, 16) for key, _ in self._tables.items("members_removed")}
+        self.is_unconfirmed = self._tables.get_from("meta", UNCONFIRMED_KEY) is not None
         version = self._tables.get_from("cluster", b"clusterVersion")
         self.version = version.decode() if version else None
         self._check_version()
@@ -133,7 +138,7 @@ class Membership:
     def _check_add(self, known: Member | None, member: Member, learners_max: int | None) -> None:
         if known is not None:
             raise errors.MemberExist
-        if any(member.id == listed.id for listed in self.joined_members):
+        if self.is_unconfirmed and any(member.id == listed.id for listed in self.joined_members):
             return  # the cluster has accepted it, perhaps under another limit
         self._check_urls(member)
         if member.is_learner:
@@ -159,6 +164,34 @@ class Membership:
             self._save(self._members[member.id]._replace(peer_urls=member.peer_urls))
         else:
             self._save(member)
+
+    def assume_learners_max(self) -> int:
+        """Return the limit for a learner's addition that etcd has proposed. Since 3.6, etcd applies
+        it with a flag whose value at that time is in no entry. So this member's flag is only a
+        guess, and the list is unconfirmed until `confirm`."""
+        if self.rules_version() < (3, 6):
+            return 1
+        self.is_unconfirmed = True
+        self._tables.put("meta", UNCONFIRMED_KEY, b"1")
+        return self.learners_max
+
+    def confirm(self, listed: Iterable[Member]) -> list[tuple[int, int]]:
+        """Adopt the list that another member has after the same conf changes. Return the changes
+        that raft needs for it, as (kind, member ID)."""
+        changes: list[tuple[int, int]] = []
+        unlisted = dict(self._members)
+        for member in listed:
+            own = unlisted.pop(member.id, None)
+            if not own or (own.peer_urls, own.is_learner) != (member.peer_urls, member.is_learner):
+                self._save(member)
+                changes.append((ADD_LEARNER if member.is_learner else ADD_VOTER, member.id))
+        for member_id in unlisted:  # not marked as removed: the cluster can still add these IDs
+            del self._members[member_id]
+            self._tables.delete("members", format_id(member_id).encode())
+            changes.append((REMOVE, member_id))
+        self.is_unconfirmed = False
+        self._tables.delete("meta", UNCONFIRMED_KEY)
+        return changes
 
     def set_attributes(self, member_id: int, name: str, client_urls: Iterable[str]) -> bool:
         """Set a member's name and client URLs. Return False if there is no such member."""

@@ -21,6 +21,8 @@ from kvserver.tls import ClientTls
 from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 
 CLUSTER_VERSION_MIN = (3, 0)
+UNCONFIRMED_HEADER = "x-keydeck-unconfirmed"
+"""Marks a response to `/members` whose list may be wrong (`Membership.is_unconfirmed`)."""
 NOT_FETCHED = (
     "cannot fetch cluster info from peer urls: "
     "could not retrieve cluster information from the given URLs"

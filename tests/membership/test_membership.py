@@ -84,6 +84,30 @@ def test_replayed_addition_of_a_learner_has_its_first_effect_under_another_limit
     assert bool(membership.get(B.id)) == is_added
 
 
+def test_learner_from_etcd_leaves_the_list_unconfirmed_across_a_restart() -> None:
+    backend = MemoryBackend()
+    context = encode_conf_context(L)
+    change = ConfChange(1, ConfChangeType.ADD_LEARNER_NODE, L.id, context)
+    change_membership(change, 5, Membership(backend))
+    membership = Membership(backend)
+    membership.restore()
+    assert membership.is_unconfirmed
+    assert membership.confirm([A]) == [(ADD_VOTER, A.id), (REMOVE, L.id)]
+    membership.restore()
+    assert not membership.is_unconfirmed
+    assert membership.members() == [A] and not membership.removed()
+
+
+def test_second_learner_from_etcd_before_3_6_is_refused_under_any_limit() -> None:
+    membership = Membership(MemoryBackend(), learners_max=2)
+    membership.set_version("3.5.0")
+    membership.apply_change(ADD_LEARNER, L)
+    context = encode_conf_context(B._replace(is_learner=True))
+    change = ConfChange(1, ConfChangeType.ADD_LEARNER_NODE, B.id, context)
+    with pytest.raises(errors.TooManyLearners):
+        change_membership(change, 5, membership)
+
+
 def test_removed_member_id_cannot_be_reused() -> None:
     membership = membership_of(A, B)
     membership.apply_change(REMOVE, B)

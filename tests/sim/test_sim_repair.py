@@ -7,6 +7,7 @@ import itertools
 import os
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,8 @@ from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.repair import REPAIRS_DAYS, REPAIRS_MAX, SelfRepair
 from kvserver.errors import FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
+from kvserver.member.applying import conf_changes
+from kvserver.membership import Membership
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.peers.member_changes import MemberChanges
@@ -290,6 +293,44 @@ def test_repairing_member_keeps_the_current_addresses_while_it_replays_old_ones(
         founder.process.network.reconcile = watched
         scripted.until(lambda: not founder.is_damaged)
         assert sizes == {3} and not member.membership.joined_members
+
+
+@pytest.mark.parametrize(("first_limit", "replay_limit"), [(1, 3), (2, 1)])
+def test_repair_from_learners_of_etcd_under_another_limit_ends_with_the_clusters_members(
+    monkeypatch: pytest.MonkeyPatch, first_limit: int, replay_limit: int
+) -> None:
+    def add(name: str, *, is_learner: bool) -> Any:
+        scripted.run(1.1)  # an ID depends on the second
+        request = rpc.MemberAddRequest(peerURLs=[f"http://{name}:1"], isLearner=is_learner)
+        return scripted.ask(scripted.leader.name, request)
+
+    def assume(membership: Membership) -> int:
+        if machine.repairs:
+            membership.learners_max = replay_limit
+            return guess(membership)
+        return first_limit
+
+    guess = Membership.assume_learners_max
+    monkeypatch.setattr(conf_changes, "decode_learners_max", lambda context: None)  # as from etcd
+    monkeypatch.setattr(Membership, "assume_learners_max", assume)
+    with closing(Scripted(5, has_damage=True, is_strict=False)) as scripted:
+        monkeypatch.setattr(scripted.cluster.invariants, "applied", lambda *_: None)
+        machine = scripted.followers[0].machine
+        add("first", is_learner=True)
+        second = add("second", is_learner=True)
+        add("second", is_learner=False)
+        if first_limit > 1:
+            scripted.ask(scripted.leader.name, rpc.MemberRemoveRequest(ID=second.member.ID))
+        begin_repair(scripted, machine)
+        scripted.until(lambda: not machine.is_damaged)
+        scripted.run(2.0)
+        for _ in range(2):
+            member, leader = machine.process.core.member, scripted.leader.core.member
+            assert not member.membership.is_unconfirmed
+            assert member.membership.members() == leader.membership.members()
+            assert member.node.conf_state == leader.node.conf_state
+            machine.crash()
+            machine.start()
 
 
 def test_leader_that_fails_right_after_a_discard_is_replaced(scripted: Scripted) -> None:

@@ -9,7 +9,7 @@ from kvserver import errors
 from kvserver.errors import FatalError
 from kvserver.membership.codec import decode_conf_context, decode_learners_max
 from kvserver.membership.member import Member
-from kvserver.membership.membership import REMOVE, Membership
+from kvserver.membership.membership import REMOVE, UPDATE, Membership
 from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.errors import MalformedMessage
 from kvserver.raft.rawnode import RawNode
@@ -60,6 +60,8 @@ def change_membership(change: ConfChange, index: int, membership: Membership) ->
         member, is_promote, learners_max = Member(change.node_id), False, None
     else:
         member, is_promote, learners_max = _decode(change, index)
+    if member.is_learner and learners_max is None and kind != UPDATE and not is_promote:
+        learners_max = membership.assume_learners_max()
     membership.check_change(kind, member, is_promote=is_promote, learners_max=learners_max)
     membership.apply_change(kind, member, is_promote=is_promote)
 
