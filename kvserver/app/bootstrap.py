@@ -253,7 +253,6 @@ def _reopen(
     backend: FileBackend,
     log: Logger,
 ) -> Recovered:
-    replace_lost_snapshot_files(point)
     record = with_ids_of_log(record, point)
     if record.lost_term:
         known = _resume_repair(point, record, new_cluster, log)
@@ -323,8 +322,8 @@ def check_indexes(point: StoredLog, applied: int) -> None:
         )
     if commit > last:
         raise DamagedLog(
-            f"entry {commit} is committed, but the log ends at {last}: a snapshot file was "
-            f"damaged or deleted. {RECOVERY_ADVICE}"
+            f"entry {commit} is committed, but the log ends at {last}: the write-ahead log was "
+            f"damaged or replaced. {RECOVERY_ADVICE}"
         )
 
 
@@ -349,20 +348,6 @@ def _raft_storage(
         entries=entries,
         conf_state=conf_state,
     )
-
-
-def replace_lost_snapshot_files(point: StoredLog) -> None:
-    """Start at the WAL's first committed snapshot if no snapshot file is left. The entries before
-    it must not reach an empty database: after a restore, they lack the data of the backup."""
-    contents = point.contents
-    recorded = [
-        found for found in contents.snapshots if 0 < found.index <= contents.hard_state.commit
-    ]
-    if point.snapshot or not recorded:
-        return
-    first = recorded[0]
-    del contents.entries[: first.index]
-    point.snapshot = Snapshot(first.index, first.term, first.conf_state or ConfState())
 
 
 def _resume_repair(

@@ -224,6 +224,11 @@ def _import(
 ) -> None:
     meta = _meta(image)
     has_member_table = STORAGE_VERSION in meta  # since 3.6
+    if not has_member_table and point.snapshot and not point.snapshot.data:
+        raise FatalError(
+            f"the snapshot file of index {point.snapshot.index}, which holds the members, is "
+            "missing or damaged. Let etcd run until it has saved another one"
+        )
     importer = Importer(
         backend, extra_tables=(MEMBERS, MEMBERS_REMOVED) if has_member_table else ()
     )
@@ -324,7 +329,7 @@ def _save_snapshot(
     """Save a raft snapshot at the applied index, so that etcd doesn't replay older entries. etcd
     might fail to decode entries from earlier cluster versions (spec/raft-wire.md §5)."""
     index = position.consistent_index
-    if index <= (point.snapshot.index if point.snapshot else 0):
+    if index <= (point.snapshot.index if point.snapshot and point.snapshot.data else 0):
         return
     conf_state, found = (
         ConfState(**decode_conf_state(position.conf_state)),

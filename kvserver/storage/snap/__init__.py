@@ -4,8 +4,8 @@
 marshalled raftpb.Snapshot. It has raft's metadata and the membership as JSON, but no keys.
 
 A file is written as `tmp-<name>`, synced and renamed, and its directory synced, so a `.snap` file
-is complete. If it can't be decoded, it is renamed to `.broken` and an older one is used. A file is
-only valid if the log has a snapshot record for it with a committed index.
+is complete. If it can't be decoded, it is renamed to `.broken`. A member starts from the log's
+newest snapshot record with a committed index, and needs no file for it. etcd up to 3.6 does.
 
 `<index %016x>.snap.db` is a database received from the leader that hasn't been installed.
 """

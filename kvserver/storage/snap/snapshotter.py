@@ -94,6 +94,8 @@ class Snapshotter:
         """Every intact snapshot, newest first."""
         for file in self.files():
             path = os.path.join(self._directory, str(file))
+            if path in self.damaged:
+                continue
             try:
                 yield decode_file(self._fs.read_file(path))
             except (ValueError, OSError) as error:

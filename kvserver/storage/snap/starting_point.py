@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from kvserver.limits import WAL_SEGMENT_BYTES
 from kvserver.observability.logs import NULL_LOGGER, Logger
-from kvserver.raft.types import EntryType, Snapshot
+from kvserver.raft.types import ConfState, EntryType, Snapshot
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.end_file import WalEnd
-from kvserver.storage.wal.errors import (
-    SnapshotMismatch,
-    SnapshotNotFound,
-    WalFileNotFound,
-    WalLocked,
-)
+from kvserver.storage.wal.errors import WalDamaged, WalLocked
+from kvserver.storage.wal.payload import SnapshotRecord
 from kvserver.storage.wal.reader import LogReader, WalContents
-from kvserver.storage.wal.segment import is_locked
+from kvserver.storage.wal.segment import is_locked, list_segments
 from kvserver.storage.wal.wal import Wal
 
 
@@ -80,16 +79,16 @@ def open_starting_point(
     segment_bytes: int = WAL_SEGMENT_BYTES,
     log: Logger = NULL_LOGGER,
 ) -> StartingPoint:
-    """Open the WAL at the newest snapshot file that it records as committed, or at its beginning if
-    there is none (spec/storage.md §1). Raises `WalError`, also if the WAL ends before `synced`.
+    """Open the WAL at its newest committed snapshot record, or at its beginning if there is none
+    (spec/storage.md §1). Raises `WalError`, also if the WAL ends before `synced`.
 
-    A snapshot file that the WAL doesn't record was left by a crash, and is skipped. No file is
-    changed before the WAL is known to be intact."""
+    The record needs no snapshot file; without one, the snapshot has no `data`. A file that the WAL
+    doesn't record was left by a crash, and is skipped. No file is changed before the WAL is known
+    to be intact."""
     if is_locked(fs, wal_directory):
         raise WalLocked(wal_directory)
     reader, snapshot = _read(fs, wal_directory, snapshotter, synced, log)
-    at = (snapshot.index, snapshot.term) if snapshot else (0, 0)
-    wal = Wal.open(fs, wal_directory, at, segment_bytes=segment_bytes, log=log)
+    wal = Wal.open(fs, wal_directory, _position(snapshot), segment_bytes=segment_bytes, log=log)
     try:
         snapshotter.rename_damaged()
         wal.resume(reader)
@@ -102,15 +101,43 @@ def open_starting_point(
 def _read(
     fs: FileSystem, directory: str, snapshotter: Snapshotter, synced: WalEnd | None, log: Logger
 ) -> tuple[LogReader, Snapshot | None]:
-    for snapshot in snapshotter.newest_first():
-        reader = LogReader((snapshot.index, snapshot.term))
-        try:
-            if reader.read_files(fs, directory, synced).hard_state.commit >= snapshot.index:
-                return reader, snapshot
-            reason = "it is not yet committed"
-        except (SnapshotNotFound, SnapshotMismatch, WalFileNotFound) as error:
-            reason = str(error)
-        log.warn("snapshot is not used", index=snapshot.index, error=reason)
-    reader = LogReader((0, 0))
+    # The newest file usually names the right record, and then the WAL is read only once.
+    snapshot = next(snapshotter.newest_first(), None)
+    with suppress(WalDamaged):
+        reader = LogReader(_position(snapshot))
+        contents = reader.read_files(fs, directory, synced)
+        if _position(_newest(contents.snapshots, contents.hard_state.commit)) == _position(
+            snapshot
+        ):
+            return reader, snapshot
+    record = _find_record(fs, directory)
+    at = _position(record)
+    reader = LogReader(at)
     reader.read_files(fs, directory, synced)
-    return reader, None
+    if snapshot and snapshot.index > at[0]:
+        log.warn("snapshot is not used", index=snapshot.index, error="it is not yet committed")
+    if record is None:
+        return reader, None
+    files = (found for found in snapshotter.newest_first() if _position(found) == at)
+    return reader, next(files, Snapshot(*at, record.conf_state or ConfState()))
+
+
+def _find_record(fs: FileSystem, directory: str) -> SnapshotRecord | None:
+    """Return the newest committed snapshot record. Reads the segments from the last to its own."""
+    commit, names = 0, list_segments(fs, directory)[0]
+    for name in reversed(names):
+        reader = LogReader((2**64, None))  # collects no entries
+        reader.read_file(fs, os.path.join(directory, str(name)), is_last=name is names[-1])
+        commit = max(commit, reader.contents.hard_state.commit)
+        if record := _newest(reader.contents.snapshots, commit):
+            return record
+    return None
+
+
+def _newest(records: Iterable[SnapshotRecord], commit: int) -> SnapshotRecord | None:
+    committed = (record for record in records if 0 < record.index <= commit)
+    return max(committed, key=_position, default=None)
+
+
+def _position(snapshot: Snapshot | SnapshotRecord | None) -> tuple[int, int]:
+    return (snapshot.index, snapshot.term) if snapshot else (0, 0)

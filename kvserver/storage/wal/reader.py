@@ -158,17 +158,7 @@ class LogReader:
         segments = select_from(list_segments(fs, directory)[0], self._at_index, directory)
         for name in segments:
             path = os.path.join(directory, str(name))
-            try:
-                self.read(path, fs.read_file(path), is_last=name is segments[-1])
-            except OSError as error:
-                if error.errno not in BAD_SECTOR:
-                    raise
-                reason = f"wal: cannot read {path!r}: {error.strerror}"
-                raise WalDamaged(f"{reason}. {RESTORE_ADVICE}") from error
-            except WalTorn as torn:
-                if not torn.offset:
-                    raise WalCorrupt("wal: a segment has no head", path, 0) from None
-                self.torn = torn.with_traceback(None)
+            self.read_file(fs, path, is_last=name is segments[-1])
         if synced and (name.sequence, self.offset) < (synced.sequence, synced.offset):
             reason = f"wal: synced records are missing after position {self.offset} of {path!r}"
             raise WalDamaged(f"{reason}. {RESTORE_ADVICE}")
@@ -176,6 +166,20 @@ class LogReader:
         if synced and synced.offset and contents.hard_state.term < synced.term:
             raise WalDamaged(f"wal: {directory!r} holds an old copy of the log. {RESTORE_ADVICE}")
         return contents
+
+    def read_file(self, fs: FileSystem, path: str, *, is_last: bool) -> None:
+        """Read one segment. Raises what `read_files` does."""
+        try:
+            self.read(path, fs.read_file(path), is_last=is_last)
+        except OSError as error:
+            if error.errno not in BAD_SECTOR:
+                raise
+            reason = f"wal: cannot read {path!r}: {error.strerror}"
+            raise WalDamaged(f"{reason}. {RESTORE_ADVICE}") from error
+        except WalTorn as torn:
+            if not torn.offset:
+                raise WalCorrupt("wal: a segment has no head", path, 0) from None
+            self.torn = torn.with_traceback(None)
 
     def read(self, path: str, image: bytes, *, is_last: bool) -> None:
         self.image = image

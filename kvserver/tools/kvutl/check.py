@@ -15,7 +15,6 @@ from kvserver import guides
 from kvserver.app.bootstrap import (
     check_indexes,
     refuse_unmounted,
-    replace_lost_snapshot_files,
     with_ids_of_log,
 )
 from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
@@ -124,7 +123,6 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
     finally:
         for path, reason in snapshotter.damaged.items():
             print(f"! The snapshot file {path} is damaged, and isn't used: {reason}")
-    replace_lost_snapshot_files(log)
     with_ids_of_log(record, log)
     return log
 

@@ -142,13 +142,28 @@ def test_restart_uses_the_newest_snapshot() -> None:
     assert start(fs, files) == (20, 5)
 
 
-def test_restart_uses_an_older_snapshot_if_the_newest_is_missing() -> None:
-    """Restart uses an older snapshot if the newest is missing (spec/storage.md case 10)."""
+def test_restart_uses_the_newest_snapshot_record_without_its_file() -> None:
     fs, files = log_with_snapshots(10, 20, last=25)
-    fs.unlink(f"{SNAP}/{SnapshotFile(1, 20)}")
-    assert start(fs, files) == (10, 15)
-    fs.unlink(f"{SNAP}/{SnapshotFile(1, 10)}")
-    assert start(fs, files) == (0, 25)
+    for index in (20, 10):
+        fs.unlink(f"{SNAP}/{SnapshotFile(1, index)}")
+        assert start(fs, files) == (20, 5)
+
+
+def test_restart_needs_neither_snapshot_files_nor_the_first_segment() -> None:
+    """This is the data directory of etcd 3.8."""
+    fs, files = log_with_snapshots(200, last=400)
+    fs.unlink(f"{SNAP}/{SnapshotFile(1, 200)}")
+    fs.unlink(f"{DIRECTORY}/{0:016x}-{0:016x}.wal")
+    assert start(fs, files) == (200, 200)
+
+
+def test_restart_after_a_snapshot_from_the_leader_needs_no_file() -> None:
+    fs, files = log_with_snapshots(10, last=25)
+    wal = open_starting_point(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES).wal
+    wal.save_snapshot(40, 1, CONF)
+    wal.save(HardState(1, 11, 41), [entry(41)])
+    wal.close()
+    assert start(fs, files) == (40, 1)
 
 
 def test_snapshot_file_without_a_wal_record_is_ignored() -> None:
