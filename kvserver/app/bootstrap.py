@@ -148,8 +148,7 @@ def recover(
     )
     wal_path = os.path.relpath(wal_dir, directory)
     found.record = found.record._replace(wal_dir=wal_path, volumes=volumes)
-    if found.record != stored:
-        write_record(records_fs, directory, found.record)
+    write_record(records_fs, directory, found.record)
     return found
 
 

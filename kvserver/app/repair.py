@@ -34,7 +34,7 @@ from kvserver.storage.filesystem import (
     file_bytes,
     write_file,
 )
-from kvserver.storage.member_record import MemberRecord, Peer, Repair, read_record, write_record
+from kvserver.storage.member_record import MemberRecord, Repair, read_record, write_record
 from kvserver.storage.wal.end_file import END_NAME, WalEnd, read_end, write_end
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX, NEXT_NAMES
@@ -115,13 +115,8 @@ class SelfRepair:
     ) -> tuple[Member, ...]:
         """Return the member list as soon as the others have committed an entry after `term`."""
         identity = Identity(record.member_id, record.cluster_id)
-        # The list is empty if it was lost during an earlier repair, when the database had none.
-        peers = record.peers or [
-            Peer(record.member_id if name == self.config.name else 0, urls, False)
-            for name, urls in self.config.initial_cluster.items()
-        ]
-        others = [peer for peer in peers if peer.id != record.member_id]
-        voters = sum(not peer.is_learner for peer in peers)
+        others = [peer for peer in record.peers if peer.id != record.member_id]
+        voters = sum(not peer.is_learner for peer in record.peers)
         history = await asyncio.to_thread(KnownHistory.read, self.fs, self.layout, self.read_table)
         attempts = count()
         while True:

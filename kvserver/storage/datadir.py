@@ -4,7 +4,7 @@
       member/                   0700
         keydeck.lock            held while a server uses the directory; contains its pid
         keydeck.format          the number of the on-disk format, as text
-        keydeck.member          kvserver/storage/member_record.py
+        keydeck.member[.copy]   kvserver/storage/member_record.py
         keydeck.wal-end         kvserver/storage/wal/end_file.py
         snap/  db               the LMDB database (kvserver/storage/backend)
                *.snap *.snap.db kvserver/storage/snap
@@ -49,14 +49,14 @@ from kvserver.storage.filesystem import (
     read_or_empty,
     replace_file,
 )
-from kvserver.storage.member_record import RECORD_NAME, read_record
+from kvserver.storage.member_record import RECORD_NAMES, read_record
 from kvserver.storage.wal.end_file import END_NAME
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX, has_segments, is_locked
 
 FORMAT = 3
 LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
-OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, RECORD_NAME, END_NAME})
+OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, *RECORD_NAMES, END_NAME})
 KNOWN_NAMES = frozenset({"member", "fixtures", LOST_AND_FOUND})
 DATA_FILE = re.compile(
     r"(db(\.tmp\.\d+)?|[0-9a-f]{16}(-[0-9a-f]{16})?\.(snap|snap\.db|wal))(\.broken)?(\.damaged)?"
@@ -206,7 +206,7 @@ def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> N
         _check_file_names(fs, layout, log)
         if holds_etcd_database(fs, layout):
             # An interrupted conversion may have left these, and etcd doesn't update them.
-            for name in {RECORD_NAME, END_NAME} & set(fs.listdir(layout.member)):
+            for name in {*RECORD_NAMES, END_NAME} & set(fs.listdir(layout.member)):
                 fs.unlink(os.path.join(layout.member, name))
         elif not has_format(fs, layout):
             if read_record(fs, layout.member):

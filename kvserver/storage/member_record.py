@@ -1,8 +1,9 @@
 """What a member needs to repair itself: its IDs, its peers and its earlier repairs.
 
 `member/keydeck.member` holds the CRC-32C of a JSON object as 8 hexadecimal digits, then that
-object. It is replaced atomically. If it is damaged, the next start writes it again from the WAL and
-the database; only the list of repairs is lost."""
+object. It is replaced atomically. `keydeck.member.copy` has the same content, because during a
+repair no other file lists the current peers. If both are damaged, the next start writes them again
+from the WAL and the database."""
 
 from __future__ import annotations
 
@@ -15,6 +16,7 @@ from google_crc32c import extend as extend_crc
 from kvserver.storage.filesystem import FileSystem, read_or_empty, replace_file
 
 RECORD_NAME = "keydeck.member"
+RECORD_NAMES = (RECORD_NAME, RECORD_NAME + ".copy")
 _CRC_DIGITS = 8
 
 
@@ -55,10 +57,12 @@ class Peer(NamedTuple):
 
 
 def read_record(fs: FileSystem, directory: str) -> MemberRecord | None:
-    """Return the record in `directory`, or None if the file is missing or damaged."""
-    path = os.path.join(directory, RECORD_NAME)
-    content = read_or_empty(fs, path)
-    if not content[_CRC_DIGITS:] or content != _with_crc(content[_CRC_DIGITS:]):
+    """Return the record in `directory`, or None if both files are missing or damaged."""
+    for name in RECORD_NAMES:
+        content = read_or_empty(fs, os.path.join(directory, name))
+        if content[_CRC_DIGITS:] and content == _with_crc(content[_CRC_DIGITS:]):
+            break
+    else:
         return None
     record = MemberRecord(**json.loads(content[_CRC_DIGITS:]))
     return record._replace(
@@ -69,9 +73,11 @@ def read_record(fs: FileSystem, directory: str) -> MemberRecord | None:
 
 
 def write_record(fs: FileSystem, directory: str, record: MemberRecord) -> None:
-    """Create or replace the file in `directory`, atomically and durably."""
+    """Replace each file in `directory` that differs from `record`, atomically and durably."""
     content = _with_crc(json.dumps(record._asdict()).encode())
-    replace_file(fs, os.path.join(directory, RECORD_NAME), content)
+    for name in RECORD_NAMES:
+        if read_or_empty(fs, path := os.path.join(directory, name)) != content:
+            replace_file(fs, path, content)
 
 
 def _with_crc(data: bytes) -> bytes:

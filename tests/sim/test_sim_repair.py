@@ -367,6 +367,20 @@ def test_member_without_its_log_remembers_that_despite_another_damaged_file(
     start_and_expect_data(scripted, machine)
 
 
+def test_repairing_member_knows_its_peers_despite_a_lost_record_and_database() -> None:
+    """Neither its flags nor its empty database list the members that were added later."""
+    with closing(Scripted(1, has_damage=True)) as scripted:
+        founder = scripted.machines[0]
+        for name in ("m2", "m3"):
+            add_member(scripted, name)
+        begin_repair(scripted, founder)
+        for ending in (".member.copy", ".member", "/db"):
+            crash_and_damage(founder, ending, NOISE)
+            founder.start()
+        scripted.until(lambda: not founder.is_damaged)
+        assert founder.repairs == 2
+
+
 def test_lost_entries_that_only_the_leader_notices_are_repaired(scripted: Scripted) -> None:
     """A power failure loses the record of the WAL's end, and the disk loses the last write."""
     machine = scripted.followers[0].machine
