@@ -11,6 +11,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvserver import errors
+from kvserver.app.known_history import check_repaired
 from kvserver.apply.command import Kind
 from kvserver.member.entry_forms import NEW_FORMS_SINCE, UNDECIDED
 from kvserver.member.loop import MemberLoop
@@ -23,6 +24,7 @@ from kvserver.rafthttp.joining import UNCONFIRMED_HEADER, members_of
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.new_term import has_quorum
 from kvserver.rafthttp.version_monitor import VersionMonitor, Versions
+from kvserver.storage.member_record import MemberRecord
 
 CONFIRM_RETRY_SECONDS = 0.5
 FAST_FORWARD_PEERS_MIN = 2
@@ -38,7 +40,9 @@ class ClusterMember:
     """Runs a member's cluster tasks: publishing its name and URLs, monitoring versions, and handing
     over the leadership at shutdown. Used only on the event loop."""
 
-    def __init__(self, runtime: Runtime, member: MemberLoop, network: PeerNetwork) -> None:
+    def __init__(
+        self, runtime: Runtime, member: MemberLoop, network: PeerNetwork, record: MemberRecord
+    ) -> None:
         self.published: asyncio.Future[None] = runtime.loop.create_future()
         """A future that completes when the cluster knows this member's name and client URLs."""
         self._loop = runtime.loop
@@ -48,6 +52,7 @@ class ClusterMember:
         self._membership = member.membership
         self._forms = member.proposals.forms
         self._network = network
+        self._record = record
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_confirming = False
         self._versions = VersionMonitor(
@@ -196,6 +201,7 @@ class ClusterMember:
             await member.leader_known()
             try:
                 await member.reads.readable()
+                check_repaired(member, self._record)
                 self._check_v2_keys()
                 await self._learn_versions()
                 await self._propose_attributes()

@@ -117,7 +117,7 @@ class Core:
         self.member = member
         if interrupted_compaction is not None:
             member.compactions.add(interrupted_compaction)
-        self.cluster = ClusterMember(runtime, member, network)
+        self.cluster = ClusterMember(runtime, member, network, recovered.record)
         self.periodic = PeriodicTasks(runtime, member, storage, deps.lag_probe_seconds)
         self._save_record = deps.save_record
         self.cluster.published.add_done_callback(lambda _: self._record_members())
@@ -130,7 +130,8 @@ class Core:
         """Store the member list outside the database. Until this member has caught up, its list may
         be older than the stored one."""
         record = with_members(self.recovered.record, self.state.membership.members())
-        record = record._replace(history_id=record.history_id or history_id(self.member))
+        history = record.history_id or history_id(self.member)
+        record = record._replace(history_id=history, lost_index=0)
         if self.cluster.published.done() and record != self.recovered.record:
             self.recovered.record = record
             self._save_record(record)

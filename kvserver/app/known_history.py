@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from google_crc32c import extend as extend_crc
 
-from kvserver.errors import DamagedLog
+from kvserver.errors import DamagedLog, FatalError
 from kvserver.member.loop import MemberLoop
 from kvserver.membership import Member
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
@@ -59,6 +59,23 @@ def history_id(member: MemberLoop) -> int:
     requests = (e for e in log.slice(log.first_index, log.last_index) if e.term > 1 and e.data)
     first = next(requests, None)
     return extend_crc(0, first.data) if first and first.index <= member.applied_index else 0
+
+
+def check_repaired(member: MemberLoop, record: MemberRecord) -> None:
+    """Raise `FatalError` if a repair has brought another history than the one that it set aside.
+    Call after a linearizable read: the others may have been replaced since they were compared."""
+    if not record.lost_index:
+        return
+    history = history_id(member)
+    if member.applied_index < record.lost_index or (
+        history and record.history_id not in (0, history)
+    ):
+        raise FatalError(
+            "the other members have lost this member's history during its repair. Its data is in "
+            "the files named *.damaged: keep them. If the others have started with empty or old "
+            "data directories, stop them, and restore those or a backup. In any case, remove this "
+            "member and add it again with an empty data directory"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 
 from kvserver.app.bootstrap import refuse_unmounted, with_members
@@ -82,11 +82,15 @@ class SelfRepair:
         if end.sequence != DISCARDING:
             self._refuse_repeated_damage(record, reason)
             refuse_unmounted(self.fs, self.layout.member, record, self.layout.wal)
-            members = await self._wait_for_majority(record, end.term, damage, reason)
+            fs, layout = self.fs, self.layout
+            history = await asyncio.to_thread(KnownHistory.read, fs, layout, self.read_table)
+            history = replace(history, commit_index=max(history.commit_index, record.lost_index))
+            members = await self._wait_for_majority(record, history, end.term, damage, reason)
             self.log.error("repairing this member from the others", damage=reason)
             part = "database" if isinstance(damage, DamagedDatabase) else "log"
             repairs = (*record.repairs, Repair(self.clock.wall(), part))[-REPAIRS_MAX:]
-            record = with_members(record, members)._replace(repairs=repairs)
+            record = with_members(record, members)
+            record = record._replace(repairs=repairs, lost_index=history.commit_index)
             end = self._begin(record, end)
         self._replace_files(record, end)
 
@@ -111,13 +115,17 @@ class SelfRepair:
     # -- the other members
 
     async def _wait_for_majority(
-        self, record: MemberRecord, term: int, damage: FatalError, reason: str
+        self,
+        record: MemberRecord,
+        history: KnownHistory,
+        term: int,
+        damage: FatalError,
+        reason: str,
     ) -> tuple[Member, ...]:
         """Return the member list as soon as the others have committed an entry after `term`."""
         identity = Identity(record.member_id, record.cluster_id)
         others = [peer for peer in record.peers if peer.id != record.member_id]
         voters = sum(not peer.is_learner for peer in record.peers)
-        history = await asyncio.to_thread(KnownHistory.read, self.fs, self.layout, self.read_table)
         attempts = count()
         while True:
             for url in [url for peer in others for url in peer.peer_urls]:

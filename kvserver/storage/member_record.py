@@ -46,6 +46,8 @@ class MemberRecord(NamedTuple):
     empty, it may only be unmounted."""
     history_id: int = 0
     """Differs between clusters that were founded with the same IDs; 0 if it is unknown."""
+    lost_index: int = 0
+    """The commit index of the data that a repair has set aside, until the member serves again."""
 
 
 class Peer(NamedTuple):

@@ -22,7 +22,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import write_file
-from kvserver.storage.member_record import read_record
+from kvserver.storage.member_record import read_record, write_record
 from tests.sim import schedules
 from tests.sim.schedules import READ, add_member, begin_repair, put
 from tests.support.damage import BIT, DELETION, NOISE, ZEROED_END
@@ -338,6 +338,23 @@ def test_leader_that_fails_right_after_a_discard_is_replaced(scripted: Scripted)
     begin_repair(scripted, machine)
     scripted.leader.machine.crash()
     start_and_expect_data(scripted, machine)
+
+
+@pytest.mark.parametrize("field", ["lost_index", "history_id"])
+def test_repair_that_brings_another_history_ends_before_clients_are_served(field: str) -> None:
+    """The record is changed, which to the member is the same as if the others were replaced."""
+    with closing(Scripted(3, has_damage=True)) as scripted:
+        machine = scripted.followers[0].machine
+        begin_repair(scripted, machine)
+        machine.crash()
+        fs, directory = machine.disk.records_fs, f"{machine.disk.root}/data/member"
+        record = read_record(fs, directory)
+        assert record and record.lost_index
+        write_record(fs, directory, record._replace(**{field: 1000}))  # type: ignore[arg-type]
+        machine.start()
+        with pytest.raises(Violation, match="have lost this member's history"):
+            scripted.run(10.0)
+        assert machine.is_damaged
 
 
 def test_damaged_member_that_was_removed_stops(scripted: Scripted) -> None:
