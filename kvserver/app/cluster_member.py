@@ -107,19 +107,22 @@ class ClusterMember:
             self._run(self._confirm_members())
 
     async def _confirm_members(self) -> None:
-        member = self._member
         while self._membership.is_unconfirmed:
-            await member.leader_known()
-            others = [m for m in self._membership.known_members() if m.id != member.member_id]
-            others.sort(key=lambda other: (other.id != member.leader, not other.is_started))
-            for url in [url for other in others for url in other.peer_urls]:
-                with suppress(errors.RequestError, PeerUnreachable):
-                    await self._confirm_with(url)
-                if not self._membership.is_unconfirmed:
-                    break
-            else:
+            if not await self._confirm_with_any():
                 await asyncio.sleep(CONFIRM_RETRY_SECONDS)
         self._is_confirming = False
+
+    async def _confirm_with_any(self) -> bool:
+        member = self._member
+        await member.leader_known()
+        others = [m for m in self._membership.known_members() if m.id != member.member_id]
+        others.sort(key=lambda other: (other.id != member.leader, not other.is_started))
+        for url in [url for other in others for url in other.peer_urls]:
+            with suppress(errors.RequestError, PeerUnreachable):
+                await self._confirm_with(url)
+            if not self._membership.is_unconfirmed:
+                return True
+        return False
 
     async def _confirm_with(self, url: str) -> None:
         """Adopt the list of the peer at `url`. It is fetched between two linearizable reads, so it
