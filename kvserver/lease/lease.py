@@ -43,6 +43,9 @@ class Lease:
         elif keys == key:
             self._keys = None
 
+    def keep(self, keys: list[bytes]) -> None:
+        self._keys = SortedList(keys)
+
     def keys(self) -> Sequence[bytes]:
         """The attached keys in ascending order (spec/lease.md V2). Not a copy."""
         if self._keys is None:

@@ -141,6 +141,10 @@ class Lessor:
         if lease is not None:
             lease.detach(key)
 
+    def keep_keys(self, lease_id: int, keys: list[bytes]) -> None:
+        """Detach all keys but the sorted `keys` from an existing lease."""
+        self._leases[lease_id].keep(keys)
+
     def keys(self, lease_id: int) -> Sequence[bytes]:
         """Return the sorted keys of a lease, or no keys if the lease is unknown. The result can
         include keys that a large, unfinished deletion has already deleted.

@@ -38,6 +38,12 @@ class StateMachines(NamedTuple):
         """Return the sorted keys of a lease, or no keys if the lease is unknown. The result can be
         the lease's own list, so it is only valid until the next raft entry is applied."""
         keys = self.lessor.keys(lease_id)
-        if keys and self.store.index.pending_count(keys[0], keys[-1] + b"\0"):
-            return self.store.still_attached(list(keys))
+        index = self.store.index
+        deletions = [deletion for deletion in index.deletions if lease_id not in deletion.leases]
+        if keys and deletions:  # filter once per deletion, not once per request
+            for deletion in deletions:
+                deletion.leases.add(lease_id)
+            if index.pending_count(keys[0], keys[-1] + b"\0"):
+                self.lessor.keep_keys(lease_id, self.store.still_attached(list(keys)))
+                return self.lessor.keys(lease_id)
         return keys

@@ -12,7 +12,7 @@ from kvserver.app.command import serve
 from kvserver.errors import FatalError
 from kvserver.observability.logs import Level, Logger
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.storage.member_record import RECORD_NAME
+from kvserver.storage.member_record import RECORD_NAMES
 from kvserver.storage.wal.end_file import END_NAME
 from kvserver.tools.kvutl import check
 from kvserver.tools.kvutl.main import run as kvutl
@@ -48,7 +48,7 @@ async def test_files_of_keydeck_next_to_a_database_of_etcd_are_ignored(tmp_path:
     await write(tmp_path / "earlier", 5, initial_cluster_token="earlier")
     await write(tmp_path / "data", 1)
     assert kvutl(["migrate", "--to=etcd", f"--data-dir={tmp_path / 'data'}"]) == 0
-    for name in (RECORD_NAME, END_NAME):
+    for name in (*RECORD_NAMES, END_NAME):
         shutil.copy(tmp_path / "earlier/member" / name, tmp_path / "data/member")
     await write(tmp_path / "data", 1)
 
@@ -56,7 +56,7 @@ async def test_files_of_keydeck_next_to_a_database_of_etcd_are_ignored(tmp_path:
 async def test_member_runs_if_it_cannot_create_its_small_files(tmp_path: Path) -> None:
     """As on a full disk, where the WAL and the database still have room inside their files."""
     await write(tmp_path, 1)
-    for name in (RECORD_NAME, END_NAME):
+    for name in (*RECORD_NAMES, END_NAME):
         (tmp_path / "member" / f"{name}.tmp").mkdir()
     async with running(tmp_path) as member:
         learner = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True)

@@ -68,6 +68,8 @@ class LongDelete:
         self.main = main
         self.sub = sub
         self.is_revoke = is_revoke
+        self.leases: set[int] = set()
+        """The IDs of the leases from which all of `keys` have already been detached."""
         self._remove = remove
         self._is_pending = bytearray(b"\1") * len(keys)
         self._first = 0
