@@ -121,8 +121,9 @@ class Damage:
         machine.disk.fs.write = torn  # type: ignore[method-assign]
 
     def _choose_file(self, machine: Machine) -> str | None:
-        """Choose a file, preferring those that the next start reads."""
-        paths = data_files(machine.disk)
+        """Choose a file, preferring those that the next start reads. It reads the record's copy
+        only if the record is damaged."""
+        paths = [path for path in data_files(machine.disk) if not path.endswith(".copy")]
         segments = [path for path in paths if path.endswith(".wal")]
         snapshots = [path for path in paths if path.endswith(".snap")]
         databases = [path for path in paths if path.endswith("/db")]
