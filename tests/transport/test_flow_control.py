@@ -233,6 +233,17 @@ async def test_large_requests_get_their_windows_in_order_as_earlier_ones_end() -
         await client.close()
 
 
+async def test_large_request_that_waits_in_a_task_does_not_block_later_ones() -> None:
+    async with running(TransportLimits(large_requests_bytes_max=1)) as run:
+        client = await RawClient.connect(run.port)
+        client.call(1, bytes(40_000), "/pkg.Svc/Slowly")
+        client.send(frames.frame(frames.HEADERS, frames.END_HEADERS, 3, block()))
+        client.send(frames.frame(frames.DATA, 0, 3, message(bytes(100_000))[:9000]))
+        await client.first(frames.WINDOW_UPDATE, 3)
+        assert run.open_streams == 2
+        await client.close()
+
+
 async def test_slowly_arriving_request_gets_window_updates_that_keep_the_client_alive() -> None:
     async with running(TransportLimits(window_update_seconds=0.0)) as run:
         client = await RawClient.connect(run.port)

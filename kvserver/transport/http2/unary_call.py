@@ -44,6 +44,8 @@ class UnaryCall(GrpcCall):
         method = self.method
         method.counters.received(1, len(body))
         if method.is_task:
+            if self._is_large:  # it may wait for a later request, as in an election
+                self.table.end_reservation(self)
             self._run(body)
             return
         try:
