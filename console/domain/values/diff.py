@@ -12,7 +12,6 @@ from console.domain.values.decoders import (
     decode_hex,
     decode_json,
     decode_kubernetes,
-    is_json,
     is_kubernetes,
     is_text,
     visible,
@@ -20,6 +19,7 @@ from console.domain.values.decoders import (
 from console.domain.values.encodings import INFLATED_BYTES_MAX, from_gzip
 from console.domain.values.masking import SecretValue, masked_pair
 from kvserver.admin.line_diff import changes, hunks
+from kvserver.admin.value_check import is_json
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
 LINES_MAX = 5_000
