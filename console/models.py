@@ -40,11 +40,13 @@ class Account(AbstractBaseUser):
         ordering: ClassVar = ["username"]
 
     def reset_password(self) -> str:
-        """Save and return a random password, which must be changed at the next sign-in."""
+        """Save and return a random password, which must be changed at the next sign-in. Attached
+        etcd credentials are removed, so that an admin can't get them this way."""
         password = secrets.token_urlsafe(15)
         self.set_password(password)
         self.must_change_password = True
         self.save()
+        self.grants.update(sign_in_encrypted="")
         return password
 
     def check_password(self, raw_password: str | None) -> bool:
@@ -153,7 +155,7 @@ class ClusterGrant(models.Model):
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="grants")
     role = models.PositiveSmallIntegerField(choices=[(int(role), role.label) for role in Role])
     sign_in_encrypted = models.TextField(blank=True, default="")
-    """The etcd password that was generated with the account (`personal_credentials.attach`)."""
+    """The etcd credentials that were generated with the account (`personal_credentials.sealed`)."""
     needs_own_user = models.BooleanField(default=False)
     """The role was given with a team's access, so it never includes the connection's etcd user."""
 

@@ -19,12 +19,12 @@ from django.shortcuts import render
 from console.audit_log import note
 from console.cluster_api import ClusterError, auth
 from console.cluster_api.own_access import count_keys
-from console.cluster_api.personal_credentials import attach
+from console.cluster_api.personal_credentials import sealed
 from console.commands import users as commands
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, ROOT, EtcdRole, Permission
 from console.domain.users.spans import bounds
-from console.models import Account, ClusterGrant
+from console.models import Account, ClusterGrant, PersonalCredentials
 from console.pages.users import steps
 from console.pages.users.forms import (
     NameField,
@@ -215,7 +215,8 @@ def _give_accounts(request: ConsoleRequest, context: dict[str, Any]) -> dict[str
         passwords[name] = account.reset_password()
         grant = ClusterGrant(account=account, cluster=cluster, role=role, needs_own_user=True)
         if name in context["passwords"]:
-            attach(grant, context["passwords"][name])
+            credentials = PersonalCredentials(name, context["passwords"][name])
+            grant.sign_in_encrypted = sealed(cluster, credentials)
         grant.save()
         note(request, "create account", name, detail=f"{role.label} on {cluster}")
     for account in context["granted_accounts"]:

@@ -12,7 +12,7 @@ from console.audit_log import note, recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.client_pool import clients
 from console.cluster_api.own_access import count_keys
-from console.cluster_api.personal_credentials import is_attached, remember, replace_attached
+from console.cluster_api.personal_credentials import detach, remember
 from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
@@ -145,7 +145,7 @@ def delete_user(request: WriteRequest) -> HttpResponse:
 
     def carry_out() -> None:
         auth.delete_user(request.writer, name)
-        replace_attached(request.cluster, name, None)
+        detach(request.cluster, name)
 
     return by_name.delete(
         request,
@@ -169,14 +169,13 @@ def user_password(request: WriteRequest) -> HttpResponse:
     if form.is_valid() and not is_refused:
         with recorded(request, "set etcd password", name, command=command):
             auth.change_password(request.writer, name, form.cleaned_data["password"])
-        replace_attached(request.cluster, name, form.cleaned_data["password"])
+        detach(request.cluster, name)
         if form.cleaned_data["keep"]:
             _store_password(request, name, form.cleaned_data["password"])
         messages.success(request, f"Password changed for {show(name.encode())}.")
         return redirect(USER.page(request, name))
     context = users_context(request, "users", "Set password", show(name.encode()), "Password") | {
         "etcd_user": etcd_user,
-        "is_attached": is_attached(request.cluster, name),
         "is_own": name == request.cluster.user_name,
         "form": form,
         "confirm_error": WRONG_NAME if is_refused else "",

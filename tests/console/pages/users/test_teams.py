@@ -127,18 +127,25 @@ def sees_only_own_keys(browser: Browser) -> bool:
     return "/pay/own" in text_of(page, "main") and "foreign" not in page.text
 
 
-def test_team_account_stays_signed_in_when_the_connection_or_its_password_changes(
-    carl: Browser, console_admin: Browser, cluster: Cluster
+@pytest.mark.parametrize("change", ["etcd password", "account password", "endpoint", "sign-out"])
+def test_team_account_loses_its_etcd_sign_in_when_another_could_use_it(
+    carl: Browser, console_admin: Browser, cluster: Cluster, change: str
 ) -> None:
-    assert sees_only_own_keys(carl)
     cluster.colour = "red"
     cluster.save()
-    form = {"password": "new password", "again": "new password"}
-    assert console_admin.post(url("user_password", name="carl"), form).status_code == 302
-    cluster.endpoints += "\nhttp://127.0.0.1:1"
-    cluster.save()
     assert sees_only_own_keys(carl)
-    carl.post(url("etcd_sign_out"))
+    if change == "etcd password":
+        form = {"password": "new password", "again": "new password"}
+        assert console_admin.post(url("user_password", name="carl"), form).status_code == 302
+    elif change == "account password":
+        Account.objects.get(username="carl").reset_password()
+        Account.objects.update(must_change_password=False)
+        carl = browser_of(Account.objects.get(username="carl"))
+    elif change == "endpoint":
+        cluster.endpoints += "\nhttp://127.0.0.1:1"
+        cluster.save()
+    else:
+        carl.post(url("etcd_sign_out"))
     assert carl.get(url("keys")).url.startswith(url("etcd_sign_in"))
 
 
