@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from console.cluster_api.client_pool import client_config
+from console.cluster_api.client_pool import clients
 from console.cluster_api.errors import (
     ClusterError,
     Denied,
@@ -186,5 +186,6 @@ def _change(writer: Writer, call: Callable[[Client], object]) -> None:
 def try_sign_in(cluster: Cluster) -> None:
     """Test the connection's etcd credentials by logging in and reading a member's status. Raises
     `ClusterError` on failure. Any credentials pass while authentication is off."""
-    with Client(client_config(cluster)) as client, cluster_errors():
+    client, _ = clients.connect(cluster)
+    with client, cluster_errors():
         client.with_options(timeout_seconds=READ_SECONDS).status()

@@ -12,31 +12,39 @@ from django.conf import settings
 from console.cluster_api.personal_credentials import password_of
 from console.encryption import decrypt
 from console.models import Cluster, PersonalCredentials
-from kvserver.admin.observer import Observer
+from kvserver.admin.observer import FailoverObserver
 from kvserver.client import Client, ClientConfig, Endpoint
 
 
 @dataclass(slots=True)
 class _Entry:
     client: Client
-    observer: Observer
+    observer: FailoverObserver
     used_at: float
 
 
 class ClientPool:
     """A cache with one etcd `Client` per cluster connection. Changed settings get a new client;
     jobs and calls that began earlier finish with the old one. People who sign in with their own
-    etcd credentials each get a separate client until they sign out."""
+    etcd credentials each get a separate client until they sign out. Health polls add the other
+    members to a client's endpoints."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._clients: dict[tuple[int, PersonalCredentials | None, datetime], _Entry] = {}
+        self._last_observers: dict[int, FailoverObserver] = {}
 
     def of(self, cluster: Cluster) -> Client:
         return self._entry(cluster).client
 
-    def observer_of(self, cluster: Cluster) -> Observer:
-        return self._entry(cluster).observer
+    def observer_of(self, cluster: Cluster) -> FailoverObserver:
+        observer = self._last_observers[cluster.pk] = self._entry(cluster).observer
+        return observer
+
+    def connect(self, cluster: Cluster) -> tuple[Client, FailoverObserver]:
+        """Create a client outside the pool, with the members that the last poll has found."""
+        client = Client(client_config(cluster))
+        return client, FailoverObserver(client, self._last_observers.get(cluster.pk))
 
     def _entry(self, cluster: Cluster) -> _Entry:
         now, key = time.monotonic(), (cluster.pk, cluster.credentials, cluster.changed_at)
@@ -44,8 +52,7 @@ class ClientPool:
             entry = self._clients.get(key)
             if entry is None:
                 self._drop_unused(cluster, now)
-                client = Client(client_config(cluster))
-                entry = self._clients[key] = _Entry(client, Observer(client), now)
+                entry = self._clients[key] = _Entry(*self.connect(cluster), now)
             entry.used_at = now
             return entry
 
@@ -67,6 +74,7 @@ class ClientPool:
             for entry in self._clients.values():
                 entry.client.close()
             self._clients.clear()
+            self._last_observers.clear()
 
 
 clients = ClientPool()

@@ -19,7 +19,7 @@ from console.cluster_api.errors import (
 )
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
-from console.cluster_api.repairs import repairs
+from console.cluster_api.member_facts import member_facts
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
@@ -214,7 +214,7 @@ class Reader:
         """Poll all members and return a diagnosis of the cluster's health."""
         observation = clients.observer_of(self.cluster).observe(STATUS_SECONDS)
         ends = certificates.ends(observation.members)
-        members = tuple(repairs.added_to(m, self._client.config) for m in observation.members)
+        members = tuple(member_facts.added_to(m, self._client.config) for m in observation.members)
         return diagnose(replace(observation, members=members, certificate_ends=ends))
 
     def latency_metrics(self, member: Member) -> Metrics:
@@ -224,7 +224,7 @@ class Reader:
 
     def quota_bytes(self, member: Member) -> int:
         """The quota of a member that has responded; 0 if it has none or it is unknown. Before 3.6,
-        etcd has it only in its metrics."""
+        etcd has it only in its metrics, which `health` may not have read yet."""
         if member.status and member.status.db_quota_bytes:
             return max(0, member.status.db_quota_bytes)
         try:

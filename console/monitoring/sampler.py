@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
-from console.cluster_api import NoLeader, Reader
+from console.cluster_api import NoLeader, Reader, clients
 from console.models import Cluster
-from kvserver.admin.diagnosis import Health, Severity, State
+from kvserver.admin.diagnosis import Finding, Health, Severity, State
 from kvserver.admin.observation import Member
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
@@ -142,7 +142,21 @@ class Sampler:
             for member in unreachable
         )
         health = _through_tunnel(health) if is_tunnel else health
+        reached = [member.reached_at for member in members if member.status]
+        if reached and not {*reached} & {*map(str, clients.of(cluster).config.endpoints)}:
+            health = replace(health, findings=(_endpoints_down(reached), *health.findings))
         return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel)
+
+
+def _endpoints_down(reached: Sequence[str]) -> Finding:
+    return Finding(
+        "endpoints-down",
+        Severity.DANGER,
+        "Endpoints not responding",
+        "Most pages fail, because no endpoint of this connection responds.",
+        f"Members respond at {', '.join(reached)}. If those addresses lead to this cluster, an"
+        " admin can add them to the connection under Clusters.",
+    )
 
 
 def _through_tunnel(health: Health) -> Health:

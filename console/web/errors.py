@@ -22,11 +22,9 @@ from console.cluster_api import (
     TooLarge,
     Unreachable,
 )
-from console.domain.cluster.endpoints import endpoints_to_add
 from console.domain.transfer.differences import BadPlan
 from console.encryption import SecretLost
 from console.jobs.transfer.plan import Expired
-from console.monitoring.sampler import sampler
 from console.web import setup_errors
 from console.web.key_urls import BadAddress
 
@@ -154,19 +152,11 @@ def cluster_error(
             "is_revision_absent": isinstance(error, Compacted) or status == 404,
             "is_denied": isinstance(error, Denied | SignInRejected),
             "is_without_quorum": isinstance(error, NoLeader | Unreachable),
-            "endpoints_to_add": _other_members(request) if isinstance(error, Unreachable) else [],
             "stale_url": _stale_url(request) if isinstance(error, NoLeader) else "",
             **context,
         },
         status=status,
     )
-
-
-def _other_members(request: HttpRequest) -> list[str]:
-    """The addresses that responded to the last poll, but aren't endpoints of the connection."""
-    cluster = getattr(request, "cluster", None)
-    poll = sampler.latest(cluster) if cluster else None
-    return endpoints_to_add(poll.health, cluster.endpoint_list) if cluster and poll else []
 
 
 def _stale_url(request: HttpRequest) -> str:

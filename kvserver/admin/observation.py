@@ -25,6 +25,8 @@ class MemberStatus:
     is_learner: bool
     errors: tuple[str, ...]
     downgrade_target: str = ""
+    keydeck_version: str = ""
+    """Empty for etcd, and unless it was read from the metrics."""
 
     @property
     def applied_lag(self) -> int:

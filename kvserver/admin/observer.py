@@ -44,7 +44,6 @@ UNRESPONSIVE_SECONDS = 0.3
 full timeout, so that a late response is noticed."""
 HEDGE_SECONDS = 0.1
 
-"""Metadata that makes a member without a leader fail the call at once."""
 NO_TOKEN = UserEmpty.message
 TLS_REJECTION = re.compile(
     "CERTIFICATE_VERIFY_FAILED|Hostname Verification|TSI_DATA_CORRUPTED|_ALERT_"
@@ -70,6 +69,7 @@ class Observer:
         """Create an observer. `members` is used until the member list has been read. `locate`
         returns a member's endpoints, if they aren't the advertised ones."""
         self._transport = client.transport
+        self._configured = client.config.endpoints
         self._members = members or [
             Member(0, "", False, (str(endpoint),)) for endpoint in client.config.endpoints
         ]
@@ -238,7 +238,9 @@ class Observer:
     ) -> Member:
         # Only an earlier response shows which member is behind a tunnel.
         endpoints = [*self._locate(member), self._reached_at.get(member.id)]
-        for result in sorted(results, key=lambda result: result.round_trip_seconds):
+        for result in sorted(
+            results, key=lambda r: (r.endpoint not in self._configured, r.round_trip_seconds)
+        ):
             if (response := result.response) is None:
                 continue
             is_ours = self._is_member(result) or not self._cluster_id
@@ -297,6 +299,54 @@ class Observer:
                     peer_id = int(sample.labels.get("Remote") or sample.labels["server_id"], 16)
                     peers[peer_id] = peers.get(peer_id, False) or sample.value > 0
         return peers
+
+
+class FailoverObserver(Observer):
+    """Also adds the voters that it has reached to the endpoints of its client.
+
+    An advertised URL is added once its member has responded there with the cluster's ID. Clusters
+    that were set up alike have the same IDs, so the configured endpoint must be an advertised URL
+    too: behind a tunnel or a load balancer, those URLs belong to another network."""
+
+    def __init__(self, client: Client, other: FailoverObserver | None = None) -> None:
+        """`other` passes on what it has found, if it has the same configured endpoints."""
+        super().__init__(client)
+        self._is_direct = False
+        self._added: dict[Endpoint, int] = {}
+        if other and other._configured == self._configured:
+            self._members, self._cluster_id = other._members, other._cluster_id
+            self._is_direct = other._is_direct
+            self._use(other._added)
+
+    def _request_statuses(
+        self, endpoints: Iterable[Endpoint], seconds: float
+    ) -> list[EndpointResult]:
+        results = super()._request_statuses(endpoints, seconds)
+        foreign = {r.endpoint for r in results if r.response and not self._is_member(r)}
+        if foreign.intersection(self._configured):
+            self._is_direct = False
+            foreign.update(self._added)
+        self._use({e: member for e, member in self._added.items() if e not in foreign})
+        return results
+
+    def _observe(self, endpoints: Sequence[Endpoint], seconds: float) -> Observation:
+        observation = super()._observe(endpoints, seconds)
+        voters = {member.id: member for member in observation.members if not member.is_learner}
+        reached = {Endpoint.parse(m.reached_at): m for m in voters.values() if m.status}
+        if configured := [(e, member) for e, member in reached.items() if e in self._configured]:
+            self._is_direct = any(_is_advertised(e, member) for e, member in configured)
+        added = self._added | {e: m.id for e, m in reached.items() if e not in self._configured}
+        self._use({e: m for e, m in added.items() if m in voters} if self._is_direct else {})
+        return observation
+
+    def _use(self, added: dict[Endpoint, int]) -> None:
+        self._added = added
+        self._transport.use_endpoints((*self._configured, *added))
+
+
+def _is_advertised(endpoint: Endpoint, member: Member) -> bool:
+    urls = {url.replace("//localhost:", "//127.0.0.1:") for url in member.endpoints}
+    return str(endpoint).replace("//localhost:", "//127.0.0.1:") in urls
 
 
 def status_of(response: rpc_pb2.StatusResponse) -> MemberStatus:

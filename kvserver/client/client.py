@@ -132,7 +132,10 @@ class Client:
     ) -> None:
         self._async = AsyncClient(endpoints, **options)
         self.transport = self._async.transport
-        self.config = self.transport.config
+
+    @property
+    def config(self) -> ClientConfig:
+        return self.transport.config
 
     def close(self) -> None:
         """Close the connections. Watches end, and leases are no longer renewed. This first waits

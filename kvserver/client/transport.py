@@ -22,6 +22,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
@@ -494,6 +495,12 @@ class Transport:
         tried = ", ".join(map(str, self.config.endpoints))
         return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)
 
+    def use_endpoints(self, endpoints: tuple[Endpoint, ...]) -> None:
+        """Send later calls to these addresses of the same cluster."""
+        self.config = replace(self.config, endpoints=endpoints)
+        if self._preferred not in endpoints:
+            self._preferred = endpoints[0]
+
     def stream_failed(self, endpoint: Endpoint) -> None:
         """Try this endpoint last for some seconds, and on another connection."""
         self._mark_failed(endpoint)
@@ -508,8 +515,9 @@ class Transport:
 
     def _in_order(self, skipped: Collection[Endpoint]) -> list[Endpoint]:
         """List the endpoints: the last working one first, and recently failed ones last."""
-        first = self.config.endpoints.index(self._preferred)
-        rotated = self.config.endpoints[first:] + self.config.endpoints[:first]
+        endpoints, preferred = self.config.endpoints, self._preferred
+        first = endpoints.index(preferred) if preferred in endpoints else 0
+        rotated = endpoints[first:] + endpoints[:first]
         return sorted((e for e in rotated if e not in skipped), key=self._has_failed)
 
     def _probe(self, endpoint: Endpoint, loop: Loop = None) -> Any:

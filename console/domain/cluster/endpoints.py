@@ -1,7 +1,7 @@
 """Compares a connection's endpoints with the cluster's members.
 
-Requests go only to the configured endpoints, because from the console an advertised URL may lead to
-another cluster. Only health polls also use advertised URLs, and check the cluster ID each time."""
+The members that polls have added are forgotten at a restart, so one of the configured endpoints
+must remain a member's."""
 
 from __future__ import annotations
 

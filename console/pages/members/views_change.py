@@ -165,8 +165,8 @@ def _keeping_an_endpoint(
         return plan
     addresses = ", ".join(endpoints_to_add(health, endpoints)) or "another member's address"
     text = (
-        f"The console reaches the cluster only through {row.member.label}. Under Clusters, an admin"
-        f" must first add {addresses} to the connection's endpoints."
+        f"After a restart, the console would find the cluster only through {row.member.label}."
+        f" Under Clusters, an admin must first add {addresses} to the connection's endpoints."
     )
     return replace(plan, checks=(*plan.checks, Check("keeps-endpoint", False, text)))
 

@@ -63,8 +63,8 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
     rows = [member_row(row, poll) for row in health.rows]
     known = [row.shown for row in rows if row.shown and not row.is_stale]
     listed = listed_members(health, cluster.endpoint_list)
-    running = sum(row.is_running for row in listed)
-    to_add = endpoints_to_add(health, cluster.endpoint_list) if listed and running < 2 else []
+    is_cut_off = listed and not any(row.is_running for row in listed)
+    to_add = endpoints_to_add(health, cluster.endpoint_list) if is_cut_off else []
     return {
         **account_context(cluster, account),
         "health": health,
@@ -74,7 +74,6 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
         "taken_at": poll.taken_at,
         "is_tunnel": poll.is_tunnel,
         "endpoints_to_add": to_add,
-        "is_cut_off": not running,
     }
 
 

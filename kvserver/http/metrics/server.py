@@ -15,7 +15,7 @@ from kvserver.observability.histogram import LabelledHistograms
 from kvserver.observability.metrics import Registry, Samples
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.peers.member_changes import MemberChanges
-from kvserver.version import SERVER_VERSION
+from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 
 def register_raft(registry: Registry, member: MemberLoop) -> None:
@@ -78,6 +78,7 @@ def register_identity(registry: Registry, member: MemberLoop, features: Mapping[
 
     python = f"python{platform.python_version()}"
     constant("etcd_server_version", "The server's etcd version.", server_version=SERVER_VERSION)
+    constant("keydeck_version", "The Keydeck release.", version=KEYDECK_VERSION)
     constant("etcd_server_go_version", "The server's Python version.", server_go_version=python)
     constant("etcd_server_id", "The ID of this member.", server_id=f"{member.member_id:x}")
     registry.labelled(

@@ -12,6 +12,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 
 from console.cluster_api.client_pool import clients
+from console.cluster_api.member_facts import member_facts
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.roles import Role
 from console.jobs import runner as work
@@ -143,6 +144,8 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
         assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
         with monkeypatch.context() as patch:
             patch.setattr("console.cluster_api.reader.QUOTA", "missing")
+            patch.setattr(member_facts, "added_to", lambda member, _: member)
+            clear_sampler_cache()
             page = browser.get(PAGE)
         assert "quota-unknown" in states(page) and not select(page, "[data-fact=compacted]")
 

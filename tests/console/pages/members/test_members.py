@@ -10,7 +10,7 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import OutcomeUnknown, Reader, Unreachable
+from console.cluster_api import OutcomeUnknown, Reader
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster
@@ -23,7 +23,7 @@ from tests.console.support.leader import wait_until_in_sync
 from tests.console.support.pages import Page, errors, fact, plain, select, states, text_of, texts
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import join, running_cluster
-from tests.support.servers import ServerProcess, kinds, wait_until
+from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 SECONDS_MAX = 60
 
@@ -125,24 +125,40 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
     return responses[-1]
 
 
-def test_connection_with_one_endpoint_names_the_others_and_keeps_its_member(
-    as_operator, cluster, three, monkeypatch
-) -> None:
+def test_connection_with_one_endpoint_keeps_its_member(as_operator, cluster, three) -> None:
     cluster.endpoints = three[0].client_url
     cluster.save()
     address = page("remove_member", member=ids(three)[three[0].name])
     assert select(as_operator.get(address), ".unmet[data-state=keeps-endpoint]")
 
-    def refuse(*_: object, **__: object) -> None:
-        raise Unreachable("UNAVAILABLE", "connection refused", three[0].client_url)
 
-    def names_the_others() -> bool:
-        pages = (page("overview_live"), page("key", key="a"))
-        hints = [" ".join(texts(as_operator.get(url), "#endpoints-to-add")) for url in pages]
-        return all(server.client_url in hint for hint in hints for server in three[1:])
+@pytest.mark.parametrize("is_direct", [True, False], ids=["direct", "tunnel"])
+def test_connection_with_one_endpoint_uses_other_members_unless_it_is_a_tunnel(
+    as_operator, cluster, kind: str, tmp_path: Path, is_direct: bool
+) -> None:
+    with running_cluster(kind, tmp_path, size=3) as servers:
+        unlisted = servers[0].client_url.replace("127.0.0.1", "[::ffff:127.0.0.1]")
+        cluster.endpoints = servers[0].client_url if is_direct else unlisted
+        cluster.save()
 
-    monkeypatch.setattr(Reader, "key", refuse)
-    wait_until(names_the_others, SECONDS_MAX, "the pages name the other members")
+        def responding() -> int:
+            return sum(bool(row.member.status) for row in Reader(cluster).health().rows)
+
+        def is_explained() -> bool:
+            live = as_operator.get(page("overview_live"))
+            if not is_direct:
+                return "Endpoints not responding" in live.text
+            hint = " ".join(texts(live, "#endpoints-to-add"))
+            return (
+                servers[1].client_url in hint and as_operator.get(page("keys")).status_code == 200
+            )
+
+        wait_until(lambda: responding() == 3, SECONDS_MAX, "the console reaches all members")
+        servers[0].kill()
+        wait_until(is_explained, SECONDS_MAX, "Overview explains the state")
+        cluster.save()  # a new client
+        assert len(clients.of(cluster).config.endpoints) == (3 if is_direct else 1)
+        clients.close()
 
 
 def audit() -> list[tuple[str, str]]:
@@ -159,6 +175,14 @@ def test_member_list_shows_roles(as_operator, three) -> None:
     assert (fact(text, "voters"), fact(text, "survives")) == ("3", "1")
     for server in three:
         assert server.peer_url in text and server.client_url in text
+
+
+def test_member_list_tells_keydeck_from_etcd(as_operator, three, kind: str) -> None:
+    def versions() -> list[str]:
+        return texts(as_operator.get(page("overview_live")), "td[data-label=Version]")
+
+    start = "Keydeck " if kind == KEYDECK else "3."
+    wait_until(lambda: all(v.startswith(start) for v in versions()), SECONDS_MAX, "the versions")
 
 
 def test_viewer_can_see_members_but_not_change_them(cluster, three) -> None:
