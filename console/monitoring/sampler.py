@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
-from console.cluster_api import NoLeader, Reader, clients
+from console.cluster_api import NoLeader, Reader, check_endpoint, clients
 from console.models import Cluster
 from kvserver.admin.diagnosis import Finding, Health, Severity, State
 from kvserver.admin.observation import Member
@@ -37,6 +37,8 @@ class Poll:
     taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
     is_tunnel: bool = False
     """Whether the connection leads to only some of the running members, and always has."""
+    substitutes: Sequence[str] = ()
+    """The addresses that the console uses because no configured endpoint responds."""
 
 
 @dataclass(slots=True)
@@ -143,9 +145,11 @@ class Sampler:
         )
         health = _through_tunnel(health) if is_tunnel else health
         reached = [member.reached_at for member in members if member.status]
-        if reached and not {*reached} & {*map(str, clients.of(cluster).config.endpoints)}:
+        used = [e for e in map(str, clients.of(cluster).config.endpoints) if e in reached]
+        if reached and not used:
             health = replace(health, findings=(_endpoints_down(reached), *health.findings))
-        return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel)
+        substitutes = [] if set(used) & set(map(check_endpoint, cluster.endpoint_list)) else used
+        return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, substitutes=substitutes)
 
 
 def _endpoints_down(reached: Sequence[str]) -> Finding:

@@ -105,7 +105,7 @@
     if (!lastPosition) return;
     const seen = JSON.parse(lastPosition).counted.reduce((sum, count) => sum + BigInt(count), 0n);
     const status = document.getElementById("watch-status");
-    if (status && seen > announced) status.textContent = `${seen - announced} new events`;
+    if (status && seen > announced) status.textContent = `New events: ${seen - announced}`;
     announced = seen;
   }, ANNOUNCE_MS);
 })();

@@ -6,7 +6,6 @@ user gives a reason for the audit log."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 from django.contrib import messages
@@ -16,9 +15,7 @@ from django.urls import reverse
 
 from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError, OutcomeUnknown, membership
-from console.domain.cluster.endpoints import endpoints_to_add, listed_members
 from console.domain.cluster.membership_plan import (
-    Check,
     Plan,
     plan_add,
     plan_move,
@@ -138,7 +135,7 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         request,
         health,
         "remove",
-        _keeping_an_endpoint(plan_remove(health, row), health, row, request.cluster.endpoint_list),
+        plan_remove(health, row),
         row=row,
         title=f"Remove {member.label}",
         heading=f"Remove {member.label} from {request.cluster.name}?",
@@ -153,22 +150,6 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         return redirect(forms.back(request))
 
     return page.respond("remove member", f"{member.label} {member.hex_id}", apply)
-
-
-def _keeping_an_endpoint(
-    plan: Plan, health: Health, row: MemberHealth, endpoints: list[str]
-) -> Plan:
-    """Add a failed check if the console would lose its connection with the member."""
-    listed = listed_members(health, endpoints)
-    has_other = any(other.is_running for other in listed if other is not row)
-    if row not in listed or has_other or plan.before.voters == 1:
-        return plan
-    addresses = ", ".join(endpoints_to_add(health, endpoints)) or "another member's address"
-    text = (
-        f"After a restart, the console would find the cluster only through {row.member.label}."
-        f" Under Clusters, an admin must first add {addresses} to the connection's endpoints."
-    )
-    return replace(plan, checks=(*plan.checks, Check("keeps-endpoint", False, text)))
 
 
 def _removal_endpoint(health: Health, row: MemberHealth) -> Any:

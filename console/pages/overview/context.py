@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
-from console.domain.cluster.endpoints import endpoints_to_add, listed_members
 from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll, sampler
@@ -62,9 +61,6 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
     health = poll.health
     rows = [member_row(row, poll) for row in health.rows]
     known = [row.shown for row in rows if row.shown and not row.is_stale]
-    listed = listed_members(health, cluster.endpoint_list)
-    is_cut_off = listed and not any(row.is_running for row in listed)
-    to_add = endpoints_to_add(health, cluster.endpoint_list) if is_cut_off else []
     return {
         **account_context(cluster, account),
         "health": health,
@@ -73,7 +69,7 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
         "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": poll.taken_at,
         "is_tunnel": poll.is_tunnel,
-        "endpoints_to_add": to_add,
+        "endpoints_to_add": poll.substitutes,
     }
 
 

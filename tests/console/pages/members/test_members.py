@@ -125,13 +125,6 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
     return responses[-1]
 
 
-def test_connection_with_one_endpoint_keeps_its_member(as_operator, cluster, three) -> None:
-    cluster.endpoints = three[0].client_url
-    cluster.save()
-    address = page("remove_member", member=ids(three)[three[0].name])
-    assert select(as_operator.get(address), ".unmet[data-state=keeps-endpoint]")
-
-
 @pytest.mark.parametrize("is_direct", [True, False], ids=["direct", "tunnel"])
 def test_connection_with_one_endpoint_uses_other_members_unless_it_is_a_tunnel(
     as_operator, cluster, kind: str, tmp_path: Path, is_direct: bool
