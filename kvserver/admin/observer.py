@@ -313,7 +313,7 @@ class FailoverObserver(Observer):
         super().__init__(client)
         self._is_direct = False
         self._added: dict[Endpoint, int] = {}
-        if other and other._configured == self._configured:
+        if other and other._added and other._configured == self._configured:
             self._members, self._cluster_id = other._members, other._cluster_id
             self._is_direct = other._is_direct
             self._use(other._added)
