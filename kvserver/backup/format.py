@@ -336,7 +336,8 @@ def write_users(target: Target, file: UsersFile, users: Users) -> None:
         for table, rows in users.tables.items()
     }
     header = {"version": users.version, "tables": tables, "is_complete": users.is_complete}
-    header["revisions"] = users.hashes_revision, users.hidden_revision
+    header["hashes_revision"] = users.hashes_revision
+    header["unchanged_since"] = {name.hex(): since for name, since in users.unchanged_since.items()}
     _write(target, file.name, _compressed(header))
 
 
@@ -347,7 +348,8 @@ def read_users(target: Target, file: UsersFile) -> Users:
         for table, rows in header["tables"].items()
     }
     version = AuthVersion(*header["version"])
-    return Users(version, tables, header["is_complete"], *header.get("revisions", ()))
+    since = {bytes.fromhex(name): n for name, n in header.get("unchanged_since", {}).items()}
+    return Users(version, tables, header["is_complete"], header.get("hashes_revision", 0), since)
 
 
 # The envelope

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, groupby
+from itertools import groupby
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
@@ -301,10 +301,6 @@ class _State:
             return stored
         files = format.list_users(moment.target, last.series)
         users = self._with_passwords(last, files, stored)
-        if users.version.revision < 0:
-            self.notes.append(
-                "etcd 3.4 doesn't report new passwords and permissions; they may be hours old."
-            )
         if not users.is_complete:
             self.notes.append("The last change of users wasn't recorded in full. Check all users.")
         if moment.point >= last.until or moment.point == moment.period.series[-1].end:
@@ -328,12 +324,12 @@ class _State:
         is_first = (file.series, file.since) == (self._moment.snapshot.series, format.BEGINNING)
         if is_first and users.version == stored.version:
             return stored
-        if users.hashes_revision < stored.hashes_revision:
-            users = users.with_passwords_of(stored)
-        for known in chain([users], (read(one) for one in files if one.index > file.index)):
-            if known.hashes_revision >= users.hidden_revision:
-                return users.with_passwords_of(known)
-        return users.without_passwords()
+        others = [stored]
+        for later in (read(one) for one in files if one.index > file.index):
+            if later.hashes_revision >= users.version.revision:
+                others.append(later)
+                break
+        return users.with_certain_passwords(others)
 
 
 def _some(names: list[str]) -> str:

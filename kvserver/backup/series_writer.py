@@ -299,8 +299,7 @@ class SeriesWriter:
                     self._follow_compaction(sample, last.compact_revision, since)
             except Denied as error:  # the watch would go on, and store keys without their users
                 if not self._recording.ended.is_set():
-                    unknown = replace(self._users.enabled(), hidden_revision=2**64)
-                    self._add_users(unknown, since, since)
+                    self._add_users(self._users.enabled(), since, since)
                     self._recording.end(_text(error))
                 raise
             self._recording.add_sample(sample)
@@ -413,8 +412,7 @@ class SeriesWriter:
                     break
                 ended.wait(RETRY_SECONDS)
             with self._sampling:
-                if before.version.revision < 0:
-                    users = replace(users, version=before.version)
+                users = replace(users, unchanged_since=before.unchanged_since)
                 if self._users is not before or users.version != before.version:
                     is_newer = users.version.revision >= before.version.revision
                     if is_newer and not (self._users.is_complete or ended.is_set()):

@@ -1,8 +1,9 @@
 """Users and roles, which no watch reports.
 
 Every sample reads their version. After a change, the API shows everything but passwords at once;
-the hashes come from a snapshot, which can take minutes. Until then the old ones stay valid only if
-the visible changes account for every step of the version, so that no password can have changed.
+the hashes come from a snapshot, which can take minutes. A hash is valid for another revision only
+if the user has existed throughout, and the visible changes account for every step of the version in
+between, so that no password can have changed; or if the snapshots on both sides have the same one.
 
 A restored cluster repeats versions, so all is read again after every interruption.
 """
@@ -10,10 +11,9 @@ A restored cluster repeats versions, so all is read again after every interrupti
 from __future__ import annotations
 
 import secrets
-import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
@@ -24,19 +24,20 @@ from kvserver.auth.passwords import COST_DEFAULT, hash_password
 from kvserver.auth.store import ENABLED, REVISION
 from kvserver.client import CallFailed, Client
 from kvserver.client.stubs import Stubs
-from kvserver.errors import Code
-from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.errors import BackupError, Code
+from kvserver.proto import auth_pb2
 from kvserver.storage.backend.tables import AUTH, AUTH_ROLES, AUTH_USERS
 from kvserver.storage.bbolt.reader import Image
 
 TABLES = (AUTH, AUTH_ROLES, AUTH_USERS)
 ROOT = b"root"
+NEVER = 2**64
+"""A revision after all others."""
 
 
 class AuthVersion(NamedTuple):
     is_enabled: bool
     revision: int
-    """etcd 3.4 doesn't report it. It is then negative, and changes only with the names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +50,9 @@ class Users:
     """False if the passwords are missing or may be out of date."""
     hashes_revision: int = 0
     """The auth revision of the snapshot that the passwords come from."""
-    hidden_revision: int = 0
-    """The last auth revision up to which a password may have changed."""
+    unchanged_since: Mapping[bytes, int] = field(default_factory=dict)
+    """For each user, the auth revision since which it certainly has the same password. The default
+    is the current revision."""
     steps_ahead: int = 0
     """The changes that were made and seen while these users were read. It isn't stored."""
 
@@ -68,28 +70,40 @@ class Users:
 
     def after(self, earlier: Users) -> Users:
         """Return these users, which were read without passwords, with those of `earlier`."""
-        steps = self.version.revision - earlier.version.revision
+        revision = self.version.revision
+        steps = revision - earlier.version.revision
+        if steps < 0:  # a restored cluster
+            return self
         ahead = earlier.steps_ahead + _steps_min(earlier, self) - steps
-        is_hidden = self.version.revision > 0 and ahead < 0
-        hidden = self.version.revision if is_hidden else earlier.hidden_revision
+        kept = earlier.tables[AUTH_USERS].keys() & self.tables[AUTH_USERS] if ahead >= 0 else ()
+        since = {name: min(earlier._since(name), revision) for name in kept}
         users = self.with_passwords_of(earlier)
-        return replace(users, hidden_revision=hidden, steps_ahead=max(ahead, 0))
+        return replace(users, unchanged_since=since, steps_ahead=max(ahead, 0))
+
+    def _since(self, name: bytes) -> int:
+        return self.unchanged_since.get(name, self.version.revision)
 
     def with_passwords_of(self, other: Users) -> Users:
-        known, users = {user.name: user for user in other.users}, self.users
-        for user in users:
-            if user.name in known:
-                roles = list(user.roles)
-                user.CopyFrom(known[user.name])
-                user.roles[:] = roles
+        """Return these users with the hashes of `other`, whether or not they are still valid."""
+        known = {user.name: user for user in other.users}
+        users = [_with_password(user, known.get(user.name)) for user in self.users]
         tables = {**self.tables, AUTH: {**other.tables[AUTH], **self.tables[AUTH]}}
         return replace(self, tables=tables, hashes_revision=other.hashes_revision)._with(users)
 
-    def without_passwords(self) -> Users:
-        users = self.users
-        for user in users:
-            user.password = b""
-        return self._with(users)
+    def with_certain_passwords(self, others: Iterable[Users]) -> Users:
+        """Return these users with only the passwords that they or other states prove."""
+        revision, before = self.version.revision, {user.name: user.password for user in self.users}
+        certain = {}
+        for other in (self, *others):
+            for user in other.users:
+                if other.hashes_revision <= revision:
+                    is_certain = self._since(user.name) <= other.hashes_revision
+                else:
+                    is_same = user.password == before.get(user.name)
+                    is_certain = is_same or other._since(user.name) <= revision
+                if is_certain and (user.password or user.options.no_password):
+                    certain[user.name] = user
+        return self._with([_with_password(user, certain.get(user.name)) for user in self.users])
 
     def locked(self) -> Users:
         """Return these users without passwords and roles, and with authentication on."""
@@ -102,7 +116,7 @@ class Users:
         roles = [role for role in self.roles if (AUTH_ROLES, role.name) in facts]
         for user in users:
             user.roles[:] = [name for name in user.roles if (AUTH_USERS, user.name, name) in facts]
-            if hashes[user.name] not in (b"", user.password):
+            if hashes[user.name] != user.password:
                 user.password = b""
         for role in roles:
             kept = [one for one in role.keyPermission if _permission(role, one) in facts]
@@ -113,8 +127,13 @@ class Users:
 
     def enabled(self) -> Users:
         """Return these users after an unknown change that has left authentication on."""
-        tables = {**self.tables, AUTH: {**self.tables[AUTH], ENABLED: b"\1"}}
-        return replace(self, version=AuthVersion(True, 0), tables=tables, is_complete=False)
+        return replace(
+            self,
+            version=AuthVersion(True, self.version.revision),
+            tables={**self.tables, AUTH: {**self.tables[AUTH], ENABLED: b"\1"}},
+            is_complete=False,
+            unchanged_since=dict.fromkeys(self.tables[AUTH_USERS], NEVER),
+        )
 
     def _with(self, users: list[auth_pb2.User]) -> Users:
         rows = {user.name: user.SerializeToString() for user in users}
@@ -131,16 +150,26 @@ class Users:
         return self._with([*self.users, root]), password
 
 
+def _with_password(user: auth_pb2.User, source: auth_pb2.User | None) -> auth_pb2.User:
+    found = auth_pb2.User()
+    found.CopyFrom(source or auth_pb2.User(name=user.name))
+    found.roles[:] = user.roles
+    return found
+
+
 def _permission(role: auth_pb2.Role, permission: auth_pb2.Permission) -> tuple[object, ...]:
     return AUTH_ROLES, role.name, permission.SerializeToString()
 
 
 def _facts(users: Users) -> set[tuple[object, ...]]:
-    """Return (table, name) for each user and role, and (table, name, grant) for each grant."""
+    """Return (table, name) for each user and role, and (table, name, grant) for each grant.
+
+    The API reports one permission for the role root, whatever is stored, so it has none here."""
+    roles = [role for role in users.roles if role.name != ROOT]
     return {
         *((table, name) for table in (AUTH_USERS, AUTH_ROLES) for name in users.tables[table]),
         *((AUTH_USERS, user.name, name) for user in users.users for name in user.roles),
-        *(_permission(role, one) for role in users.roles for one in role.keyPermission),
+        *(_permission(role, one) for role in roles for one in role.keyPermission),
     }
 
 
@@ -171,26 +200,17 @@ def users_in(image: Image) -> Users:
 
 
 def read_version(client: Client) -> AuthVersion:
-    """Raises `CallFailed`."""
+    """Raises `CallFailed`, or `BackupError` for etcd 3.4."""
     try:
         status = client.auth_status()
     except CallFailed as error:
         if error.code is not Code.UNIMPLEMENTED:
             raise
-        names = repr([_read_list(client, "UserList"), _read_list(client, "RoleList")])
-        return AuthVersion(_rejects_strangers(client), -1 - zlib.crc32(names.encode()))
+        raise BackupError(
+            "a continuous backup needs etcd 3.5 or later, because 3.4 doesn't report changes of "
+            "passwords and permissions; save snapshots instead"
+        ) from None
     return AuthVersion(status.enabled, status.authRevision)
-
-
-def _rejects_strangers(client: Client) -> bool:
-    try:
-        if not client.transport.metadata():
-            client.read(lambda stubs: stubs.auth.Authenticate, rpc_pb2.AuthenticateRequest())
-    except CallFailed as error:
-        if error.code not in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT):
-            raise
-        return error.code is Code.INVALID_ARGUMENT
-    return True
 
 
 @contextmanager
@@ -218,11 +238,9 @@ def read_users(
         with _unless_deleted():
             granted = map(auth_pb2.Permission.FromString, _read_list(client, "RoleGet", name))
             roles[name] = auth_pb2.Role(name=name, keyPermission=granted).SerializeToString()
-    auth = {ENABLED: bytes([version.is_enabled])}
-    if version.revision > 0:
-        auth[REVISION] = version.revision.to_bytes(8)
+    auth = {ENABLED: bytes([version.is_enabled]), REVISION: version.revision.to_bytes(8)}
     tables = {AUTH: auth, AUTH_USERS: users, AUTH_ROLES: roles}
-    return Users(version, tables, False, hidden_revision=version.revision)
+    return Users(version, tables, False)
 
 
 def _read_list(client: Client, method: str, name: bytes = b"") -> list[bytes]:

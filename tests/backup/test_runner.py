@@ -129,7 +129,7 @@ def restore_over(
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("kind", kinds("3.4"))
+@pytest.mark.parametrize("kind", kinds("3.5"))
 def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path) -> None:
     with running_cluster(kind, tmp_path) as [original], client_of(original) as client:
         for number in range(6):
@@ -150,8 +150,6 @@ def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path)
         compacted_hash = client.hash_kv(revision).hash
     moment = catalog.find(time=chosen)
     for new_kind, tool in ((KEYDECK, None), (ETCD, etcdutl(etcd_release()))):
-        if kind == "etcd-3.4" and tool:
-            continue  # etcd 3.7 doesn't start on any snapshot of 3.4
         member = ServerProcess(program(new_kind), tmp_path / new_kind / "data")
         restore_over(member, moment, tool)
         with running(member), client_of(member) as client:
@@ -190,7 +188,7 @@ def test_restarted_runner_continues_without_a_gap(client, target) -> None:
     assert list(find_problems(catalog)) == []
 
 
-@pytest.mark.parametrize("kind", kinds("3.4"))
+@pytest.mark.parametrize("kind", kinds("3.5"))
 def test_restarted_runner_downloads_only_the_passwords(kind: str, target, tmp_path, monkeypatch):
     downloads, download = [], source.download
     monkeypatch.setattr(source, "download", lambda *a: downloads.append(a) or download(*a))
@@ -779,7 +777,7 @@ def restored_users(moment: Moment) -> tuple[bool, dict[str, auth_pb2.User], str]
     return found.version.is_enabled, users, " ".join(restored.notes)
 
 
-@pytest.mark.parametrize("kind", kinds("3.4"))
+@pytest.mark.parametrize("kind", kinds("3.5"))
 def test_moment_has_its_users_also_before_their_snapshot_is_taken(
     kind, target, tmp_path, monkeypatch
 ):
@@ -956,7 +954,7 @@ def test_history_with_unusable_last_changes_is_not_continued(client: Client, tar
         assert read_catalog(target).newest().history != 1
 
 
-@pytest.mark.parametrize("kind", kinds("3.4", "3.5")[:2])
+@pytest.mark.parametrize("kind", kinds("3.5")[:1])
 def test_names_that_are_not_utf_8_are_recorded(kind: str, target, tmp_path: Path) -> None:
     name = b"m\xfcller"
     with running_cluster(kind, tmp_path) as [one], client_of(one) as client:
@@ -971,3 +969,13 @@ def test_names_that_are_not_utf_8_are_recorded(kind: str, target, tmp_path: Path
             tables = read_users(client, read_version(client)).tables
         assert auth_pb2.User.FromString(tables["authUsers"][name]).roles == [name]
         assert list(tables["authRoles"]) == [name]
+
+
+@pytest.mark.parametrize("kind", kinds("3.4")[:1])
+def test_etcd_that_hides_changes_of_users_is_refused(kind: str, target, tmp_path: Path) -> None:
+    with (
+        running_cluster(kind, tmp_path) as [member],
+        client_of(member) as client,
+        pytest.raises(BackupError, match=r"needs etcd 3\.5"),
+    ):
+        run_briefly(Runner(client, target, QUICK))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+from dataclasses import replace
+
 import pytest
 
 from kvserver.backup.users import AuthVersion, Users
@@ -34,16 +37,56 @@ def state(revision: int, users: str, roles: str) -> Users:
 )
 def test_one_more_revision_than_the_visible_calls_may_be_a_password(calls: int, users, roles):
     before = state(10, "ar br", "r12")
-    assert state(10 + calls, users, roles).after(before).hidden_revision == 0
-    assert state(11 + calls, users, roles).after(before).hidden_revision == 11 + calls
+    assert state(10 + calls, users, roles).after(before).unchanged_since[b"a"] == 10
+    assert not state(11 + calls, users, roles).after(before).unchanged_since
 
 
 def test_change_that_was_read_before_its_revision_is_no_password() -> None:
     early = state(11, "a b c", "").after(state(10, "a", ""))
-    assert state(12, "a b c", "").after(early).hidden_revision == 0
-    assert state(13, "a b c", "").after(early).hidden_revision == 13
+    assert state(12, "a b c", "").after(early).unchanged_since[b"a"] == 10
+    assert not state(13, "a b c", "").after(early).unchanged_since
 
 
 def test_common_access_has_nothing_that_was_granted_or_revoked() -> None:
     common = state(20, "art br d", "r13 t1 u1").common_with(state(10, "ars bt c", "r12 s1 t"))
     assert common.tables == state(20, "ar b", "r1 t").tables
+
+
+def test_permission_that_the_api_reports_for_the_role_root_is_no_change() -> None:
+    def with_root(revision: int, *permissions: auth_pb2.Permission) -> Users:
+        users = state(revision, "a", "")
+        row = auth_pb2.Role(name=b"root", keyPermission=permissions).SerializeToString()
+        return replace(users, tables={**users.tables, AUTH_ROLES: {b"root": row}})
+
+    reported = auth_pb2.Permission(range_end=b"\0")
+    assert not with_root(11, reported).after(with_root(10)).unchanged_since
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_restored_password_is_that_of_its_revision_or_none(seed: int) -> None:
+    """Users come and go, samples miss revisions, and snapshots arrive late."""
+    rng, passwords, snapshots = random.Random(seed), {}, {}
+    recorded = [state(0, "", "")]
+    for revision in range(1, 150):
+        name = rng.choice([b"a", b"b", b"c"])
+        if name in passwords and rng.random() < 0.7:
+            del passwords[name]
+        else:
+            passwords[name] = b"%d" % revision
+        seen = state(revision, b" ".join(passwords).decode(), "")
+        rows = {n: auth_pb2.User(name=n, password=p) for n, p in passwords.items()}
+        tables = {**seen.tables, AUTH_USERS: {n: u.SerializeToString() for n, u in rows.items()}}
+        snapshots[revision] = replace(seen, tables=tables, hashes_revision=revision)
+        if rng.random() < 0.8:
+            recorded.append(seen.after(recorded[-1]))
+            if rng.random() < 0.3:
+                taken = max(revision - rng.randrange(4), recorded[-1].hashes_revision, 1)
+                recorded.append(recorded[-1].with_passwords_of(snapshots[taken]))
+    restored = [
+        (users.version.revision, user)
+        for index, users in enumerate(recorded)
+        for user in users.with_certain_passwords(recorded[index : index + 9]).users
+        if user.password
+    ]
+    assert len(restored) > 50
+    assert all(user in snapshots[revision].users for revision, user in restored)
