@@ -7,8 +7,10 @@ applies to all of them.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvserver.config import Config
@@ -125,6 +127,15 @@ class Listeners:
 
     # -- TLS
 
+    def admits_clients_as_peers(self) -> bool:
+        """Whether both ports trust the same CA, and the names of peers aren't restricted."""
+        config = self._config
+        if config.peer_cert_allowed_cn or config.peer_cert_allowed_hostname:
+            return False
+        return bool(
+            _authorities(config.trusted_ca_file) & _authorities(config.peer_trusted_ca_file)
+        )
+
     def _server_tls(self, settings: TlsSettings, *, is_peer: bool) -> ServerTls | None:
         """Return the TLS settings for a listener, or None if there is no certificate."""
         if settings.is_empty:
@@ -224,6 +235,15 @@ async def _by_address(urls: Iterable[str]) -> dict[str | tuple[str, int], list[s
                 raise _cannot_listen(url, error) from None
         found.setdefault(socket_address, []).append(url)
     return found
+
+
+def _authorities(path: str) -> set[bytes]:
+    """Return the certificates in a PEM file; none if it can't be read."""
+    try:
+        text = b"".join(Path(path).read_bytes().split())
+    except OSError:
+        return set()
+    return set(re.findall(rb"-BEGINCERTIFICATE-+([^-]+)", text))
 
 
 def _cannot_listen(url: str, error: OSError) -> FatalError:

@@ -222,6 +222,11 @@ class MemberServer:
         self._log.info(
             "configuring client listeners", listen_client_urls=self._config.listen_client_urls
         )
+        if self._core.state.auth.is_enabled and self._listeners.admits_clients_as_peers():
+            self._log.warn(
+                "the client and peer ports trust the same CA, so any client can bypass "
+                "authentication on the peer port; use a separate CA or --peer-cert-allowed-cn"
+            )
         await self._listeners.listen_to_clients(services.clients, services.monitoring)
         self._log.info("ready to serve client requests")
         notify_ready(os.environ, self._log)

@@ -216,3 +216,22 @@ async def is_admitted(host: str, port: int, context: ssl.SSLContext) -> bool:
     except (OSError, ssl.SSLError):
         return False
     return answer.startswith(b"HTTP/1.1 ")
+
+
+@pytest.mark.parametrize(
+    ("peer_authorities", "allowed", "expected"),
+    [("a", (), True), ("ba", (), True), ("b", (), False), ("a", ("member",), False)],
+)
+def test_authority_on_both_ports_admits_clients_as_peers_unless_names_are_restricted(
+    tmp_path: Path, peer_authorities: str, allowed: tuple[str, ...], expected: bool
+) -> None:
+    pems = {name: Authority(name).certificate for name in "ab"}
+    (tmp_path / "clients").write_bytes(pems["a"])
+    (tmp_path / "peers").write_bytes(b"".join(pems[name] for name in peer_authorities))
+    found = config(
+        tmp_path,
+        trusted_ca_file=str(tmp_path / "clients"),
+        peer_trusted_ca_file=str(tmp_path / "peers"),
+        peer_cert_allowed_cn=allowed,
+    )
+    assert listeners(found, Lines()).admits_clients_as_peers() == expected

@@ -11,7 +11,8 @@ import pytest
 from kvserver.app.new_cluster import refuse_contradictions
 from kvserver.errors import DamagedLog, FatalError
 from kvserver.platform.url_resolution import local_host, resolved_url
-from kvserver.proto import health_pb2, health_pb2_grpc, rpc_pb2
+from kvserver.proto import health_pb2, health_pb2_grpc, rpc_pb2, rpc_pb2_grpc
+from tests.support.certificates import Authority
 from tests.support.in_process import config, running
 
 LIFECYCLE_MESSAGES = (
@@ -38,6 +39,22 @@ async def test_start_and_stop_log_etcds_messages(tmp_path: Path) -> None:
         ]
         assert messages == list(expected)
         assert lines.find("pprof is enabled")
+
+
+async def test_member_with_authentication_warns_if_both_ports_trust_one_authority(
+    tmp_path: Path,
+) -> None:
+    (ca := tmp_path / "ca.crt").write_bytes(Authority().certificate)
+    flags = {"trusted_ca_file": str(ca), "peer_trusted_ca_file": str(ca)}
+    for has_auth in (False, True):
+        async with running(tmp_path / "data", **flags) as member:
+            assert any("trust the same CA" in line["msg"] for line in member.log.lines) == has_auth
+            if not has_auth:
+                auth = rpc_pb2_grpc.AuthStub(member.channel)
+                user = rpc_pb2.AuthUserAddRequest(name="root", options={"no_password": True})
+                await auth.UserAdd(user)
+                await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
+                await auth.AuthEnable(rpc_pb2.AuthEnableRequest())
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
