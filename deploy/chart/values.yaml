@@ -3,7 +3,7 @@ image: keydeck:0.1.0
 imagePullPolicy: IfNotPresent
 # As in a Pod: [{name: my-registry}]
 imagePullSecrets: []
-# The user and group ID of this chart's pods. The members of an EtcdCluster always use 65532.
+# The user and group ID of this chart's pods. An EtcdCluster has podTemplate.securityContext.
 userId: 65532
 
 # The operator manages EtcdCluster, EtcdBackup and EtcdRestore objects.
@@ -15,6 +15,9 @@ operator:
   # One replica is active, and the others stand by.
   replicas: 1
   resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 512Mi}}
+  # Fields of the pod's spec, which replace the chart's: affinity, nodeSelector, priorityClassName,
+  # securityContext, serviceAccountName, tolerations and topologySpreadConstraints.
+  pod: {}
 
 # The web console, for any number of Keydeck or etcd clusters.
 console:
@@ -33,20 +36,25 @@ console:
   # An empty storageClassName selects the default class.
   storage: {size: 2Gi, storageClassName: ""}
   resources: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}
+  # As operator.pod.
+  pod: {}
 
-# A cluster without the operator, as a StatefulSet. It doesn't replace members that lose their data.
+# A cluster without the operator, as a StatefulSet. You found it with a command, and replace members yourself.
 cluster:
   enabled: false
   # The number of members. It can't be changed later.
   replicas: 3
-  # A Secret with ca.crt, tls.crt and tls.key for members and clients. If this is empty, Helm
-  # creates keydeck-tls, which is valid for ten years. Set it if you deploy the output of
-  # `helm template`, which would contain a new certificate every time.
+  # The NAME of your Secrets NAME-tls, for the client port, and NAME-peer-tls, which needs another CA.
+  # Each has ca.crt, tls.crt and tls.key. If this is empty, Helm creates keydeck-tls, keydeck-peer-tls
+  # and keydeck-client-tls, which are valid for ten years. Set it if you deploy the output of
+  # `helm template`, which would contain new certificates every time.
   certificate: ""
   storage: {size: 8Gi, storageClassName: ""}
   # Flags of the server, without the leading dashes. Values are strings.
   options: {auto-compaction-retention: 1h, quota-backend-bytes: "4294967296"}
   resources: {requests: {cpu: 250m, memory: 512Mi}}
+  # As operator.pod.
+  pod: {}
 
 # Scrape targets and alert rules for the Prometheus operator, and a dashboard for Grafana's sidecar.
 monitoring:

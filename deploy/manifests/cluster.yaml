@@ -81,34 +81,51 @@ spec:
         app.kubernetes.io/instance: keydeck
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: []
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels:
-                    app.kubernetes.io/name: keydeck
-                    app.kubernetes.io/instance: keydeck
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/instance: keydeck
+                  app.kubernetes.io/name: keydeck
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      enableServiceLinks: false
+      imagePullSecrets: []
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: etcd
           image: keydeck:0.1.0
           imagePullPolicy: IfNotPresent
+          # A member without data waits for a request, which is valid for one start. With the other
+          # flags, it can neither found nor join a cluster.
           command:
+            - sh
+            - -ec
+            - |
+              trap exit TERM
+              request=/tmp/initial-cluster-state
+              has_data() { [ -d /var/lib/etcd/data/member ]; }
+              has_data || echo "This member has no data. It waits for $request; see docs/guides/kubernetes.md."
+              until has_data || [ -s $request ]; do sleep 1; done
+              state=existing members=$POD_NAME=https://$POD_NAME.keydeck-members.keydeck.svc:2380
+              if [ -s $request ]; then
+                read -r state < $request
+                rm $request
+                members=keydeck-0=https://keydeck-0.keydeck-members.keydeck.svc:2380,keydeck-1=https://keydeck-1.keydeck-members.keydeck.svc:2380,keydeck-2=https://keydeck-2.keydeck-members.keydeck.svc:2380
+              fi
+              exec etcd --initial-cluster-state="$state" --initial-cluster="$members" "$@"
             - etcd
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/etcd/data
-            - --initial-cluster=keydeck-0=https://keydeck-0.keydeck-members.keydeck.svc:2380,keydeck-1=https://keydeck-1.keydeck-members.keydeck.svc:2380,keydeck-2=https://keydeck-2.keydeck-members.keydeck.svc:2380
             - --initial-advertise-peer-urls=https://$(POD_NAME).keydeck-members.keydeck.svc:2380
             - --advertise-client-urls=https://$(POD_NAME).keydeck-members.keydeck.svc:2379
             - --listen-peer-urls=https://0.0.0.0:2380
@@ -118,9 +135,9 @@ spec:
             - --key-file=/etc/etcd/tls/tls.key
             - --trusted-ca-file=/etc/etcd/tls/ca.crt
             - --client-cert-auth
-            - --peer-cert-file=/etc/etcd/tls/tls.crt
-            - --peer-key-file=/etc/etcd/tls/tls.key
-            - --peer-trusted-ca-file=/etc/etcd/tls/ca.crt
+            - --peer-cert-file=/etc/etcd/peer-tls/tls.crt
+            - --peer-key-file=/etc/etcd/peer-tls/tls.key
+            - --peer-trusted-ca-file=/etc/etcd/peer-tls/ca.crt
             - --peer-client-cert-auth
             - "--auto-compaction-retention=1h"
             - "--quota-backend-bytes=4294967296"
@@ -145,9 +162,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
             - {name: tls, mountPath: /etc/etcd/tls, readOnly: true}
+            - {name: peer-tls, mountPath: /etc/etcd/peer-tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - {name: tls, secret: {secretName: keydeck-tls, defaultMode: 0440}}
+        - {name: peer-tls, secret: {secretName: keydeck-peer-tls, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata: {name: data}

@@ -59,12 +59,13 @@ spec:
       enableServiceLinks: false
       imagePullSecrets: []
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: console
           image: keydeck:0.1.0
@@ -92,4 +93,4 @@ spec:
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: keydeck-console}}
         - {name: tmp, emptyDir: {}}
-        - {name: tls, secret: {secretName: keydeck-tls, defaultMode: 0440}}
+        - {name: tls, secret: {secretName: keydeck-client-tls, defaultMode: 0440}}

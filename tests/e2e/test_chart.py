@@ -25,11 +25,13 @@ ALL_PARTS = {
 }
 OPERATOR, CONSOLE = "Deployment/keydeck-operator", "Deployment/keydeck-console"
 MEMBERS, CONSOLE_VOLUME = "StatefulSet/keydeck", "PersistentVolumeClaim/keydeck-console"
+OPERATOR_ROLE = "RoleBinding/keydeck-operator"
 PODS = [OPERATOR, CONSOLE, MEMBERS]
 MONITORING = [
     "ConfigMap/keydeck-dashboard",
     "PodMonitor/keydeck-backup",
     "PodMonitor/keydeck-members",
+    "PodMonitor/keydeck-operator",
     "PrometheusRule/keydeck",
     "ServiceMonitor/keydeck",
 ]
@@ -60,7 +62,10 @@ EFFECTS: dict[str, tuple[Any, list[str], str, Any]] = {
     "console.storage.storageClassName": ("a", [CONSOLE_VOLUME], "spec.storageClassName", "a"),
     "console.resources": (LIMITS, [CONSOLE], f"{CONTAINER}.resources.limits.cpu", "7"),
     "cluster.replicas": (5, [MEMBERS], "spec.replicas", 5),
-    "cluster.certificate": ("a", [MEMBERS], f"{POD}.volumes.0.secret.secretName", "a"),
+    "cluster.certificate": ("a", [MEMBERS], f"{POD}.volumes.1.secret.secretName", "a-peer-tls"),
+    "operator.pod": ({"serviceAccountName": "a"}, [OPERATOR_ROLE], "subjects.0.name", "a"),
+    "console.pod": ({"tolerations": [{"key": "a"}]}, [CONSOLE], f"{POD}.tolerations.0.key", "a"),
+    "cluster.pod": ({"affinity": {}}, [MEMBERS], f"{POD}.affinity", {}),
     "cluster.storage.size": ("3Gi", [MEMBERS], f"{CLAIM}.resources.requests.storage", "3Gi"),
     "cluster.storage.storageClassName": ("a", [MEMBERS], f"{CLAIM}.storageClassName", "a"),
     "cluster.options": ({"z": "a: #b"}, [MEMBERS], f"{CONTAINER}.command.-1", "--z=a: #b"),
@@ -109,6 +114,23 @@ def test_every_value_changes_its_objects() -> None:
     for name, (_, changed, path, expected) in EFFECTS.items():
         assert [field(objects[key], path) for key in changed] == [expected] * len(changed), name
     assert not [key for key in objects if key.startswith(("ClusterRole", "Secret"))]
+
+
+def test_peers_have_their_own_authority_and_clients_their_own_key() -> None:
+    objects = render({})
+    server, client, peer = (
+        objects[f"Secret/keydeck{x}-tls"]["data"] for x in ("", "-client", "-peer")
+    )
+    assert server["ca.crt"] == client["ca.crt"] != peer["ca.crt"]
+    assert server["tls.key"] != client["tls.key"]
+
+
+def test_operator_is_scraped() -> None:
+    objects = render({})
+    monitor, pod = objects["PodMonitor/keydeck-operator"], field(objects[OPERATOR], "spec.template")
+    assert field(monitor, "spec.selector.matchLabels").items() <= pod["metadata"]["labels"].items()
+    port = field(monitor, "spec.podMetricsEndpoints.0.port")
+    assert port == field(pod, "spec.containers.0.ports.0.name")
 
 
 @pytest.mark.parametrize("switch", SWITCHES)

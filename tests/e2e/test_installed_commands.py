@@ -354,13 +354,13 @@ def test_operator_scripts_run_and_restore_a_continuous_backup(shell: Shell) -> N
 
 @pytest.mark.system("kubernetes")
 def test_operator_creates_the_first_pod_of_a_cluster(shell: Shell) -> None:
-    programs, (metrics, health) = kubernetes_programs(), free_ports(2)
+    programs = kubernetes_programs()
     with api_server(programs, shell.directory / "kubernetes", [shell.serve("data")]) as plane:
         plane.kubectl("create", "-f", str(REPOSITORY / "deploy/chart/crds"))
         plane.kubectl("wait", "--for=condition=Established", "--timeout=2m", "crd", "--all")
         (shell.directory / "cluster.yaml").write_text(CLUSTER)
         plane.kubectl("create", "-f", str(shell.directory / "cluster.yaml"))
-        ports = f"--listen=127.0.0.1 --metrics-port={metrics} --health-port={health}"
+        ports = f"--listen=127.0.0.1 --metrics-port={free_port()}"
         running = shell.start(
             f"python -m kvserver.tools.operator --kubeconfig={plane.kubeconfig} {ports}",
             KEYDECK_IMAGE="keydeck",

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count, pairwise
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -77,6 +78,11 @@ class Kubernetes:
         """The output of a command in a pod."""
         return self.node.kubectl("exec", pod, "--", *command)
 
+    def data_directory(self, claim: str) -> Path:
+        """Return the path, outside of the node, of the data directory on a member's volume."""
+        number = self.get("pvc", claim)["spec"]["volumeName"].removeprefix("local-")
+        return self.node.directory / f"lib/volumes/{number}/data"
+
     # Waiting
 
     def wait(self, what: str, condition: Callable[[], object]) -> None:
@@ -101,7 +107,7 @@ class Kubernetes:
                 and status.get("ready") == f"{replicas}/{replicas}"
                 and len(status["members"]) == replicas
                 and conditions["Progressing"] == "False"
-                and self._serving(cluster) == {member["name"] for member in status["members"]}
+                and self.serving(cluster) == {member["name"] for member in status["members"]}
             )
 
         self.wait(f"{cluster} has {replicas} healthy members", is_settled)
@@ -114,7 +120,7 @@ class Kubernetes:
             lambda: self.get(kind, name).get("status", {}).get("phase") == phase,
         )
 
-    def _serving(self, cluster: str) -> set[str]:
+    def serving(self, cluster: str) -> set[str]:
         """Return the names of the ready pods that the client Service selects."""
         selector = self.get("service", f"{cluster}-client")["spec"]["selector"]
         return {
@@ -177,14 +183,15 @@ class Kubernetes:
         self.retry(f"{target[1]} responds", lambda: _connect(client))
         return client
 
-    def read(self, cluster: str, select_method: Any, request: Any, *, pod: str = "") -> Any:
-        with closing(self.etcd_client(cluster, pod=pod)) as client:
+    def read(self, cluster: str, select_method: Any, request: Any, **options: str) -> Any:
+        """Return the response to a read. `options` are those of `etcd_client`."""
+        with closing(self.etcd_client(cluster, **options)) as client:
             return self.retry("a read", lambda: client.read(select_method, request, 30))
 
-    def put(self, cluster: str, key: bytes, value: bytes) -> None:
+    def put(self, cluster: str, key: bytes, value: bytes, **options: str) -> None:
         """Write a key through the Service. It may be written more than once."""
         request = rpc_pb2.PutRequest(key=key, value=value)
-        with closing(self.etcd_client(cluster)) as client:
+        with closing(self.etcd_client(cluster, **options)) as client:
             self.retry("a write", lambda: client.write(lambda stubs: stubs.kv.Put, request, 30))
 
     def retry(self, what: str, call: Callable[[], Any]) -> Any:
@@ -256,8 +263,9 @@ class Writer:
     """A client that writes new keys through a cluster's Service until it is stopped. It has one
     connection, and opens another after each failure."""
 
-    def __init__(self, kubernetes: Kubernetes, cluster: str) -> None:
+    def __init__(self, kubernetes: Kubernetes, cluster: str, user: str, password: str) -> None:
         self._kubernetes = kubernetes
+        self._login = {"user": user, "password": password}
         self._cluster = cluster
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -265,7 +273,7 @@ class Writer:
         """The monotonic time at which each key was acknowledged."""
 
     def __enter__(self) -> Writer:
-        with closing(self._kubernetes.etcd_client(self._cluster)) as client:
+        with closing(self._kubernetes.etcd_client(self._cluster, **self._login)) as client:
             self._config = client.config
         self._thread.start()
         self.wait_for_write()
@@ -290,7 +298,9 @@ class Writer:
         request = rpc_pb2.RangeRequest(key=b"w/", range_end=b"w0", keys_only=True)
         for member in self._kubernetes.status(self._cluster)["members"]:
             name = member["name"]
-            found = self._kubernetes.read(self._cluster, lambda s: s.kv.Range, request, pod=name)
+            found = self._kubernetes.read(
+                self._cluster, lambda s: s.kv.Range, request, pod=name, **self._login
+            )
             assert expected <= {kv.key for kv in found.kvs}, name
 
     def _run(self) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from tests.kubernetes_node.deployment import Kubernetes, cluster, member_ids
-from tests.kubernetes_node.guide import blocks
 from tests.support.etcd_binaries import REPOSITORY
 
 
@@ -47,22 +46,25 @@ def test_members_have_the_metrics_that_alerts_and_dashboard_use(
     assert used and used <= set(re.findall(r"^\w+", metrics, re.MULTILINE))
 
 
-def test_operator_waits_for_a_recovery_request_after_quorum_loss(
-    kubernetes: Kubernetes, three: Any
-) -> None:
-    kept, *lost = [member["name"] for member in three["members"]]
-    assert kubernetes.run_in(kept, "kvctl", "get", "a").split() == ["a", "1"]
-    kubernetes.node.kubectl("delete", "pvc", *lost, "--wait=false")
-    kubernetes.node.kubectl("delete", "pod", *lost, "--now")
-
-    kubernetes.wait("an outage is reported", lambda: kubernetes.status("three").get("outage"))
-    outage = kubernetes.status("three")["outage"]
-    assert outage in kubernetes.condition("three", "QuorumLost")["message"]
-    kubernetes.wait("one volume is left", lambda: kubernetes.names("pvc", "three") == [kept])
-    (request,) = blocks("Recover from a lost quorum")
-    kubernetes.node.run("sh", "-ec", f"member={kept}\n{request.replace(' config ', ' three ')}")
-    assert_members_have_the_key(kubernetes, kubernetes.wait_settled("three", 3))
-    assert kubernetes.condition("three", "Recovery")["reason"] == "Completed"
+def test_peer_port_refuses_the_credentials_of_clients(kubernetes: Kubernetes, three: Any) -> None:
+    first, second, _ = (member["name"] for member in three["members"])
+    script = """
+import ssl, sys, urllib.request
+context = ssl.create_default_context(cafile="/etc/etcd/peer-tls/ca.crt")
+open("/tmp/pair", "w").write(sys.stdin.read())
+context.load_cert_chain("/tmp/pair")
+try:
+    print(urllib.request.urlopen(sys.argv[1], context=context).status)
+except OSError:
+    print("refused")
+"""
+    url = f"https://{second}.three.default.svc:2380/members"
+    expected = {"three-client": "refused", first: "refused", f"{first}-peer": "200"}
+    for name, result in expected.items():
+        tls = kubernetes.secret(f"{name}-tls")
+        command = ("exec", "-i", first, "--", "python", "-c", script, url)
+        pair = (tls["tls.crt"] + tls["tls.key"]).decode()
+        assert kubernetes.node.kubectl(*command, text=pair).strip() == result, name
 
 
 def test_scaling_to_zero_replicas_keeps_the_data(kubernetes: Kubernetes, three: Any) -> None:

@@ -29,13 +29,14 @@ class Run:
         self._spec: dict[str, Any] = {
             "replicas": 3,
             "replaceAfterSeconds": 1,
+            "storage": {"size": "1Gi", "reclaim": "Delete"},
             "auth": {"rootSecret": "root"},
             "podTemplate": {"resources": resources},
         }
         self._set_password("first")
         self._edit(image=ETCD)
         self._ids = member_ids(kubernetes.wait_settled(NAME, 3))
-        kubernetes.wait("the client certificate has a user", self._add_user)
+        kubernetes.wait("the client has a user", self._add_user)
 
     def change_image_to_keydeck(self) -> None:
         self._edit(image=KEYDECK)
@@ -94,6 +95,10 @@ class Run:
         self._kubernetes.wait("a member is added", lambda: len(self._members()) > 3)
         self._kubernetes.kill_operator()
         self._settle()
+        self._kubernetes.wait(
+            "the disruption budget requires four members",
+            lambda: self._kubernetes.get("pdb", NAME)["spec"]["minAvailable"] == 4,
+        )
 
     def shrink(self) -> None:
         self._edit(replicas=3)
@@ -157,8 +162,8 @@ class Run:
                 return False
 
     def _add_user(self) -> bool:
-        """Try to give the user of the client certificate all permissions."""
-        add = rpc_pb2.AuthUserAddRequest(name="client", options={"no_password": True})
+        """Try to add the writer's user, with all permissions."""
+        add = rpc_pb2.AuthUserAddRequest(name="client", password="secret")
         grant = rpc_pb2.AuthUserGrantRoleRequest(user="client", role="root")
         with closing(self._kubernetes.etcd_client(NAME, "root", "first")) as client:
             with suppress(CallFailed):  # an earlier attempt may have added it
@@ -188,7 +193,7 @@ def test_cluster_recovers_from_every_fault_and_loses_no_acknowledged_write(
 ) -> None:
     """Prints how long each fault has interrupted the writes."""
     run = Run(kubernetes)
-    with Writer(kubernetes, NAME) as writer, capsys.disabled():
+    with Writer(kubernetes, NAME, "client", "secret") as writer, capsys.disabled():
         print(f"\n{'':42}duration  longest interruption")
         for fault in FAULTS:
             start = time.monotonic()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 import requests
 
+from tests.kubernetes_node.deployment import Kubernetes
 from tests.kubernetes_node.guide import Shell, blocks
 from tests.support.kubernetes_node import KEYDECK, Node
 from tests.support.servers import wait_until
@@ -18,10 +20,11 @@ SECONDS_MAX = 300
 NEW_PASSWORD = "chosen at the first sign-in"
 GREETING = "/c/local/key/raw?key=greeting"
 CLEAN_UP = """
-kubectl delete etcdclusters --all --all-namespaces || true # there may be no CRDs
+kubectl delete er,eb,ec --all --all-namespaces || true # there may be no CRDs
 helm uninstall keydeck --ignore-not-found
 kubectl delete --ignore-not-found namespace/keydeck clusterrole{,binding}/keydeck-operator
 kubectl delete jobs,pods,persistentvolumeclaims,secrets --all --now
+kubectl delete configmaps --selector app.kubernetes.io/managed-by=keydeck-operator
 """
 
 
@@ -52,7 +55,7 @@ class Browser:
         return self._session.get(url, headers=headers, allow_redirects=False, timeout=SECONDS_MAX)
 
     def submit(self, path: str, **fields: str) -> None:
-        (token,) = set(re.findall('name="csrfmiddlewaretoken" value="(.*?)"', self.get(path).text))
+        token = re.findall('name="csrfmiddlewaretoken" value="(.*?)"', self.get(path).text)[0]
         form = {**fields, "csrfmiddlewaretoken": token}
         response = self._session.post(
             self._base + path, form, allow_redirects=False, timeout=SECONDS_MAX
@@ -79,18 +82,75 @@ def console_service(node: Node, namespace: str) -> Browser:
     return Browser(node, node.kubectl(f"--namespace={namespace}", *query), 80)
 
 
-def test_operator_cluster_and_console_are_installed_upgraded_and_removed_with_helm(
-    node: Node, shell: Shell
-) -> None:
+def read_through_gateway(kubernetes: Kubernetes, directory: Path) -> str:
+    """Sign in and read the greeting with the JSON gateway, as Patroni does."""
+    kubernetes.etcd_client("config").close()  # waits until the Service has its rules
+    for name, content in kubernetes.secret("config-client-tls").items():
+        (directory / name).write_bytes(content)
+    base = f"https://127.0.0.1:{kubernetes.port('service', 'config-client', 2379)}/v3"
+    with requests.Session() as session:
+        session.trust_env, session.verify = False, str(directory / "ca.crt")
+        session.cert = (str(directory / "tls.crt"), str(directory / "tls.key"))
+        request = {"key": b64encode(b"greeting").decode()}
+        assert not session.post(f"{base}/kv/range", json=request).ok
+        user = {"name": "app", "password": "example"}
+        token = session.post(f"{base}/auth/authenticate", json=user).json()["token"]
+        found = session.post(f"{base}/kv/range", json=request, headers={"Authorization": token})
+    return b64decode(found.json()["kvs"][0]["value"]).decode()
+
+
+def lose_quorum(kubernetes: Kubernetes) -> str:
+    """Delete two of the three volumes, and return the remaining member."""
+    kept = kubernetes.wait_settled("config", 3)["leader"]
+    lost = set(kubernetes.names("pod", "config")) - {kept}
+    kubernetes.node.kubectl("delete", "pvc", *lost, "--wait=false")
+    kubernetes.node.kubectl("delete", "pod", *lost, "--now")
+    kubernetes.wait("an outage is reported", lambda: kubernetes.status("config").get("outage"))
+    outage = kubernetes.status("config")["outage"]
+    assert outage in kubernetes.condition("config", "QuorumLost")["message"]
+    return str(kept)
+
+
+def test_guide_works_from_top_to_bottom(node: Node, shell: Shell, tmp_path: Path) -> None:
+    """`test_failures.py` resolves a split."""
+    kubernetes = Kubernetes(node)
     shell.follow("Install the operator")
     shell.follow("Create a cluster")
     assert "greeting\nhello\n" in shell.follow("Connect a client")
+    assert read_through_gateway(kubernetes, tmp_path) == "hello"
+    shell.follow("Change the password")
+
+    shell.run(f"member={lose_quorum(kubernetes)}", *blocks("Recover from a lost quorum"))
+    kubernetes.wait_settled("config", 3)
+    assert kubernetes.condition("config", "Recovery")["reason"] == "Completed"
+    authority = kubernetes.secret("config-client-tls")["ca.crt"]
+    shell.follow("Replace the CAs")
+    kubernetes.wait_settled("config", 3)
+    assert kubernetes.secret("config-client-tls")["ca.crt"] != authority
+
+    shell.follow("Back up a cluster")
+    shell.follow("Back up on a schedule")
+    shell.follow("Back up continuously")
+    shell.run("etcdctl put greeting damaged")
+    shell.follow("Restore a backup")
+    kubernetes.wait_settled("config", 3)
+    assert read_through_gateway(kubernetes, tmp_path) == "hello"
 
     install, port_forward = blocks("Install the console")
     output = shell.run(install)
     with node.running("sh", "-c", port_forward):
         browser = Browser(node, "127.0.0.1", 8000)
         browser.sign_in_first(output)
+        connection = {
+            "name": "local",
+            "colour": "teal",
+            "environment": "development",
+            "endpoints": "https://config-client:2379",
+        }
+        tls = kubernetes.secret("config-client-tls")
+        connection |= {"tls_ca": tls["ca.crt"].decode(), "tls_certificate": tls["tls.crt"].decode()}
+        password = kubernetes.secret("config-root")["password"].decode()
+        browser.submit("/clusters/local", **connection, etcd_user="root", etcd_password=password)
         browser.wait_for_greeting()
         for host in ("localhost:8000", "keydeck-console", "keydeck-console.default.svc"):
             assert browser.get("/login", {"Host": host}).status_code < 400
@@ -115,8 +175,11 @@ def test_operator_cluster_and_console_are_installed_upgraded_and_removed_with_he
     assert not re.search("/config-|/keydeck", node.kubectl("get", "pvc,secrets", "--output=name"))
 
 
-def test_stateful_set_keeps_its_data_certificate_and_size(node: Node, shell: Shell) -> None:
-    shell.follow("Run a cluster without the operator")
+def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
+    node: Node, shell: Shell
+) -> None:
+    install, replace_member = blocks("Run a cluster without the operator")
+    shell.run(install)
     certificate = ("get", "secret/keydeck-tls", "--output=jsonpath={.data}")
     before = node.kubectl(*certificate)
     upgrade = ("upgrade", "keydeck", "deploy/chart", "--reuse-values")
@@ -129,6 +192,15 @@ def test_stateful_set_keeps_its_data_certificate_and_size(node: Node, shell: She
     output = shell.run(f"until kubectl exec keydeck-2 -- {get}; do sleep 2; done")
     assert output.split() == ["greeting", "hello"]
 
+    kubernetes = Kubernetes(node)
+    node.kubectl("rollout", "status", "statefulset/keydeck")
+    data = kubernetes.data_directory("data-keydeck-2")
+    data.rename(data.with_name("lost"))
+    kubernetes.kill_container("keydeck-2")
+    shell.run("until kubectl logs keydeck-2 | grep 'has no data'; do sleep 2; done", replace_member)
+    output = shell.run("until kubectl exec keydeck-2 -- etcdctl get greeting; do sleep 2; done")
+    assert output.split() == ["greeting", "hello"]
+
 
 def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
     node: Node, shell: Shell
@@ -136,12 +208,15 @@ def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
     values = (
         "userId=1000680000,operator.namespace=default,cluster.enabled=true,cluster.replicas=1,"
         "console.enabled=true,console.endpoints=https://keydeck:2379,"
-        "console.clientCertificate=keydeck-tls"
+        "console.clientCertificate=keydeck-client-tls"
     )
-    notes = node.helm("install", "keydeck", "deploy/chart", "--wait", f"--set={values}")
-    *commands, port_forward = re.findall("^  (kubectl .*)", notes, re.MULTILINE)
+    notes = node.helm("install", "keydeck", "deploy/chart", f"--set={values}")
+    *commands, port_forward = re.findall("^  (.*kubectl .*)", notes, re.MULTILINE)
     assert len(commands) == 4
-    output = shell.run(*commands, "kubectl exec keydeck-0 -- etcdctl put greeting hello")
+    node.kubectl("rollout", "status", "deployment/keydeck-operator", "deployment/keydeck-console")
+    started = "until kubectl exec keydeck-0 -- true; do sleep 2; done"
+    put = "until kubectl exec keydeck-0 -- etcdctl put greeting hello; do sleep 2; done"
+    output = shell.run(started, *commands, put)
     with node.running("sh", "-c", port_forward):
         browser = Browser(node, "127.0.0.1", 8000)
         browser.sign_in_first(output)

@@ -16,7 +16,6 @@ from cryptography import x509
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
 from kvserver.tools.operator.certificates import KeyPair, issue
-from kvserver.tools.operator.manifests import certificate_name
 from kvserver.tools.operator.tasks import FOR_BACKUPS
 from tests.kubernetes_node.deployment import (
     CERTIFICATE_DAYS,
@@ -125,22 +124,21 @@ def test_backup_is_verified_and_restored(kubernetes: Kubernetes) -> None:
 
 
 def test_scheduled_backups_are_uploaded_to_s3(kubernetes: Kubernetes) -> None:
-    """A backup is also restored from S3. The schedule keeps only one backup."""
+    """A backup is also restored from S3. A schedule takes its first backup at once."""
     kubernetes.node.pack_image(SEAWEEDFS, seaweedfs_programs() / "weed")
     kubernetes.node.apply(S3_SECRET, S3_SERVICE, S3_SERVER)
     kubernetes.node.kubectl("wait", "--for=condition=Ready", "pod/s3", "--timeout=5m")
     kubernetes.wait("S3 answers", lambda: create_bucket(kubernetes))
     target = {"s3": {"endpoint": S3_URL, "bucket": "backups", "secret": "s3", "prefix": "etcd"}}
-    schedule = {"schedule": "* * * * *", "keep": 1, "target": target}
-    kubernetes.node.apply(cluster("minutely", replicas=1, backup=schedule))
-    kubernetes.wait_settled("minutely", 1)
-    kubernetes.put("minutely", b"a", b"1")
+    schedule = {"schedule": "0 0 1 1 *", "keep": 1, "target": target}
+    kubernetes.node.apply(cluster("yearly", replicas=1, backup=schedule))
+    kubernetes.wait_settled("yearly", 1)
+    kubernetes.put("yearly", b"a", b"1")
     kubernetes.wait(
         "a backup is taken",
-        lambda: kubernetes.condition("minutely", "BackupFresh")["status"] == "True",
+        lambda: kubernetes.condition("yearly", "BackupFresh")["status"] == "True",
     )
-    kubernetes.node.apply(cluster("minutely", replicas=1))  # no later backup deletes this one
-    backups = kubernetes.all("etcdbackup", "minutely")
+    backups = kubernetes.all("etcdbackup", "yearly")
     statuses = [backup.get("status", {}) for backup in backups]
     source = {**target, "file": max(status["file"] for status in statuses if "file" in status)}
     spec = cluster("", replicas=1)["spec"]
@@ -149,7 +147,7 @@ def test_scheduled_backups_are_uploaded_to_s3(kubernetes: Kubernetes) -> None:
     kubernetes.wait_phase("etcdrestore", "fetched", "Completed")
     pod = kubernetes.get("etcdcluster", "fetched")["status"]["leader"]
     assert kubernetes.run_in(pod, "kvctl", "get", "a").split() in ([], ["a", "1"])
-    kubernetes.node.kubectl("delete", "ec", "minutely", "fetched")
+    kubernetes.node.kubectl("delete", "ec", "yearly", "fetched")
     kubernetes.node.kubectl("delete", "--now", "pod/s3", "service/s3")
 
 
@@ -173,7 +171,7 @@ def test_operator_reclaims_space_in_a_full_database_and_enables_authentication(
     put = rpc_pb2.PutRequest(key=b"k", value=bytes(1_000_000))
     with (
         closing(kubernetes.etcd_client("small")) as client,
-        pytest.raises(CallFailed, match="permission denied"),
+        pytest.raises(CallFailed, match="user name is empty"),
     ):
         client.write(lambda stubs: stubs.kv.Put, put, 10)
     with (
@@ -184,7 +182,7 @@ def test_operator_reclaims_space_in_a_full_database_and_enables_authentication(
             client.write(lambda stubs: stubs.kv.Put, put, 10)
     kubernetes.wait(
         "the alarm is disarmed",
-        lambda: "Freed the space" in kubernetes.node.kubectl("get", "events"),
+        lambda: "Discarded all old revisions" in kubernetes.node.kubectl("get", "events"),
     )
     login = ("--user=root", "--password=p")
     kubernetes.run_in(status["leader"], "kvctl", *login, "put", "a", "1")
@@ -203,10 +201,10 @@ def test_member_loads_a_renewed_certificate_without_a_restart(kubernetes: Kubern
     first = presented()
     authority = kubernetes.secret("brief-ca")
     old = issue(
-        KeyPair(authority["tls.crt"], authority["tls.key"]), pod, [], time.time() - 7000, 9000
+        KeyPair(authority["client.crt"], authority["client.key"]), pod, [], time.time() - 7000, 9000
     )
     patch = {"stringData": {"tls.crt": old.certificate.decode(), "tls.key": old.key.decode()}}
-    kubernetes.node.kubectl("patch", "secret", certificate_name(pod), "-p", json.dumps(patch))
+    kubernetes.node.kubectl("patch", "secret", f"{pod}-tls", "-p", json.dumps(patch))
     known = (first, x509.load_pem_x509_certificate(old.certificate))
     kubernetes.wait("the member presents a new certificate", lambda: presented() not in known)
     renewed = presented()
@@ -220,7 +218,6 @@ def test_member_loads_a_renewed_certificate_without_a_restart(kubernetes: Kubern
 INVALID = {
     "replicas: Invalid value: -1": {"replicas": -1},
     "options can't set names": {"options": {"name": "x"}},
-    "a single member with storage.medium Memory": {"replicas": 1, "storage": {"medium": "Memory"}},
     "spec.image": {"image": ""},
     "spec.backup.schedule": {
         "backup": {"schedule": "daily", "target": {"persistentVolumeClaim": "x"}}
@@ -234,7 +231,6 @@ def test_api_server_rejects_invalid_custom_resources(kubernetes: Kubernetes) -> 
     kubernetes.node.apply(cluster("valid", paused=True, storage={"storageClassName": "a"}))
     changes: dict[str, Any] = {
         "storageClassName can't be changed": {"storage": {"storageClassName": "b"}},
-        "storage.medium can't be changed": {"storage": {"medium": "Memory"}},
         "tls.mode can't be changed": {"tls": {"mode": "Disabled"}},
     }
     for message, spec in changes.items():

@@ -5,7 +5,6 @@ The tests share a cluster of one member, and each leaves it as it was.
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +13,6 @@ from lightkube.codecs import from_dict
 
 from kvserver.tools.operator.manifests import VOTER
 from tests.kubernetes_node.deployment import Kubernetes, cluster, secret
-from tests.kubernetes_node.guide import Shell
 from tests.support.kubernetes_node import ETCD, KEYDECK
 
 NAME = "config"
@@ -91,9 +89,10 @@ def test_image_name_is_ignored_and_a_crashing_member_shows_its_reason(
 
 
 def test_password_and_data_survive_deleting_and_applying_with_an_old_recovery_request(
-    kubernetes: Kubernetes, member: str, tmp_path: Path
+    kubernetes: Kubernetes, member: str
 ) -> None:
-    Shell(kubernetes.node, tmp_path).follow("Enable authentication and change the password")
+    kubernetes.node.apply(secret("config-root", NAME, password="first"))
+    edit(kubernetes, auth={"rootSecret": "config-root"})
     kubernetes.wait_settled(NAME, 1)
     kubernetes.node.kubectl("delete", "etcdcluster", NAME)
     kubernetes.node.apply(secret("config-root", NAME, password="second"))
@@ -116,12 +115,6 @@ def test_password_and_data_survive_deleting_and_applying_with_an_old_recovery_re
     kubernetes.wait_settled(NAME, 1)
     kubernetes.run_in(member, "etcdctl", "--user=root:third", "auth", "disable")
     assert_intact(kubernetes, member)
-
-
-def test_second_member_joins_a_cluster_in_memory(kubernetes: Kubernetes) -> None:
-    kubernetes.node.apply(cluster("memory", replicas=2, image=ETCD, storage={"medium": "Memory"}))
-    kubernetes.wait_settled("memory", 2)
-    kubernetes.node.kubectl("delete", "etcdcluster", "memory")
 
 
 REJECTED: dict[str, dict[str, Any]] = {

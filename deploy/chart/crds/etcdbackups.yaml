@@ -63,7 +63,7 @@ spec:
                         prefix: {description: The directory in the bucket., type: string}
                         region: {description: The bucket's region. The default is us-east-1., type: string}
                         secret:
-                          description: A Secret with the keys accessKey, secretKey and, for a private CA, ca.crt, and the label keydeck.dev/backups=true.
+                          description: A Secret with the label keydeck.dev/backups=true. It has accessKey and secretKey unless the ServiceAccount provides credentials, and ca.crt for a private CA.
                           type: string
                           pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
             status:

@@ -40,13 +40,6 @@ spec:
               type: object
               required: [image]
               x-kubernetes-validations:
-                - rule: self.storage.medium != 'Memory' || self.replicas != 1 || self.allowDataLoss
-                  message: >-
-                    a single member with storage.medium Memory loses all data when its pod ends; set allowDataLoss if that is fine
-                - rule: self.storage.medium != 'Memory' || self.replicas > 0
-                  message: with storage.medium Memory, replicas 0 would delete all data; delete the EtcdCluster instead
-                - rule: self.storage.medium == oldSelf.storage.medium
-                  message: storage.medium can't be changed; restore a backup into a new EtcdCluster
                 - rule: has(self.storage.storageClassName) == has(oldSelf.storage.storageClassName)
                   message: storage.storageClassName can't be changed; restore a backup into a new EtcdCluster
               properties:
@@ -64,7 +57,7 @@ spec:
                 storage:
                   description: Where the members keep their data.
                   type: object
-                  default: {size: 8Gi, medium: Disk, reclaim: Retain}
+                  default: {size: 8Gi, reclaim: Retain}
                   properties:
                     size:
                       description: The size of each member's volume. It can be raised if the storage class allows it.
@@ -81,19 +74,15 @@ spec:
                       x-kubernetes-validations:
                         - rule: self == oldSelf
                           message: storage.storageClassName can't be changed; restore a backup into a new EtcdCluster
-                    medium:
-                      description: Memory keeps all data in the memory of the nodes, for tests.
-                      type: string
-                      enum: [Disk, Memory]
-                      default: Disk
                     reclaim:
-                      description: What happens to the volumes when the EtcdCluster is deleted.
+                      description: What happens to a volume when the EtcdCluster is deleted, or when the operator has removed its member.
                       type: string
                       enum: [Retain, Delete]
                       default: Retain
-                allowDataLoss: {description: Allows a single member that keeps its data in memory., type: boolean, default: false}
                 options:
-                  description: Flags of the server without the leading dashes, such as quota-backend-bytes. Sizes may have a unit, such as 4Gi.
+                  description: >-
+                    Flags of the server without the leading dashes, such as quota-backend-bytes. Sizes may have a unit, such as 4Gi.
+                    auto-compaction-retention is 1h unless it or auto-compaction-mode is set.
                   type: object
                   maxProperties: 64
                   additionalProperties: {type: string, maxLength: 4096}
@@ -108,13 +97,18 @@ spec:
                         self.all(name, !name.endsWith('-bytes') || self[name].matches('^-?[0-9]{1,18}([.][0-9]{1,9})?([KMGT]i|[kMGT])?$'))
                       message: an option that ends in -bytes takes a size, such as 4Gi
                 tls:
-                  description: TLS between members and for clients. The operator issues the certificates unless issuerRef is set.
+                  description: TLS between members and for clients. Each of the two has its own CA.
                   type: object
                   default: {mode: Enabled}
                   properties:
                     mode: {description: Whether the cluster uses TLS. It can't be changed., type: string, enum: [Enabled, Disabled], default: Enabled}
+                    extraNames:
+                      description: More host names and IP addresses for the members' certificates, for clients outside of Kubernetes.
+                      type: array
+                      maxItems: 32
+                      items: {type: string, maxLength: 253, pattern: '^([*][.])?[a-z0-9:]([a-z0-9.:-]*[a-z0-9])?$'}
                     issuerRef:
-                      description: The cert-manager issuer of the certificates.
+                      description: The cert-manager issuer of the certificates for the client port. The operator always issues those between members.
                       type: object
                       required: [name]
                       properties:
@@ -125,7 +119,7 @@ spec:
                     - rule: self.mode == oldSelf.mode
                       message: tls.mode can't be changed, because members with and without TLS can't reach each other
                     - rule: has(self.issuerRef) == has(oldSelf.issuerRef)
-                      message: tls.issuerRef can't be added or removed, because members with different CAs reject each other
+                      message: tls.issuerRef can't be added or removed, because members and clients trust the present CA
                     - rule: self.mode == 'Enabled' || !has(self.issuerRef)
                       message: tls.issuerRef needs tls.mode Enabled
                 auth:
@@ -180,7 +174,7 @@ spec:
                             prefix: {description: The directory in the bucket., type: string}
                             region: {description: The bucket's region. The default is us-east-1., type: string}
                             secret:
-                              description: A Secret with the keys accessKey, secretKey and, for a private CA, ca.crt, and the label keydeck.dev/backups=true.
+                              description: A Secret with the label keydeck.dev/backups=true. It has accessKey and secretKey unless the ServiceAccount provides credentials, and ca.crt for a private CA.
                               type: string
                               pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 continuousBackup:
@@ -217,11 +211,11 @@ spec:
                             prefix: {description: The directory in the bucket., type: string}
                             region: {description: The bucket's region. The default is us-east-1., type: string}
                             secret:
-                              description: A Secret with the keys accessKey, secretKey and, for a private CA, ca.crt, and the label keydeck.dev/backups=true.
+                              description: A Secret with the label keydeck.dev/backups=true. It has accessKey and secretKey unless the ServiceAccount provides credentials, and ca.crt for a private CA.
                               type: string
                               pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 podTemplate:
-                  description: Settings of the members' pods, as in a Pod.
+                  description: Settings of the pods of members, backups and restores, as in a Pod.
                   type: object
                   default: {}
                   properties:
@@ -243,6 +237,11 @@ spec:
                           message: the prefix keydeck.dev/ is reserved for the operator
                     nodeSelector: {description: The labels that a node must have., type: object, additionalProperties: {type: string}}
                     priorityClassName: {description: The pods' PriorityClass., type: string, pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'}
+                    serviceAccountName: {description: The pods' ServiceAccount., type: string, pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'}
+                    securityContext:
+                      description: As in a Pod. It replaces the default, which has the user and group 65532 and the seccomp profile RuntimeDefault.
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
                     imagePullSecrets:
                       description: The credentials for the image's registry.
                       type: array
@@ -303,7 +302,7 @@ spec:
                 version: {description: The lowest etcd version that the members report., type: string}
                 leader: {description: The name of the leader. Empty if none is known., type: string}
                 replicas: {description: "The number of members, including learners.", type: integer}
-                readyReplicas: {description: The number of healthy members., type: integer}
+                readyReplicas: {description: The number of healthy voting members., type: integer}
                 ready: {description: "The numbers of healthy and requested members, such as 2/3.", type: string}
                 selector: {description: The label selector of the members' pods., type: string}
                 endpoints: {description: The URLs for clients., type: array, items: {type: string}}
@@ -326,7 +325,7 @@ spec:
                       node: {description: The node of the member's pod., type: string}
                       learner: {description: Whether the member is still joining and doesn't vote., type: boolean}
                       healthy:
-                        description: Whether the member responds and has a leader. If the operator can't ask the cluster, whether the pod is ready.
+                        description: Whether the pod is ready and, if the operator can ask the cluster, the member responds and has a leader.
                         type: boolean
                       unhealthySince: {description: When the member became unhealthy., type: string, format: date-time}
                       reason: {description: "The member's problem, with the pod's own reason if it has one.", type: string}
@@ -337,7 +336,8 @@ spec:
                   description: >-
                     Available: the cluster has a quorum. Progressing: it doesn't match the spec yet. Degraded: a member is unhealthy, or
                     something needs attention. QuorumLost: there has been no quorum for 30 seconds. Recovery: spec.recovery is Running,
-                    Completed or Refused. BackupFresh: the scheduled backups are recent. EvenReplicas: the number of members is even.
+                    Completed or Refused. Split: the members disagree about the cluster, and the operator only restarts pods.
+                    BackupFresh: the scheduled backups are recent. EvenReplicas: the number of members is even.
                   type: array
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [type]

@@ -68,7 +68,7 @@ spec:
                         prefix: {description: The directory in the bucket., type: string}
                         region: {description: The bucket's region. The default is us-east-1., type: string}
                         secret:
-                          description: A Secret with the keys accessKey, secretKey and, for a private CA, ca.crt, and the label keydeck.dev/backups=true.
+                          description: A Secret with the label keydeck.dev/backups=true. It has accessKey and secretKey unless the ServiceAccount provides credentials, and ca.crt for a private CA.
                           type: string
                           pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                     file:
@@ -97,12 +97,6 @@ spec:
                   properties:
                     image: {description: As in an EtcdCluster., type: string, minLength: 1}
                     replicas: {description: "As in an EtcdCluster, but at least 1.", type: integer, minimum: 1, maximum: 7}
-                    storage:
-                      description: As in an EtcdCluster.
-                      type: object
-                      x-kubernetes-preserve-unknown-fields: true
-                      properties:
-                        medium: {description: A backup can be restored only to a disk., type: string, enum: [Disk]}
             status:
               description: The progress and the result.
               type: object

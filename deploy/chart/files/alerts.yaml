@@ -73,3 +73,31 @@ groups:
         annotations:
           summary: "The operator can't bring {{ $labels.cluster }} to its spec"
           description: Its log says why.
+      - alert: KeydeckOperatorDown
+        expr: absent(keydeck_operator_clusters > 0) and on() count(up{keydeck_dev_cluster!=""}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: No operator looks after the EtcdClusters
+          description: Until it runs, deleted or evicted members don't return.
+      - alert: KeydeckClusterSplit
+        expr: keydeck_operator_condition{condition="Split"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The members of {{ $labels.cluster }} disagree about the cluster"
+          description: The operator waits for your decision. `kubectl describe ec` has the evidence.
+      - alert: KeydeckClusterDegraded
+        expr: keydeck_operator_condition{condition="Degraded"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }} lacks a member, or needs attention"
+          description: "`kubectl describe ec` says why."
+      - alert: KeydeckBackupStale
+        expr: keydeck_operator_condition{condition="BackupFresh"} == 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }} has no recent backup"
+          description: The condition BackupFresh in `kubectl describe ec` says why.

@@ -3,7 +3,7 @@
 {{- $cluster := .Values.cluster }}
 {{- $domain := printf "keydeck-members.%s.svc" .Release.Namespace }}
 {{- $service := printf "keydeck.%s.svc" .Release.Namespace }}
-{{- $secret := $cluster.certificate | default "keydeck-tls" }}
+{{- $secret := $cluster.certificate | default "keydeck" }}
 {{- $members := list }}
 {{- range until (int $cluster.replicas) }}
 {{- $members = append $members (printf "keydeck-%d=https://keydeck-%d.%s:2380" . . $domain) }}
@@ -13,30 +13,39 @@
 {{- if ne $installed $size }}
 {{- fail (printf "cluster.replicas must stay %s: a StatefulSet can't add or remove members. Use an EtcdCluster for that." $installed) }}
 {{- end }}
+{{- $peers := list }}
+{{- range until (int $cluster.replicas) }}
+{{- $peers = append $peers (printf "keydeck-%d.%s" . $domain) }}
+{{- end }}
+{{- $server := concat (list "localhost" "keydeck" $service (printf "%s.cluster.local" $service)) $peers }}
 {{- if not $cluster.certificate }}
-{{- $found := lookup "v1" "Secret" .Release.Namespace $secret }}
+{{- $ca := genCA "keydeck client CA" 3650 }}
+{{- $peerCA := genCA "keydeck peer CA" 3650 }}
+{{- /* With authentication, the JSON gateway rejects a client certificate that has a common name. */}}
+{{- $pairs := dict "tls" (genSignedCert "keydeck" (list "127.0.0.1") $server 3650 $ca) "client-tls" (genSignedCert "" nil (list "client.invalid") 3650 $ca) "peer-tls" (genSignedCert "keydeck" nil $peers 3650 $peerCA) }}
+{{- $isInstalled := or (lookup "v1" "Secret" .Release.Namespace "keydeck-tls") (lookup "apps/v1" "StatefulSet" .Release.Namespace "keydeck") }}
+{{- range $kind, $pair := $pairs }}
+{{- $found := lookup "v1" "Secret" $.Release.Namespace (printf "keydeck-%s" $kind) }}
+{{- if and $isInstalled (not $found) }}
+{{- fail (printf "Secret keydeck-%s is missing, and members and clients wouldn't trust a new CA. Restore it, or set cluster.certificate." $kind) }}
+{{- end }}
 apiVersion: v1
 kind: Secret
 type: kubernetes.io/tls
 metadata:
-  name: {{ $secret }}
-  namespace: {{ .Release.Namespace }}
+  name: keydeck-{{ $kind }}
+  namespace: {{ $.Release.Namespace }}
   labels: {{- include "keydeck.labels" $labels | nindent 4 }}
 {{- if $found }}
 data: {{ toJson $found.data }}
 {{- else }}
-{{- $ca := genCA "keydeck CA" 3650 }}
-{{- $names := list "localhost" "keydeck" $service (printf "%s.cluster.local" $service) }}
-{{- range until (int $cluster.replicas) }}
-{{- $names = append $names (printf "keydeck-%d.%s" . $domain) }}
-{{- end }}
-{{- $pair := genSignedCert "keydeck" (list "127.0.0.1") $names 3650 $ca }}
 data:
-  ca.crt: {{ $ca.Cert | b64enc }}
+  ca.crt: {{ (ternary $peerCA $ca (eq $kind "peer-tls")).Cert | b64enc }}
   tls.crt: {{ $pair.Cert | b64enc }}
   tls.key: {{ $pair.Key | b64enc }}
 {{- end }}
 ---
+{{- end }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -93,35 +102,43 @@ spec:
       labels: {{- include "keydeck.selector" $labels | nindent 8 }}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext: {{- include "keydeck.podSecurity" . | nindent 8 }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {{- include "keydeck.selector" $labels | nindent 20 }}
+      {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "keydeck.selector" $labels | fromYaml)) }}
+      {{- $apart := dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $term)) }}
+      {{- include "keydeck.pod" (dict "root" . "pod" $cluster.pod "defaults" (dict "affinity" (dict "podAntiAffinity" $apart))) | nindent 6 }}
       containers:
         - name: etcd
           image: {{ .Values.image }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
+          # A member without data waits for a request, which is valid for one start. With the other
+          # flags, it can neither found nor join a cluster.
           command:
+            - sh
+            - -ec
+            - |
+              trap exit TERM
+              request=/tmp/initial-cluster-state
+              has_data() { [ -d /var/lib/etcd/data/member ]; }
+              has_data || echo "This member has no data. It waits for $request; see docs/guides/kubernetes.md."
+              until has_data || [ -s $request ]; do sleep 1; done
+              state=existing members=$POD_NAME=https://$POD_NAME.{{ $domain }}:2380
+              if [ -s $request ]; then
+                read -r state < $request
+                rm $request
+                members={{ join "," $members }}
+              fi
+              exec etcd --initial-cluster-state="$state" --initial-cluster="$members" "$@"
             - etcd
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/etcd/data
-            - --initial-cluster={{ join "," $members }}
             - --initial-advertise-peer-urls=https://$(POD_NAME).{{ $domain }}:2380
             - --advertise-client-urls=https://$(POD_NAME).{{ $domain }}:2379
             - --listen-peer-urls=https://0.0.0.0:2380
             - --listen-client-urls=https://0.0.0.0:2379
             - --listen-metrics-urls=http://0.0.0.0:2381
             {{- range $prefix := list "" "peer-" }}
-            - --{{ $prefix }}cert-file=/etc/etcd/tls/tls.crt
-            - --{{ $prefix }}key-file=/etc/etcd/tls/tls.key
-            - --{{ $prefix }}trusted-ca-file=/etc/etcd/tls/ca.crt
+            - --{{ $prefix }}cert-file=/etc/etcd/{{ $prefix }}tls/tls.crt
+            - --{{ $prefix }}key-file=/etc/etcd/{{ $prefix }}tls/tls.key
+            - --{{ $prefix }}trusted-ca-file=/etc/etcd/{{ $prefix }}tls/ca.crt
             - --{{ $prefix }}client-cert-auth
             {{- end }}
             {{- range $name, $value := $cluster.options }}
@@ -145,9 +162,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
             - {name: tls, mountPath: /etc/etcd/tls, readOnly: true}
+            - {name: peer-tls, mountPath: /etc/etcd/peer-tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - {name: tls, secret: {secretName: {{ $secret }}, defaultMode: 0440}}
+        - {name: tls, secret: {secretName: {{ $secret }}-tls, defaultMode: 0440}}
+        - {name: peer-tls, secret: {secretName: {{ $secret }}-peer-tls, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata: {name: data}

@@ -44,9 +44,7 @@ spec:
       labels: {{- include "keydeck.selector" $labels | nindent 8 }}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext: {{- include "keydeck.podSecurity" . | nindent 8 }}
+      {{- include "keydeck.pod" (dict "root" . "pod" $console.pod "defaults" dict) | nindent 6 }}
       containers:
         - name: console
           image: {{ .Values.image }}

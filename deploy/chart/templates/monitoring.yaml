@@ -26,6 +26,18 @@ spec:
   selector: {matchLabels: {keydeck.dev/task: continuous-backup}}
   podMetricsEndpoints: [{port: metrics}]
 ---
+# The operator. Its metrics have the namespace of their EtcdCluster.
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: keydeck-operator
+  namespace: {{ .Release.Namespace }}
+  labels: {{- merge (include "keydeck.labels" $labels | fromYaml) $extra | toYaml | nindent 4 }}
+spec:
+  namespaceSelector: {any: true}
+  selector: {matchLabels: {app.kubernetes.io/name: keydeck-operator}}
+  podMetricsEndpoints: [{port: metrics, honorLabels: true}]
+---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

@@ -2,6 +2,7 @@
 {{- $labels := dict "part" "keydeck-operator" "root" . }}
 {{- $kind := ternary "ClusterRole" "Role" (empty .Values.operator.namespace) }}
 {{- $scope := .Values.operator.namespace }}
+{{- $account := .Values.operator.pod.serviceAccountName | default "keydeck-operator" }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -60,7 +61,7 @@ metadata:
   {{- end }}
   labels: {{- include "keydeck.labels" $labels | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: keydeck-operator}
-subjects: [{kind: ServiceAccount, name: keydeck-operator, namespace: {{ .Release.Namespace }}}]
+subjects: [{kind: ServiceAccount, name: {{ $account }}, namespace: {{ .Release.Namespace }}}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -84,7 +85,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "keydeck.labels" $labels | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keydeck-operator-lease}
-subjects: [{kind: ServiceAccount, name: keydeck-operator, namespace: {{ .Release.Namespace }}}]
+subjects: [{kind: ServiceAccount, name: {{ $account }}, namespace: {{ .Release.Namespace }}}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -100,10 +101,7 @@ spec:
     metadata:
       labels: {{- include "keydeck.selector" $labels | nindent 8 }}
     spec:
-      serviceAccountName: keydeck-operator
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext: {{- include "keydeck.podSecurity" . | nindent 8 }}
+      {{- include "keydeck.pod" (dict "root" . "pod" .Values.operator.pod "defaults" (dict "serviceAccountName" $account)) | nindent 6 }}
       containers:
         - name: operator
           image: {{ .Values.image }}
@@ -115,11 +113,9 @@ spec:
           env:
             - {name: KEYDECK_IMAGE, value: {{ .Values.image | quote }}}
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-          ports:
-            - {name: metrics, containerPort: 8080}
-            - {name: health, containerPort: 8081}
-          startupProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, failureThreshold: 150, timeoutSeconds: 5}
-          livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 10, failureThreshold: 6, timeoutSeconds: 5}
+          ports: [{name: metrics, containerPort: 8080}]
+          startupProbe: {httpGet: {path: /metrics, port: metrics}, periodSeconds: 2, failureThreshold: 150, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /metrics, port: metrics}, periodSeconds: 10, failureThreshold: 6, timeoutSeconds: 5}
           resources: {{ toJson .Values.operator.resources }}
           securityContext: {{- include "keydeck.containerSecurity" . | nindent 12 }}
           volumeMounts: [{name: tmp, mountPath: /tmp}]

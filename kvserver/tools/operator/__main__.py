@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import socket
 import threading
-from collections.abc import Mapping
-from typing import Any, cast
 
 import click
-import kopf
 from lightkube import Client, KubeConfig
 from prometheus_client import start_http_server
 
@@ -19,10 +15,8 @@ from kvserver.observability.logs import LEVELS, Logger, StreamSink
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.operator.controller import Controller
 from kvserver.tools.operator.lease import LeaderLease
-from kvserver.tools.operator.manifests import CLUSTER
-from kvserver.tools.operator.objects import FIELD_MANAGER, GROUP
+from kvserver.tools.operator.objects import FIELD_MANAGER
 from kvserver.tools.operator.reconciler import Settings
-from kvserver.tools.operator.tasks import TASK
 
 STANDARD_ERROR = 2
 SECONDS_PER_DAY = 24 * 3600.0
@@ -40,9 +34,8 @@ SECONDS_PER_DAY = 24 * 3600.0
     required=True,
     help="Keydeck's image, for backups, restores and conversions.",
 )
-@click.option("--listen", default="0.0.0.0", help="Address for /metrics and /healthz.")
+@click.option("--listen", default="0.0.0.0", help="Address for /metrics.")
 @click.option("--metrics-port", default=8080, show_default=True)
-@click.option("--health-port", default=8081, show_default=True)
 @click.option(
     "--lease-seconds",
     default=15,
@@ -58,13 +51,10 @@ def main(
     image: str,
     listen: str,
     metrics_port: int,
-    health_port: int,
     lease_seconds: int,
     certificate_days: float,
     log_level: str,
 ) -> None:
-    if kubeconfig:
-        os.environ["KUBECONFIG"] = kubeconfig
     clock = SystemClock()
     log = Logger((StreamSink(STANDARD_ERROR),), LEVELS[log_level])
     config = KubeConfig.from_file(kubeconfig) if kubeconfig else None
@@ -74,65 +64,18 @@ def main(
     lease = LeaderLease(client, lease_namespace, identity, lease_seconds, clock, log)
     start_http_server(metrics_port, listen)
     stopped = threading.Event()
-
-    def lead() -> None:
-        if lease.wait(stopped):
-            log.info("this operator is active", holder=identity)
-            controller.activate()
-            lease.keep_renewing(stopped, lost)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: stopped.set())
 
     def lost() -> None:
         log.error("the lease is lost; another operator may be active")
-        os.kill(os.getpid(), signal.SIGTERM)
+        stopped.set()
 
-    threading.Thread(target=lead, name="lease", daemon=True).start()
-    asyncio.run(
-        kopf.operator(
-            registry=registry_for(controller),
-            settings=settings(),
-            clusterwide=not namespaces,
-            namespaces=namespaces,
-            standalone=True,
-            # By default kopf looks up the user's name, which an arbitrary user ID doesn't have.
-            identity=cast("Any", identity),
-            liveness_endpoint=f"http://{listen}:{health_port}/healthz",
-        )
-    )
-    stopped.set()
-    controller.stop()
+    if lease.wait(stopped):
+        log.info("this operator is active", holder=identity)
+        threading.Thread(target=lease.keep_renewing, args=(stopped, lost), daemon=True).start()
+        controller.run(namespaces or ("*",), stopped)
     lease.release()
-
-
-def settings() -> kopf.OperatorSettings:
-    found = kopf.OperatorSettings()
-    found.posting.enabled = False  # the operator records its events itself
-    found.scanning.disabled = True  # it would need the right to read all CRDs and namespaces
-    return found
-
-
-def registry_for(controller: Controller) -> kopf.OperatorRegistry:
-    """Register the kopf handlers, which only notify the controller of changed clusters."""
-    registry = kopf.OperatorRegistry()
-
-    @kopf.on.login(registry=registry)
-    def on_login(**found: Any) -> kopf.ConnectionInfo | None:
-        return kopf.login_with_service_account(**found) or kopf.login_with_kubeconfig(**found)
-
-    @kopf.on.event(GROUP, "etcdclusters", registry=registry)
-    def on_cluster(type: str, namespace: str | None, name: str, **_: Any) -> None:
-        (controller.deleted if type == "DELETED" else controller.changed)(namespace or "", name)
-
-    @kopf.on.event("pods", labels={CLUSTER: kopf.PRESENT}, registry=registry)
-    def on_pod(namespace: str | None, labels: Mapping[str, str], **_: Any) -> None:
-        controller.pod_changed(namespace or "", labels[CLUSTER])
-
-    @kopf.on.event("pods", labels={TASK: kopf.PRESENT}, registry=registry)
-    @kopf.on.event(GROUP, "etcdbackups", registry=registry)
-    @kopf.on.event(GROUP, "etcdrestores", registry=registry)
-    def on_backup(namespace: str | None, **_: Any) -> None:
-        controller.backups_changed(namespace or "")
-
-    return registry
 
 
 if __name__ == "__main__":

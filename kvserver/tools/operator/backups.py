@@ -11,7 +11,14 @@ from cronsim import CronSim, CronSimError
 
 from kvserver.platform.clock import utc
 from kvserver.tools.operator import tasks
-from kvserver.tools.operator.manifests import CERTIFICATES, CLIENT_PORT, CLUSTER, MANAGED, Manifest
+from kvserver.tools.operator.manifests import (
+    CERTIFICATES,
+    CLIENT_PORT,
+    CLUSTER,
+    MANAGED,
+    Manifest,
+    passwords_name,
+)
 from kvserver.tools.operator.objects import (
     GROUP,
     VERSION,
@@ -24,7 +31,8 @@ from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, Task, Unfinished, phase_of
 
 SCHEDULED = "keydeck.dev/scheduled"
-"""The label of backups created by a schedule. Only these are deleted automatically."""
+"""The label of backups created by a schedule. Only these are deleted automatically. Its value is
+the cluster's ID, so that a restored cluster doesn't count the backups of its predecessor."""
 SCRIPT = """
 python -P -m kvserver.tools.operator.transfer save --keep="$KEEP" -- "$URL" "$DIRECTORY" > "$RESULT"
 """
@@ -43,18 +51,12 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
     status = cluster.get("status") or {}
     if not (_followers_first(status) and status.get("clusterID")):
         raise Unfinished(PENDING, f"Waiting for a healthy member of {name}")
-    check_root_secret(objects, spec)
-    tasks.start(objects, backup, spec, backup_task(backup, spec, status))
+    tasks.start(objects, backup, spec, backup_task(objects, backup, spec, status))
 
 
-def check_root_secret(objects: Objects, spec: ClusterSpec) -> None:
-    """Raise `Refused` unless a pod may be given the cluster's root password."""
-    if spec.root_secret and not objects.secret(spec, spec.root_secret):
-        label = f"{CLUSTER}={spec.name}"
-        raise Refused(f"Secret {spec.root_secret} must exist and have the label {label}")
-
-
-def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Task:
+def backup_task(
+    objects: Objects, backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]
+) -> Task:
     """Return the task that saves a snapshot, if possible of a follower."""
     directory, keep, target = f"manual/{backup['metadata']['name']}", 0, backup["spec"]["target"]
     if spec.backup and SCHEDULED in (backup["metadata"].get("labels") or {}):
@@ -66,21 +68,27 @@ def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[st
         "DIRECTORY": directory,
         "KEEP": str(keep),
     }
-    return client_task(spec, "backup", SCRIPT, target, variables)
+    return client_task(objects, spec, "backup", SCRIPT, target, variables)
 
 
 def client_task(
-    spec: ClusterSpec, name: str, script: str, target: Mapping[str, Any], variables: dict[str, str]
+    objects: Objects,
+    spec: ClusterSpec,
+    name: str,
+    script: str,
+    target: Mapping[str, Any],
+    variables: dict[str, str],
 ) -> Task:
-    """Return a task that has the cluster's credentials in kvctl's environment variables."""
+    """Return a task that has the cluster's credentials in kvctl's environment variables. The
+    password is the one that the members have last accepted, which `spec.auth` may lack."""
     volumes, secrets = {}, {}
     if spec.has_tls:
         volumes[CERTIFICATES] = {"secret": {"secretName": f"{spec.name}-client-tls"}}
         files = {"CACERT": "ca.crt", "CERT": "tls.crt", "KEY": "tls.key"}
         variables |= {f"ETCDCTL_{kind}": f"{CERTIFICATES}/{file}" for kind, file in files.items()}
-    if spec.root_secret:
+    if objects.secret(spec, passwords_name(spec)):
         variables["ETCDCTL_USER"] = "root"
-        secrets["ETCDCTL_PASSWORD"] = (spec.root_secret, "password")
+        secrets["ETCDCTL_PASSWORD"] = (passwords_name(spec), "current")
     return Task(name, script, target, variables, secrets, volumes)
 
 
@@ -99,20 +107,20 @@ def _followers_first(status: Mapping[str, Any]) -> list[str]:
 
 def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) -> None:
     """Create the EtcdBackup that is due, and delete scheduled ones beyond the retention limit.
-    A backup's name contains its due time, so it is created only once."""
+    A backup's name contains its due time, so it is created only once. A new schedule begins with
+    the backup that was last due."""
     spec = ClusterSpec.parse(cluster)
     if spec.backup is None or spec.is_paused or spec.replicas == 0:
         return
     due, _ = last_due(spec.backup.schedule, now)
-    name = f"{spec.name}-{due:%Y%m%d-%H%M}"
-    found = scheduled_backups(objects, spec)
-    created = datetime.fromisoformat(cluster["metadata"]["creationTimestamp"])
-    if due >= created and name not in {existing.metadata.name for existing in found}:
+    labels, found = _labels(cluster), scheduled_backups(objects, cluster)
+    name = f"{spec.name}-{labels[SCHEDULED][:6]}-{due:%Y%m%d-%H%M}"
+    if labels[SCHEDULED] and name not in {existing.metadata.name for existing in found}:
         objects.create(
             {
                 "apiVersion": f"{GROUP}/{VERSION}",
                 "kind": "EtcdBackup",
-                "metadata": {"name": name, "namespace": spec.namespace, "labels": _labels(spec)},
+                "metadata": {"name": name, "namespace": spec.namespace, "labels": labels},
                 "spec": {"cluster": spec.name, "target": dict(spec.backup.target)},
             }
         )
@@ -120,14 +128,15 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
         objects.delete(EtcdBackup, old)
 
 
-def scheduled_backups(objects: Objects, spec: ClusterSpec) -> list[Any]:
+def scheduled_backups(objects: Objects, cluster: Mapping[str, Any]) -> list[Any]:
     """Return the backups that a cluster's schedule has created, newest first."""
-    found = objects.list(EtcdBackup, _labels(spec))
+    found = objects.list(EtcdBackup, _labels(cluster))
     return sorted(found, key=lambda backup: str(backup.metadata.name), reverse=True)
 
 
-def _labels(spec: ClusterSpec) -> dict[str, str]:
-    return {CLUSTER: spec.name, SCHEDULED: "true", **MANAGED}
+def _labels(cluster: Mapping[str, Any]) -> dict[str, str]:
+    cluster_id = (cluster.get("status") or {}).get("clusterID", "")
+    return {CLUSTER: cluster["metadata"]["name"], SCHEDULED: cluster_id, **MANAGED}
 
 
 def last_due(schedule: str, now: float) -> tuple[datetime, datetime]:

@@ -10,8 +10,8 @@ from typing import Any
 from lightkube.resources.core_v1 import Pod, Secret
 
 from kvserver.tools.operator import tasks
-from kvserver.tools.operator.backups import check_root_secret, client_task
-from kvserver.tools.operator.manifests import CLIENT_PORT, Manifest
+from kvserver.tools.operator.backups import client_task
+from kvserver.tools.operator.manifests import CLIENT_PORT, Manifest, passwords_name
 from kvserver.tools.operator.objects import Objects, Refused
 from kvserver.tools.operator.pods import is_ready, pod_problem
 from kvserver.tools.operator.spec import ClusterSpec, ContinuousBackup
@@ -76,13 +76,12 @@ def _pod(
     objects: Objects, cluster: Mapping[str, Any], spec: ClusterSpec, backup: ContinuousBackup
 ) -> Manifest:
     tasks.check_target(objects, backup.target)
-    check_root_secret(objects, spec)
     variables = {
         "ETCDCTL_ENDPOINTS": f"{spec.scheme}://{spec.client_host}:{CLIENT_PORT}",
         "URL": tasks.url_of(backup.target, backup.directory),
         "KEEP": f"{backup.keep_hours}h",
     }
-    task = client_task(spec, "continuous-backup", SCRIPT, backup.target, variables)
+    task = client_task(objects, spec, "continuous-backup", SCRIPT, backup.target, variables)
     pod = tasks.task_pod(cluster, spec, task)
     pod["spec"]["restartPolicy"] = "Always"
     pod["spec"]["containers"][0] |= {
@@ -93,7 +92,11 @@ def _pod(
         },
     }
     # kvctl reads certificates and credentials only when it starts.
-    names = (f"{spec.name}-client-tls", spec.root_secret, backup.target.get("s3", {}).get("secret"))
+    names = (
+        f"{spec.name}-client-tls",
+        passwords_name(spec),
+        backup.target.get("s3", {}).get("secret"),
+    )
     secrets = [objects.find(Secret, name) for name in names if name]
     versions = [secret.metadata.resourceVersion for secret in secrets if secret is not None]
     digest = hashlib.sha256(json.dumps([pod, versions], sort_keys=True).encode()).hexdigest()

@@ -1,13 +1,13 @@
 """The operator's threads: one for each EtcdCluster, one for backups and restores.
 
-kopf watches the objects and says which ones have changed; the threads then read everything
+Watches say which objects have changed; the threads then read everything
 themselves, so a missed change only causes a delay of some seconds.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -21,15 +21,24 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator.backups import follow_schedule, take_backup
 from kvserver.tools.operator.continuous_backup import follow_continuous_backup
-from kvserver.tools.operator.manifests import Manifest
-from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, Objects, Refused
-from kvserver.tools.operator.reconciler import FAILURES, Reconciler, Settings
+from kvserver.tools.operator.manifests import CLUSTER, MANAGED, Manifest
+from kvserver.tools.operator.objects import (
+    EtcdBackup,
+    EtcdCluster,
+    EtcdRestore,
+    Objects,
+    Refused,
+    labels_of,
+)
+from kvserver.tools.operator.reconciler import FAILURES, Reconciler, Settings, export_conditions
 from kvserver.tools.operator.restores import restore_cluster
 from kvserver.tools.operator.status import failure_status, timestamp
 from kvserver.tools.operator.tasks import COMPLETED, FAILED, Unfinished, phase_of, pod_name
 
 RETRY_SECONDS = 3.0
 BACKUP_SECONDS = 5.0
+LIST_SECONDS = 30.0
+"""How often the EtcdClusters are listed, in case their watch has missed a change."""
 CLUSTERS = Gauge("keydeck_operator_clusters", "EtcdClusters that the operator looks after")
 
 Key = tuple[str, str]
@@ -47,16 +56,55 @@ class Controller:
         self._lock = threading.Lock()
         self._loops: dict[Key, ClusterLoop] = {}
         self._namespaces: dict[str, NamespaceLoop] = {}
-        self._is_active = False
 
-    def activate(self) -> None:
-        """Start reconciling. Until this is called, the controller only keeps a list of the
-        clusters."""
+    def run(self, namespaces: Sequence[str], stopped: threading.Event) -> None:
+        """Reconcile the objects in `namespaces` ("*" for all) until `stopped` is set."""
+        for namespace in namespaces:
+            for kind in (EtcdCluster, EtcdBackup, EtcdRestore, Pod):
+                arguments = (kind, namespace, stopped)
+                threading.Thread(target=self._watch, args=arguments, daemon=True).start()
+        while not stopped.wait(LIST_SECONDS):
+            try:
+                self._list(namespaces)
+            except httpx2.HTTPError as error:
+                self._log.warn("the clusters can't be listed", error=str(error))
+        self.stop()
+
+    def _watch(self, kind: Any, namespace: str, stopped: threading.Event) -> None:
+        """Follow the objects of one kind, beginning with those that exist. The API server selects
+        the operator's own pods, so other pods cost it nothing."""
+        labels: Any = MANAGED if kind is Pod else None
+        while not stopped.is_set():
+            try:
+                for event, found in self._client.watch(kind, namespace=namespace, labels=labels):
+                    self._handle(kind, event, found)
+            except Exception as error:
+                self._log.warn("watching again", kind=kind.__name__, error=str(error))
+            stopped.wait(RETRY_SECONDS)
+
+    def _handle(self, kind: Any, event: str, found: Any) -> None:
+        namespace, name = found.metadata.namespace, found.metadata.name
+        if kind is EtcdCluster:
+            (self.deleted if event == "DELETED" else self.changed)(namespace, name)
+        elif kind is Pod and CLUSTER in labels_of(found):
+            self.pod_changed(namespace, labels_of(found)[CLUSTER])
+        else:
+            self.backups_changed(namespace)
+
+    def _list(self, namespaces: Sequence[str]) -> None:
+        """Start and stop the threads of clusters whose creation or deletion was missed."""
         with self._lock:
-            self._is_active = True
-            loops = [*self._loops.values(), *self._namespaces.values()]
-        for loop in loops:
-            loop.start()
+            known = set(self._loops)
+        found: list[Any] = [
+            cluster
+            for each in namespaces
+            for cluster in self._client.list(EtcdCluster, namespace=each)
+        ]
+        existing = {(cluster.metadata.namespace, cluster.metadata.name) for cluster in found}
+        for key in existing - known:
+            self.changed(*key)
+        for key in known - existing:
+            self.deleted(*key)
 
     def changed(self, namespace: str, name: str) -> None:
         """Handle a new or changed EtcdCluster."""
@@ -67,8 +115,7 @@ class Controller:
                     self._client, namespace, name, self._settings, self._clock, self._log
                 )
                 CLUSTERS.set(len(self._loops))
-                if self._is_active:
-                    loop.start()
+                loop.start()
         loop.wake()
         self.backups_changed(namespace)
 
@@ -93,8 +140,7 @@ class Controller:
                 loop = self._namespaces[namespace] = NamespaceLoop(
                     self._client, namespace, self._settings, self._clock, self._log
                 )
-                if self._is_active:
-                    loop.start()
+                loop.start()
         loop.wake()
 
     def stop(self) -> None:
@@ -154,7 +200,7 @@ class Loop:
             self._log.warn("trying again", loop=self._thread.name, error=str(error))
             return str(error)
         self._log.error("unexpected error", loop=self._thread.name, exc=error)
-        return repr(error)
+        return f"Unexpected {type(error).__name__}; see the operator's log"  # it may hold a secret
 
     def failed(self, error: Exception) -> None:
         """Handle an exception raised by `work`."""
@@ -194,10 +240,12 @@ class ClusterLoop(Loop):
             cluster = self._objects.find(EtcdCluster, self._name)
             if cluster is not None and not isinstance(error, CallFailed):  # usual in an election
                 status = failure_status(cluster.status or {}, text, self._clock.wall())
+                export_conditions(self._namespace, self._name, status["conditions"])
             self._objects.set_status(EtcdCluster, self._name, status)
 
     def close(self) -> None:
         self._reconciler.close()
+        export_conditions(self._namespace, self._name, ())
 
 
 class NamespaceLoop(Loop):

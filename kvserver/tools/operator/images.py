@@ -5,11 +5,12 @@ from __future__ import annotations
 
 import re
 
+from lightkube import ApiError
 from lightkube.resources.core_v1 import Pod
 
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
-from kvserver.tools.operator.objects import Objects
+from kvserver.tools.operator.objects import Objects, Refused
 from kvserver.tools.operator.pods import pod_problem
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import Image
@@ -46,7 +47,10 @@ class ImageCheck:
 
     def check(self, spec: ClusterSpec, cluster_version: str, announced: bool) -> Image:
         """Advance the check of `spec.image`, and return what is known so far."""
-        problem = "" if spec.image in self._outputs else self._advance(spec)
+        try:
+            problem = "" if spec.image in self._outputs else self._advance(spec)
+        except (ApiError, Refused) as error:
+            problem = str(error)
         if spec.image not in self._outputs:
             return Image(spec.image, problem=problem)
         return judge(spec.image, self._outputs[spec.image], cluster_version, announced)

@@ -19,8 +19,10 @@ MANAGED = {"app.kubernetes.io/managed-by": "keydeck-operator"}
 """The label of every object that the operator creates. It changes no other objects."""
 JOINED = "keydeck.dev/joined"
 """The label that marks a volume whose member has joined the cluster at some time."""
-RETIRED = "keydeck.dev/retired"
-"""The label for the volume of a member that was dropped in a recovery from a lost quorum."""
+LEAVING = "keydeck.dev/leaving"
+"""The label that a volume gets before the operator removes its member."""
+RETIRED, REMOVED = "keydeck.dev/retired", "removed"
+"""The label of a volume that is no longer used, and its value after the member's removal."""
 RECOVERING = "keydeck.dev/recovering"
 """The label for the volume from which a cluster is being recovered."""
 VOTER = "keydeck.dev/voter"
@@ -31,9 +33,14 @@ FORCED = "keydeck.dev/force-new-cluster"
 """Annotation of a pod that was started with `--force-new-cluster`."""
 LAST_IMAGE = "keydeck.dev/last-image"
 """The volume annotation that names the container image which last wrote to the volume."""
+LAST_SETTINGS = "keydeck.dev/last-settings"
+"""The volume annotation with the `ClusterSpec.settings` of the member's last pod."""
+INITIAL_CLUSTER, INITIAL_STATE = "keydeck.dev/initial-cluster", "keydeck.dev/initial-cluster-state"
+"""The pod annotations that hold these two flags. Unlike a pod's command, they can be changed, and
+the kubelet reads them at each start of the container."""
 
 DATA = "/var/lib/etcd"
-CERTIFICATES = "/etc/etcd/tls"
+CERTIFICATES, PEER_CERTIFICATES = "/etc/etcd/tls", "/etc/etcd/peer-tls"
 USER = 65532
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 PLACEHOLDER = "member"
@@ -43,11 +50,11 @@ CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The options with which a member's pod is started. A member that already has data ignores
-    `initial_cluster` and `is_new_cluster`."""
+    """The options with which a member's pod is started. With the defaults, a member without data
+    fails to start."""
 
-    initial_cluster: Mapping[str, str]
-    """The peer URLs by member name."""
+    peers: Iterable[str] = ()
+    """The names of the members of the cluster to join."""
     is_new_cluster: bool = False
     forces_new_cluster: bool = False
     converts_to_etcd: bool = False
@@ -56,15 +63,12 @@ class Start:
 
 def revision(spec: ClusterSpec) -> str:
     """Return a hash of the pod template: everything that defines a member's pod except its name."""
-    template = pod(spec, PLACEHOLDER, Start({}), "")
+    template = pod(spec, PLACEHOLDER, Start(), "")
     return hashlib.sha256(json.dumps(template, sort_keys=True).encode()).hexdigest()[:10]
 
 
 def volume(spec: ClusterSpec, name: str) -> Manifest:
-    """Return the manifest of a member's PersistentVolumeClaim. If the cluster uses ephemeral
-    storage, return a ConfigMap that stands in for the claim."""
-    if not spec.is_durable:
-        return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": _meta(spec, name)}
+    """Return the manifest of a member's PersistentVolumeClaim."""
     claim: Manifest = {
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": spec.storage_size}},
@@ -84,16 +88,17 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     template = spec.pod_template
     metadata = _meta(spec, name)
     metadata["labels"] = {**template.get("labels", {}), **metadata["labels"]}
-    metadata["annotations"] = {**template.get("annotations", {}), REVISION: template_revision}
+    metadata["annotations"] = {
+        **template.get("annotations", {}),
+        **initial_annotations(spec, name, start),
+        REVISION: template_revision,
+    }
     if start.forces_new_cluster:
         metadata["annotations"][FORCED] = "true"
-    data: Manifest = {"persistentVolumeClaim": {"claimName": name}}
-    volumes = [
-        {"name": "data", **(data if spec.is_durable else {"emptyDir": {"medium": "Memory"}})}
-    ]
-    if spec.has_tls:
-        secret = {"secretName": certificate_name(name), "defaultMode": 0o440}
-        volumes.append({"name": "tls", "secret": secret})
+    volumes: list[Manifest] = [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]
+    for kind in ("tls", "peer-tls") if spec.has_tls else ():
+        secret = {"secretName": f"{name}-{kind}", "defaultMode": 0o440}
+        volumes.append({"name": kind, "secret": secret})
     volumes.append({"name": "tmp", "emptyDir": {}})
     before = []
     if start.converts_to_etcd:
@@ -115,12 +120,19 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "terminationGracePeriodSeconds": 30,
-            "securityContext": POD_SECURITY,
             "initContainers": before,
             "containers": [_server(spec, name, start)],
             "volumes": volumes,
         },
     }
+
+
+def initial_annotations(spec: ClusterSpec, name: str, start: Start) -> dict[str, str]:
+    """Return the annotations that decide what a member does if it starts without data. An existing
+    cluster without other members can't be joined, so by default the member fails."""
+    urls = (f"{member}={spec.peer_url(member)}" for member in sorted({name, *start.peers}))
+    state = "new" if start.is_new_cluster else "existing"
+    return {INITIAL_CLUSTER: ",".join(urls), INITIAL_STATE: state}
 
 
 def version_pod_name(spec: ClusterSpec) -> str:
@@ -153,7 +165,6 @@ def version_pod(spec: ClusterSpec) -> Manifest:
             "restartPolicy": "OnFailure",
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
-            "securityContext": POD_SECURITY,
             "containers": [container],
         },
     }
@@ -162,7 +173,8 @@ def version_pod(spec: ClusterSpec) -> Manifest:
 def placement(spec: ClusterSpec) -> Manifest:
     """Return the fields of `podTemplate` that are copied into a pod's spec."""
     other = ("labels", "annotations", "resources")
-    return {key: value for key, value in spec.pod_template.items() if key not in other}
+    fields = {key: value for key, value in spec.pod_template.items() if key not in other}
+    return {"securityContext": POD_SECURITY, **fields}
 
 
 POD_SECURITY: Manifest = {
@@ -205,17 +217,17 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         "listen-metrics-urls": f"http://0.0.0.0:{METRICS_PORT}",
         "advertise-client-urls": f"{spec.scheme}://{spec.host(name)}:{CLIENT_PORT}",
         "initial-advertise-peer-urls": spec.peer_url(name),
-        "initial-cluster": _initial_cluster(start),
-        "initial-cluster-state": "new" if start.is_new_cluster else "existing",
+        "initial-cluster": "$(INITIAL_CLUSTER)",
+        "initial-cluster-state": "$(INITIAL_STATE)",
         "initial-cluster-token": spec.uid,
     }
     mounts = []
     if spec.has_tls:
-        mounts.append({"name": "tls", "mountPath": CERTIFICATES, "readOnly": True})
-        for prefix in ("", "peer-"):
-            flags[f"{prefix}cert-file"] = f"{CERTIFICATES}/tls.crt"
-            flags[f"{prefix}key-file"] = f"{CERTIFICATES}/tls.key"
-            flags[f"{prefix}trusted-ca-file"] = f"{CERTIFICATES}/ca.crt"
+        for prefix, directory in (("", CERTIFICATES), ("peer-", PEER_CERTIFICATES)):
+            mounts.append({"name": f"{prefix}tls", "mountPath": directory, "readOnly": True})
+            flags[f"{prefix}cert-file"] = f"{directory}/tls.crt"
+            flags[f"{prefix}key-file"] = f"{directory}/tls.key"
+            flags[f"{prefix}trusted-ca-file"] = f"{directory}/ca.crt"
             flags[f"{prefix}client-cert-auth"] = "true"
     if start.forces_new_cluster:
         flags["force-new-cluster"] = "true"
@@ -224,7 +236,11 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
     return {
         **_container("etcd", spec.image, command, *mounts),
         "imagePullPolicy": spec.image_pull_policy,
-        "env": _client_environment(spec),
+        "env": [
+            _from_annotation("INITIAL_CLUSTER", INITIAL_CLUSTER),
+            _from_annotation("INITIAL_STATE", INITIAL_STATE),
+            *_client_environment(spec),
+        ],
         "ports": [
             {"name": "client", "containerPort": CLIENT_PORT},
             {"name": "peer", "containerPort": PEER_PORT},
@@ -251,8 +267,9 @@ def _probe(path: str) -> Manifest:
     return {"httpGet": {"path": path, "port": METRICS_PORT}, "timeoutSeconds": 5}
 
 
-def _initial_cluster(start: Start) -> str:
-    return ",".join(f"{name}={url}" for name, url in sorted(start.initial_cluster.items()))
+def _from_annotation(variable: str, annotation: str) -> Manifest:
+    source = {"fieldRef": {"fieldPath": f"metadata.annotations['{annotation}']"}}
+    return {"name": variable, "valueFrom": source}
 
 
 def _spread(spec: ClusterSpec) -> Manifest:
@@ -274,9 +291,9 @@ def _spread(spec: ClusterSpec) -> Manifest:
     }
 
 
-def shared_objects(spec: ClusterSpec) -> list[Manifest]:
+def shared_objects(spec: ClusterSpec, voters: int) -> list[Manifest]:
     """Return the manifests that all members share: the Services for pod names and for clients, and
-    a PodDisruptionBudget that protects the quorum (spec/operator.md R1, R9)."""
+    a PodDisruptionBudget that protects a quorum of `voters` (spec/operator.md R1, R9)."""
     peers = {
         "clusterIP": "None",
         "publishNotReadyAddresses": True,
@@ -288,27 +305,14 @@ def shared_objects(spec: ClusterSpec) -> list[Manifest]:
         "ports": [_port("client", CLIENT_PORT)],
     }
     budget = {
-        "maxUnavailable": 1,
-        "selector": {"matchLabels": {CLUSTER: spec.name}},
+        "minAvailable": max(voters - 1, 0),
+        "selector": {"matchLabels": clients["selector"]},
     }
     return [
         _object(spec, "v1", "Service", spec.name, peers),
         _object(spec, "v1", "Service", f"{spec.name}-client", clients),
         _object(spec, "policy/v1", "PodDisruptionBudget", spec.name, budget),
     ]
-
-
-def certificate_name(member: str) -> str:
-    return f"{member}-tls"
-
-
-def member_hosts(spec: ClusterSpec, member: str) -> list[str]:
-    """Return the host names for a member's certificate. The member's own DNS name comes first,
-    because peers resolve the names to verify the member's address."""
-    hosts = [spec.host(member), spec.client_host]
-    full = [f"{host}.cluster.local" for host in hosts]
-    short = [f"{spec.name}-client", f"{spec.name}-client.{spec.namespace}"]
-    return [*hosts, *full, *short, "localhost", "127.0.0.1", "::1"]
 
 
 def authority_name(spec: ClusterSpec) -> str:
@@ -327,7 +331,7 @@ def retained_secrets(spec: ClusterSpec) -> tuple[str, ...]:
 
 def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
     data = {key: b64encode(value).decode() for key, value in content.items()}
-    is_retained = name in retained_secrets(spec) and spec.is_durable and not spec.deletes_volumes
+    is_retained = name in retained_secrets(spec) and not spec.deletes_volumes
     metadata = _meta(spec, name, is_owned=not is_retained)
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
 
@@ -340,13 +344,19 @@ def issued_certificate(
     wanted = {
         "secretName": name,
         "secretTemplate": {"labels": {CLUSTER: spec.name, **MANAGED}},
-        "commonName": common_name[:64],
-        "dnsNames": [host for host in names if ":" not in host and not host[0].isdigit()],
-        "ipAddresses": [host for host in names if ":" in host or host[0].isdigit()],
+        # cert-manager requires some name.
+        **({"commonName": common_name[:64]} if common_name else {"uris": ["urn:keydeck:client"]}),
+        "subject": {"organizations": [spec.name]},
+        "dnsNames": [host for host in names if not _is_address(host)],
+        "ipAddresses": [host for host in names if _is_address(host)],
         "usages": ["server auth", "client auth", "digital signature"],
         "issuerRef": dict(spec.issuer or {}),
     }
     return _object(spec, "cert-manager.io/v1", "Certificate", name, wanted)
+
+
+def _is_address(host: str) -> bool:
+    return ":" in host or host.replace(".", "").isdigit()
 
 
 def _port(name: str, number: int) -> Manifest:

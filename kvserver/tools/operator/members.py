@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 from kvserver.admin.diagnosis import Health, diagnose
+from kvserver.admin.metrics import read_metrics
 from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Compacted, Endpoint
@@ -18,6 +19,7 @@ from kvserver.tools.operator.spec import ClusterSpec
 CALL_SECONDS = 5.0
 LONG_CALL_SECONDS = 600.0
 FREED_POLL_SECONDS, FREED_POLLS_MAX = 0.25, 40
+IS_LEADER = "etcd_server_is_leader"
 FREEABLE_SHARE = 0.8
 """If a member's live data is below this fraction of its quota, defragmenting can resolve a NOSPACE
 alarm."""
@@ -90,12 +92,26 @@ class Members:
     def observe(self) -> Observation:
         return self._observer.observe(CALL_SECONDS)
 
+    def leaders(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Return those of the members whose metrics say that they lead. Unlike Status, metrics need
+        no token, which only one side of a split cluster would accept."""
+        found = []
+        for name in sorted(self._endpoints.keys() & names):
+            with suppress(OSError):
+                endpoint = self._endpoints[name]
+                if read_metrics(self._client.config, endpoint, CALL_SECONDS, IS_LEADER).total(
+                    IS_LEADER
+                ):
+                    found.append(name)
+        return tuple(found)
+
     def _locate(self, member: Member) -> list[Endpoint]:
         endpoint = self._endpoints.get(name_of(self._spec, member))
         return [endpoint] if endpoint else []
 
     def report(self, observation: Observation, health: Health) -> Report | None:
-        """Summarize the cluster's state; None if the current member list couldn't be read."""
+        """Summarize the cluster's state; None if the current member list couldn't be read. Raises
+        `CallFailed` if the cluster refuses a request."""
         if not (health.has_quorum and health.leader) or observation.list_failure:
             return None
         try:
@@ -129,6 +145,9 @@ class Members:
 
     def remove(self, member_id: int) -> None:
         self._client.remove_member(member_id)
+
+    def disarm_corrupt(self, member_id: int) -> None:
+        self._client.disarm_alarm(member_id, rpc_pb2.CORRUPT)
 
     def move_leader(self, leader: str, target: int) -> None:
         """Transfer the leadership to `target`. `leader` is the name of the current leader."""

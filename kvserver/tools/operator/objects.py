@@ -13,17 +13,14 @@ from typing import Any
 from lightkube import ApiError, Client
 from lightkube.codecs import from_dict
 from lightkube.generic_resource import create_namespaced_resource
-from lightkube.resources.core_v1 import ConfigMap, Event, Node, PersistentVolumeClaim, Pod, Secret
+from lightkube.resources.core_v1 import Event, Node, PersistentVolumeClaim, Pod, Secret
 from lightkube.types import PatchType
 
 from kvserver.platform.clock import Clock, utc
 from kvserver.tools.operator.manifests import (
     CLUSTER,
-    LAST_IMAGE,
     MANAGED,
-    VOTER,
     Manifest,
-    certificate_name,
     retained_secrets,
     version_pod_name,
 )
@@ -36,7 +33,7 @@ EtcdRestore = create_namespaced_resource(GROUP, VERSION, "EtcdRestore", "etcdres
 Certificate = create_namespaced_resource("cert-manager.io", "v1", "Certificate", "certificates")
 
 FIELD_MANAGER = "keydeck-operator"
-NOT_FOUND, CONFLICT = 404, 409
+FORBIDDEN, NOT_FOUND, CONFLICT = 403, 404, 409
 INVALID = (400, 422)
 
 
@@ -58,9 +55,8 @@ class Objects:
         return self._of_cluster(spec, Pod)
 
     def volumes(self, spec: ClusterSpec) -> dict[str, Any]:
-        """Return the PersistentVolumeClaims by member name. With ephemeral storage, ConfigMaps
-        stand in for the claims."""
-        return self._of_cluster(spec, PersistentVolumeClaim if spec.is_durable else ConfigMap)
+        """Return the PersistentVolumeClaims by member name."""
+        return self._of_cluster(spec, PersistentVolumeClaim)
 
     def _of_cluster(self, spec: ClusterSpec, kind: Any) -> dict[str, Any]:
         """Return a cluster's objects by name, except those that Kubernetes is about to delete with
@@ -154,15 +150,11 @@ class Objects:
             if error.status.code != NOT_FOUND:
                 raise
 
-    def delete_volume(self, spec: ClusterSpec, name: str) -> None:
-        self.delete(PersistentVolumeClaim if spec.is_durable else ConfigMap, name)
-
     def delete_certificates(self, spec: ClusterSpec, keep: Collection[str]) -> None:
-        """Delete the certificates of all members except those in `keep`."""
-        used = {certificate_name(name) for name in (*keep, f"{spec.name}-client")}
+        """Delete the cluster's certificates except those whose Secret is named in `keep`."""
         for found in self.list(Secret, {CLUSTER: spec.name, **MANAGED}):
             name = found.metadata.name
-            if name.endswith(certificate_name("")) and name not in used:
+            if name.endswith("-tls") and name not in keep:
                 certificate = self.find(Certificate, name) if spec.issuer else None
                 if certificate is not None and _belongs_to(certificate, spec.name):
                     self.delete(Certificate, name)
@@ -174,7 +166,7 @@ class Objects:
         outdated = [
             volume
             for volume in volumes.values()
-            if spec.is_durable and bool(_cluster_owners(volume)) != spec.deletes_volumes
+            if bool(_cluster_owners(volume)) != spec.deletes_volumes
         ]
         secrets = [self.find(Secret, name) for name in retained_secrets(spec)] if outdated else []
         outdated[:0] = [found for found in secrets if found and _belongs_to(found, spec.name)]
@@ -184,23 +176,13 @@ class Objects:
             wanted += [dict(spec.owner)] if spec.deletes_volumes else []
             self.patch(type(found), found.metadata.name, {"metadata": {"ownerReferences": wanted}})
 
-    def label_volume(self, spec: ClusterSpec, name: str, labels: Mapping[str, str | None]) -> None:
-        kind = PersistentVolumeClaim if spec.is_durable else ConfigMap
+    def label(self, kind: Any, name: str, labels: Mapping[str, str | None]) -> None:
+        """Set labels of an object, and remove those whose value is None."""
         self.patch(kind, name, {"metadata": {"labels": dict(labels)}})
 
-    def note_image(self, spec: ClusterSpec, name: str, image: str) -> None:
-        """Annotate the volume of the member `name` with the image that uses it."""
-        kind = PersistentVolumeClaim if spec.is_durable else ConfigMap
-        annotations = {LAST_IMAGE: image}
-        self._client.set(kind, name, namespace=self._namespace, annotations=annotations)
-
-    def resize_volume(self, name: str, size: str) -> None:
-        patch = {"spec": {"resources": {"requests": {"storage": size}}}}
-        self._client.patch(PersistentVolumeClaim, name, patch, namespace=self._namespace)
-
-    def label_pod(self, name: str, labels: Mapping[str, str | None]) -> None:
-        wanted: Any = dict(labels)
-        self._client.set(Pod, name, namespace=self._namespace, labels=wanted)
+    def annotate(self, kind: Any, name: str, annotations: Mapping[str, str | None]) -> None:
+        """Set annotations of an object, and remove those whose value is None."""
+        self.patch(kind, name, {"metadata": {"annotations": dict(annotations)}})
 
     def set_status(self, kind: Any, name: str, status: Manifest) -> None:
         self.patch(kind.Status, name, {"status": status})
@@ -252,8 +234,3 @@ def address_of(pod: Pod) -> str:
     if pod.metadata is None or pod.metadata.deletionTimestamp is not None or pod.status is None:
         return ""
     return pod.status.podIP or ""
-
-
-def is_voter(pod: Pod) -> bool:
-    """Whether the pod has the voter label and thus receives client traffic."""
-    return VOTER in ((pod.metadata.labels if pod.metadata else None) or {})

@@ -11,7 +11,7 @@ from lightkube.resources.core_v1 import Pod
 
 from kvserver.admin.diagnosis import Health, MemberHealth
 from kvserver.admin.observation import Observation
-from kvserver.client import Endpoint
+from kvserver.client import CallFailed, Endpoint
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
 from kvserver.tools.operator.images import ImageCheck
@@ -21,10 +21,16 @@ from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Instance, Member
-from kvserver.tools.operator.status import known_members, problem_text, unhealthy_since
+from kvserver.tools.operator.status import (
+    condition_message,
+    known_members,
+    problem_text,
+    unhealthy_since,
+)
 
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 """The annotation in which Kubernetes records the node that a volume belongs to."""
+TLS_KEYS = ("ca.crt", "tls.crt", "tls.key")
 NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
 """The characters of random name suffixes; without vowels, so that they can't form words."""
 
@@ -43,7 +49,7 @@ class Passwords:
 
     def candidates(self, last_used: str) -> list[str]:
         """Return the passwords to try, in order. An empty one means not to sign in."""
-        known = [self.wanted, *(value.decode() for value in self.recorded.values())]
+        known = [self.wanted, *map(_password, self.recorded.values())]
         unique = dict.fromkeys(password for password in known if password)
         return sorted(unique, key=lambda password: password != last_used) or [""]
 
@@ -87,15 +93,20 @@ class ClusterObserver:
         """Observe the cluster, whose previous status is `last`."""
         pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
-        found = instances(spec, pods, volumes, stranded, self._clock.wall())
+        found = instances(pods, volumes, stranded, self._clock.wall())
         passwords = self._passwords(spec)
-        health, report = self._diagnose(spec, pods, found, last, passwords)
+        health, report, problem = self._diagnose(spec, pods, found, last, passwords)
         now, since = self._clock.wall(), unhealthy_since(last)
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
         is_formed = bool(last.get("formed")) or any(i.has_joined and i.has_volume for i in found)
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
         is_outage = is_down and is_formed and spec.replicas > 0
         has_auth = report is not None and report.has_auth
+        corrupt = {alarm.member_id for alarm in health.alarms if alarm.kind == "CORRUPT"}
+        ready = {name for name, pod in pods.items() if is_ready(pod)}
+        is_unclear = len(ready) > 1 and not ready <= {
+            m.name for m in members if report and m.leader
+        }
         state = ClusterState(
             now=now,
             replicas=spec.replicas,
@@ -107,10 +118,13 @@ class ClusterObserver:
             members=members if report else None,
             known_voters=frozenset(member.name for member in members if not member.is_learner),
             leader=health.leader.id if report and health.leader else 0,
-            problem="" if report else problem_text(health),
+            leaders=self.members.leaders(ready) if self.members and is_unclear else (),
+            problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             is_paused=spec.is_paused,
-            is_durable=spec.is_durable,
+            deletes_volumes=spec.deletes_volumes,
+            last_disagreement=condition_message(last, "Split"),
+            stale_alarms=tuple(sorted(corrupt - {0, *(member.id for member in members)})),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
             is_full=report is not None and report.is_full,
@@ -124,7 +138,7 @@ class ClusterObserver:
     def _passwords(self, spec: ClusterSpec) -> Passwords:
         wanted = self._objects.secret(spec, spec.root_secret) if spec.root_secret else {}
         recorded = self._objects.secret(spec, manifests.passwords_name(spec))
-        return Passwords(wanted.get("password", b"").decode(), recorded)
+        return Passwords(_password(wanted.get("password", b"")), recorded)
 
     def _diagnose(
         self,
@@ -133,7 +147,8 @@ class ClusterObserver:
         found: Sequence[Instance],
         last: Mapping[str, Any],
         passwords: Passwords,
-    ) -> tuple[Health, Report | None]:
+    ) -> tuple[Health, Report | None, str]:
+        """Return the diagnosis, the report if there is one, and the error of a refused request."""
         current = [instance for instance in found if not instance.is_retired]
         known = known_members(spec, last, (i.name for i in current if i.has_joined or i.pod))
         endpoints = {
@@ -144,8 +159,9 @@ class ClusterObserver:
         }
         tls = self._objects.secret(spec, f"{spec.name}-client-tls") if spec.has_tls else {}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
-        if not endpoints or (spec.has_tls and not tls):  # cert-manager may not have issued it yet
-            return diagnose_pods(spec, Observation(known), ready), None
+        if not endpoints or (spec.has_tls and not all(map(tls.get, TLS_KEYS))):
+            problem = f"Waiting for Secret {spec.name}-client-tls" if endpoints else ""
+            return diagnose_pods(spec, Observation(known), ready), None, problem
         for password in passwords.candidates(self.password):
             key = (spec.uid, endpoints, tls, password)
             if self.members is None or key != self._members_key:
@@ -157,7 +173,10 @@ class ClusterObserver:
                 break
         assert self.members is not None
         health = diagnose_pods(spec, observation, ready)
-        return health, self.members.report(observation, health)
+        try:
+            return health, self.members.report(observation, health), ""
+        except CallFailed as error:
+            return health, None, f"The members refuse the operator's requests: {error}"
 
     def _image(
         self,
@@ -184,13 +203,23 @@ class ClusterObserver:
         return bool(node) and self._objects.is_node_gone(node)
 
 
+def _password(content: bytes) -> str:
+    """Return the password in a Secret; "" if it isn't text, which the API requires."""
+    try:
+        return content.decode()
+    except UnicodeDecodeError:
+        return ""
+
+
 def _new_suffix() -> str:
     return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
 
 
 def _missing_password(spec: ClusterSpec) -> str:
     label = f"{manifests.CLUSTER}={spec.name}"
-    return f"Secret {spec.root_secret} needs the key password and the label {label}"
+    return (
+        f"Secret {spec.root_secret} needs UTF-8 text under the key password, and the label {label}"
+    )
 
 
 def _member(
@@ -209,4 +238,5 @@ def _member(
         has_caught_up=row.has_caught_up,
         is_corrupt=is_corrupt,
         unhealthy_since=None if is_healthy else since.get(name, now),
+        leader=status.leader_id if status else 0,
     )

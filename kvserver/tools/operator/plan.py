@@ -6,10 +6,12 @@ one change is in progress at a time, and each function can rely on those before 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 
 from kvserver.admin.diagnosis import quorum
-from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member
+from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member, Pod
 from kvserver.tools.operator.steps import (
     AddLearner,
     AnnounceDowngrade,
@@ -18,6 +20,7 @@ from kvserver.tools.operator.steps import (
     ChangePassword,
     CreateVolume,
     DeleteVolume,
+    DisarmAlarm,
     EnableAuth,
     FreeSpace,
     MoveLeader,
@@ -26,22 +29,28 @@ from kvserver.tools.operator.steps import (
     NoteRecovered,
     Promote,
     RemoveMember,
+    RequireData,
+    RetireVolume,
     StartPod,
     Step,
     StopPod,
+    UpdatePod,
     Wait,
 )
 
 START_SECONDS_MAX = 600.0
-"""How long a new member may take to respond; it may have to wait for its image or volume."""
+"""How long a new member may take to respond before that counts as a problem."""
 RESTART_SECONDS_MAX = 30.0
 """How long a member may be unhealthy for no known reason before that counts as a problem."""
+UNLISTED = -1
+"""Stands for the unknown leader of members that aren't in the member list."""
 
 
 def plan(state: ClusterState) -> Step:
     """Return the operator's next action for the cluster. A plain `Step` means no action."""
     if state.is_paused:
-        return Wait("Paused: the operator changes nothing until spec.paused is false")
+        is_down = not all(map(_is_running, _expected(state)))
+        return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
     if state.replicas == 0:
         return _stop(state)
     if not state.is_formed:
@@ -53,28 +62,76 @@ def plan(state: ClusterState) -> Step:
     return Step()
 
 
+def disagreement(state: ClusterState) -> str:
+    """Return the evidence that the members form more than one cluster, or that the member list is
+    not the one that the operator has made; "" if there is none (spec/operator.md R17)."""
+    if len(state.leaders) > 1:
+        return f"Several members claim to be the leader ({', '.join(state.leaders)})"
+    if state.members is None:
+        return state.last_disagreement
+    if state.recovering:
+        return ""
+    listed = {member.name for member in state.members}
+    absent = [found.name for found in _expected(state) if found.name not in listed]
+    removed = [found.name for found in state.instances if found.is_removed and found.name in listed]
+    if absent or removed:
+        facts = [f"lacks {name}, which the operator didn't remove" for name in absent]
+        facts += [f"has {name}, which the operator removed" for name in removed]
+        return f"The member list ({', '.join(sorted(listed))}) {', and '.join(facts)}"
+    if len({member.leader for member in state.members} - {0}) > 1:
+        names = {member.id: member.name for member in state.members}
+        pairs = (f"{m.name}: {names.get(m.leader, 'unknown')}" for m in state.members if m.leader)
+        return f"The members report different leaders ({', '.join(pairs)})"
+    return ""
+
+
+def serving(state: ClusterState) -> set[str]:
+    """Return the members whose pods the client Service should select."""
+    pods = {i.name: i.pod for i in state.instances if i.pod and i.has_joined and not i.is_retired}
+    if state.members is None:
+        # Clients may work although the operator's requests fail, so restarted voters are added.
+        names = {name for name, pod in pods.items() if pod.has_clients}
+        names |= set() if state.last_disagreement else state.known_voters
+        names -= set(state.leaders) if len(state.leaders) > 1 else set()
+    elif disagreement(state):
+        # Only a majority of all members serves: those with one leader, or those outside the list.
+        expected = _expected(state)
+        groups = {found.name: UNLISTED for found in expected if _is_running(found)}
+        groups |= {m.name: 0 if m.is_learner else m.leader for m in state.members}
+        sizes = Counter(groups.values())
+        voters = {*groups, *(i.name for i in expected)} - {m.name for m in state.learners}
+        names = {name for name, id_ in groups.items() if id_ and sizes[id_] >= quorum(len(voters))}
+    else:
+        names = {member.name for member in state.voters if member.is_healthy}
+    return {name for name in names if name in pods and not pods[name].may_start_empty}
+
+
+def _expected(state: ClusterState) -> list[Instance]:
+    """Return the members that must be in the member list, according to their volumes."""
+    joined = (found for found in state.instances if found.has_joined and found.has_data)
+    return [found for found in joined if not (found.is_leaving or found.is_retired)]
+
+
 def _form(state: ClusterState) -> Step:
     """Return the next step in bootstrapping a cluster's first member (spec/operator.md R3)."""
-    candidates = [instance for instance in state.instances if instance.has_data]
+    candidates = [instance for instance in state.instances if _is_unused(instance)]
     if not candidates:
         return CreateVolume(state.new_name)
     first = min(candidates, key=lambda instance: (instance.created, instance.name))
     if first.pod is None:
         return _start(state, first, founds_cluster=True) or _wait_for_image(state)
     if any(member.name == first.name and member.is_healthy for member in state.members or ()):
-        return NoteFormed(first.name)
+        return _secure(state) or NoteFormed(first.name)
     return _restart(state, first) or Wait(f"Waiting for {first.name}, the first member")
 
 
 def _stop(state: ClusterState) -> Step:
     """Return the next step in scaling a cluster to zero: pods are deleted, volumes are kept."""
-    running = [instance for instance in state.instances if instance.pod and not instance.is_retired]
-    if running and not state.is_durable:
-        return Wait("Not stopped: the members keep their data in memory and would lose it", True)
-    for instance in running:
+    for instance in state.instances:
         if instance.pod and not instance.pod.is_terminating:
             return StopPod(instance.name, "spec.replicas is 0")
-    return Wait("Waiting for the pods to end") if running else Step()
+    is_running = any(found.pod and not found.is_retired for found in state.instances)
+    return Wait("Waiting for the pods to end") if is_running else Step()
 
 
 def recovery_refusal(state: ClusterState) -> str:
@@ -85,8 +142,6 @@ def recovery_refusal(state: ClusterState) -> str:
         return "the cluster is not known to have lost its quorum. Remove the field"
     if state.recovery.outage != state.outage:
         return f"it names another outage than the current one, {state.outage}"
-    if not state.is_durable:
-        return "the members keep their data in memory, and a recovery restarts them"
     usable = [
         found.name
         for found in state.instances
@@ -102,6 +157,10 @@ def recovery_refusal(state: ClusterState) -> str:
 def _has_member_data(instance: Instance) -> bool:
     has_run = instance.has_joined and bool(instance.image)
     return instance.has_data and has_run and not instance.is_retired
+
+
+def _is_unused(instance: Instance) -> bool:
+    return instance.has_data and not (instance.has_joined or instance.is_retired)
 
 
 def _recover(state: ClusterState) -> Step | None:
@@ -133,14 +192,26 @@ def _recover(state: ClusterState) -> Step | None:
     return _restart(state, chosen) or Wait(f"Waiting for {name} to start as the only member")
 
 
+def _hold(state: ClusterState) -> Step | None:
+    """While the members disagree, only start their pods again (spec/operator.md R17)."""
+    if (state.members is None and len(state.leaders) < 2) or not (why := disagreement(state)):
+        return None
+    no_update = replace(state.image, is_new=True, program="")
+    return _start_pods(replace(state, members=None, image=no_update)) or Wait(why, True)
+
+
 def _start_pods(state: ClusterState) -> Step | None:
     """Return a step that starts a member's missing pod on its volume, or deletes a pod that has
-    ended (spec/operator.md R4)."""
+    ended or must not run (spec/operator.md R4)."""
     for instance in state.instances:
         pod = instance.pod
         if pod is None:
+            joins = any(learner.name == instance.name for learner in state.learners)
             if _may_start(state, instance) and (step := _start(state, instance)):
-                return step
+                return replace(step, joins_cluster=joins)
+        elif instance.is_retired:
+            if not pod.is_terminating:
+                return StopPod(instance.name, "it is no longer a member")
         elif pod.forces_new_cluster:
             if pod.is_terminating:
                 return Wait(f"Waiting for the pod of {instance.name} to end")
@@ -157,10 +228,11 @@ def _start(
     founds_cluster: bool = False,
     forces_new_cluster: bool = False,
 ) -> StartPod | None:
-    """Return the step that starts a pod. As long as `spec.image` isn't usable, members keep the
-    previous image. Return None if that is unknown (spec/operator.md R8)."""
+    """Return the step that starts a pod. A member keeps its image until its pod is updated and
+    `spec.image` is usable. Return None if its image is unknown (spec/operator.md R8)."""
     new = state.image
-    if new.is_usable or (instance.image == SEVERAL_IMAGES and new.program):
+    is_due = not instance.settings or instance.image in ("", SEVERAL_IMAGES)
+    if (is_due and new.is_usable) or (instance.image == SEVERAL_IMAGES and new.program):
         converts = new.program == "etcd" and instance.had_other_image(new.name)
         return StartPod(instance.name, new.name, converts, founds_cluster, forces_new_cluster)
     previous = {found.image for found in state.instances if not found.is_retired}
@@ -170,17 +242,29 @@ def _start(
     return StartPod(instance.name, image, False, founds_cluster, forces_new_cluster)
 
 
-def _restart(state: ClusterState, instance: Instance | None) -> StopPod | None:
-    """Return a step that deletes a pod if a new one may do better: it has ended, or it is both
-    unready and outdated."""
+def _restart(state: ClusterState, instance: Instance | None) -> Step | None:
+    """Return a step that deletes a pod if a new one may do better: it has ended, or it fails and is
+    outdated."""
     if instance is None or instance.pod is None or instance.pod.is_terminating:
         return None
     pod = instance.pod
-    if pod.has_ended:
-        return StopPod(instance.name, f"it has ended ({pod.problem})")
-    if not pod.is_ready and pod.revision != state.revision and state.image.is_usable:
-        return StopPod(instance.name, "its settings have changed")
-    return None
+    if not pod.is_ready and _may_update(state, pod):
+        return UpdatePod(instance.name)
+    return StopPod(instance.name, f"it has ended ({pod.problem})") if pod.has_ended else None
+
+
+def _may_update(state: ClusterState, pod: Pod) -> bool:
+    """Whether an unready pod gets the spec's settings. It may merely be restarting or lack a
+    quorum, so it gets none with which another member crashes (spec/operator.md R8)."""
+    if pod.revision == state.revision or not state.image.is_usable:
+        return False
+    if pod.is_stuck and pod.problem and not pod.has_ended:  # it has nothing to lose
+        return True
+    pods = [found.pod for found in state.instances if found.pod and not found.pod.is_terminating]
+    updated = [other for other in pods if other.revision == state.revision]
+    if not updated or any(other.is_ready for other in updated):
+        return pod.is_stuck or bool(pod.problem)
+    return pod.is_stuck and any(other.is_stuck and not other.problem for other in updated)
 
 
 def _wait_for_image(state: ClusterState) -> Wait:
@@ -192,12 +276,12 @@ def _wait_for_image(state: ClusterState) -> Wait:
 
 def _need_quorum(state: ClusterState) -> Step | None:
     """Return the operator's next step if it can't read the member list, otherwise None. The step
-    replaces a pod that is both unready and outdated; if there is no such pod, it waits
+    replaces a pod that fails and is outdated; if there is no such pod, it waits
     (spec/operator.md R7)."""
     if state.members is not None:
         return None
     for instance in state.instances:
-        if state.is_durable and instance.has_volume and (step := _restart(state, instance)):
+        if instance.has_volume and (step := _restart(state, instance)):
             return step
     return Wait(state.problem, True)
 
@@ -208,23 +292,33 @@ def _secure(state: ClusterState) -> Step | None:
     return ChangePassword() if state.wants_new_password else None
 
 
+def _require_data(state: ClusterState) -> Step | None:
+    """Return a step that ends a member's first start, before it votes or serves clients."""
+    for member in state.members or ():
+        instance = state.instance(member.name)
+        is_first = instance and instance.pod and instance.pod.may_start_empty
+        if is_first and member.is_healthy and member.has_caught_up:
+            return RequireData(member.name)
+    return None
+
+
 def _clean_up(state: ClusterState) -> Step | None:
-    """Return a step that deletes a removed member's pod, then its volume (spec/operator.md R5)."""
+    """Return a step that follows a change of the member list (spec/operator.md R5)."""
+    if state.stale_alarms:
+        return DisarmAlarm(state.stale_alarms[0])
     members = {member.name for member in state.members or ()}
     for instance in state.instances:
         if instance.is_retired:
-            continue
-        if instance.name in members:
+            is_due = instance.is_removed and instance.has_volume and instance.pod is None
+            if is_due and state.deletes_volumes:
+                return DeleteVolume(instance.name)
+        elif instance.name in members:
             if not instance.has_joined:
                 return NoteJoined(instance.name)
-        elif instance.has_joined or not instance.has_data or len(members) >= _size(state):
-            if instance.pod is None:
-                if instance.has_volume:
-                    return DeleteVolume(instance.name)
-            elif instance.pod.is_ready:  # it is about to exit, or the list is of another cluster
-                return Wait(f"{instance.name} is ready, but not in the member list")
-            elif not instance.pod.is_terminating:
-                return StopPod(instance.name, "it is no longer a member")
+        elif instance.has_joined and instance.has_volume:
+            return RetireVolume(instance.name)
+        elif instance.pod and not instance.pod.is_terminating:
+            return StopPod(instance.name, "it is no longer a member")
     return None
 
 
@@ -235,6 +329,8 @@ def loss(state: ClusterState, member: Member) -> str:
         return "its data is corrupt"
     if instance is None or not instance.has_data:
         return "its volume is gone"
+    if instance.is_retired:
+        return "its volume is retired"
     return "its pod doesn't end" if instance.pod and instance.pod.is_overdue else ""
 
 
@@ -261,18 +357,21 @@ def _join(state: ClusterState) -> Step | None:
             return RemoveMember(learner.name, learner.id, "the cluster was made smaller")
         if learner.is_healthy and learner.has_caught_up:
             return Promote(learner.name, learner.id)
-        if step := _restart(state, state.instance(learner.name)):
+        instance = state.instance(learner.name)
+        if step := _restart(state, instance):
             return step
-        if _unhealthy_seconds(state, learner) > max(state.replace_after_seconds, START_SECONDS_MAX):
-            return RemoveMember(learner.name, learner.id, "it has never answered")
-        return Wait(f"Waiting for {learner.name} to catch up")
+        pod = instance.pod if instance else None
+        if pod and pod.problem and not (pod.may_start_empty or pod.is_terminating):
+            return StopPod(learner.name, "it joins again")
+        is_late = _unhealthy_seconds(state, learner) > START_SECONDS_MAX
+        return Wait(f"Waiting for {learner.name} to catch up", is_late)
     return None
 
 
 def _repair_pods(state: ClusterState) -> Step | None:
     """Return a step that replaces the outdated pod of an unhealthy member."""
     for member in state.voters:
-        may_restart = state.is_durable and not (member.is_healthy or loss(state, member))
+        may_restart = not (member.is_healthy or loss(state, member))
         if may_restart and (step := _restart(state, state.instance(member.name))):
             return step
     return None
@@ -292,8 +391,7 @@ def _scale(state: ClusterState) -> Step | None:
     if count < _size(state):
         if not all(member.is_healthy for member in state.voters):
             return None  # the cluster would reject a new member
-        spare = [found for found in state.instances if found.has_data and not found.has_joined]
-        spare = [found for found in spare if not found.is_retired]
+        spare = [found for found in state.instances if _is_unused(found)]
         return AddLearner(spare[0].name) if spare else CreateVolume(state.new_name)
     if count == state.replicas:
         return None
@@ -345,11 +443,9 @@ def _replace_pods(state: ClusterState) -> Step | None:
         outdated, key=lambda pair: (pair[0].id == state.leader, pair[0].name)
     )
     others = [other for other in state.voters if other is not member]
-    if not state.is_durable:
-        return _remove(state, member, "its data is in memory, so a new member replaces it")
     if member.id == state.leader and others:
         return MoveLeader(others[0].id, others[0].name)
-    return StopPod(next_instance.name, "its settings have changed")
+    return UpdatePod(next_instance.name)
 
 
 def _free_space(state: ClusterState) -> Step | None:
@@ -373,21 +469,30 @@ def _report_unhealthy(state: ClusterState) -> Step | None:
     return Wait(state.missing, True) if state.missing else None
 
 
+def _cancel_removal(state: ClusterState) -> Step | None:
+    """Return a step that records that a member stays after all, whose removal had failed."""
+    leaving = (found for found in state.instances if found.is_leaving and not found.is_retired)
+    return next((NoteJoined(found.name) for found in leaving if found.has_volume), None)
+
+
 RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _recover,
+    _hold,
     _start_pods,
     _need_quorum,
     _secure,
+    _require_data,
     _clean_up,
-    _replace_lost,
     _repair_pods,
-    _join,
+    _replace_lost,
     _free_space,
+    _join,
     _scale,
     _announce_downgrade,
     _replace_pods,
     _report_full,
     _report_unhealthy,
+    _cancel_removal,
 )
 
 

@@ -11,13 +11,18 @@ from typing import Any
 
 from kvserver.tools.operator.manifests import (
     FORCED,
+    INITIAL_CLUSTER,
+    INITIAL_STATE,
     JOINED,
     LAST_IMAGE,
+    LAST_SETTINGS,
+    LEAVING,
     RECOVERING,
+    REMOVED,
     RETIRED,
     REVISION,
+    VOTER,
 )
-from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import Instance, Pod
 
 STARTING_REASONS = ("ContainerCreating", "PodInitializing")
@@ -25,13 +30,16 @@ MESSAGE_CHARACTERS_MAX = 300
 KILLED = 137
 CRASH_LOOP_SECONDS = 60.0
 """How long after a restart the previous exit still explains why a container isn't ready."""
+RESTART_SECONDS_MAX = 120.0
+"""How long a pod may be unready because it or another member restarts."""
+NO_DATA = "cannot fetch cluster info from peer urls"
+"""The error of Keydeck and etcd if they start without data and can't join a cluster."""
 RELEASE_SECONDS_MAX = 30.0
 """How long a pod may exist without a grace period. When a pod has ended, the kubelet sets its grace
 period to 0, which moves its deadline into the past shortly before the pod disappears."""
 
 
 def instances(
-    spec: ClusterSpec,
     pods: Mapping[str, Any],
     volumes: Mapping[str, Any],
     stranded: Collection[str],
@@ -46,19 +54,20 @@ def instances(
             found.append(Instance(name, 0.0, has_data=False, has_volume=False, pod=pod))
             continue
         meta = volumes[name].metadata
-        labels, image = meta.labels or {}, (meta.annotations or {}).get(LAST_IMAGE, "")
+        labels, annotations = meta.labels or {}, meta.annotations or {}
         has_volume = meta.deletionTimestamp is None
-        is_in_use = bool(image) and JOINED in labels
-        is_forgotten = not spec.is_durable and is_in_use and (pod is None or pod.has_ended)
         found.append(
             Instance(
                 name=name,
                 created=meta.creationTimestamp.timestamp(),
-                has_data=has_volume and name not in stranded and not is_forgotten,
+                has_data=has_volume and name not in stranded,
                 has_volume=has_volume,
-                image=image,
+                image=annotations.get(LAST_IMAGE, ""),
+                settings=annotations.get(LAST_SETTINGS, ""),
                 has_joined=JOINED in labels,
+                is_leaving=LEAVING in labels,
                 is_retired=RETIRED in labels,
+                is_removed=labels.get(RETIRED) == REMOVED,
                 is_recovering=RECOVERING in labels,
                 pod=pod,
             )
@@ -71,6 +80,13 @@ def pod_state(pod: Any, now: float) -> Pod:
     margin = RELEASE_SECONDS_MAX if pod.metadata.deletionGracePeriodSeconds == 0 else 0
     is_overdue = deadline is not None and now > deadline.timestamp() + margin
     problem = "" if deadline else pod_problem(pod, now)
+    peers, state = annotations.get(INITIAL_CLUSTER, ""), annotations.get(INITIAL_STATE)
+    may_start_empty = state == "new" or "," in peers
+    if NO_DATA in problem and not may_start_empty:
+        problem = "Its volume has no data. To replace the member, delete its volume and its pod"
+    unready = _condition(pod, "Ready", "False")
+    since = (unready and unready.lastTransitionTime) or pod.metadata.creationTimestamp
+    is_late = since is not None and now - since.timestamp() > RESTART_SECONDS_MAX
     return Pod(
         revision=annotations.get(REVISION, ""),
         is_ready=is_ready(pod),
@@ -78,6 +94,9 @@ def pod_state(pod: Any, now: float) -> Pod:
         is_overdue=is_overdue,
         has_ended=_has_ended(pod),
         forces_new_cluster=FORCED in annotations,
+        may_start_empty=may_start_empty,
+        has_clients=VOTER in (pod.metadata.labels or {}),
+        is_stuck=is_late and not is_ready(pod),
         problem=f"Terminating: node {pod.spec.nodeName} doesn't end it" if is_overdue else problem,
     )
 
@@ -128,13 +147,20 @@ def _container_problem(container: Any, now: float) -> str:
 
 
 def _last_words(log: str | None) -> str:
-    """Return the last line of a container's log, without the timestamp and stack of a JSON line.
-    An indented line ends a stack trace or a usage text, and explains nothing."""
-    line = (log or "").rstrip().rpartition("\n")[2]
-    with suppress(ValueError, KeyError, TypeError):
-        fields = json.loads(line)
-        return _text(fields["msg"], fields.get("error"))
-    return "see its log" if line[:1].isspace() else line
+    """Return the last error in a container's log, or else its last line. An indented line ends a
+    stack trace or a usage text, and explains nothing."""
+    lines = (log or "").rstrip().split("\n")
+    found = []
+    for line in reversed(lines):
+        with suppress(ValueError, KeyError, TypeError):
+            fields = json.loads(line)
+            text = _text(fields["msg"], fields.get("error"))
+            if fields.get("level") in ("error", "fatal", "panic"):
+                return text
+            found.append(text)
+        if not found:  # the last line isn't from the logger
+            return "see its log" if line[:1].isspace() else line
+    return found[0]
 
 
 def _text(reason: str, message: str | None) -> str:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
 from lightkube import ApiError, Client
-from lightkube.resources.core_v1 import Pod
-from prometheus_client import Counter
+from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
+from prometheus_client import Counter, Gauge
 
 from kvserver.client import CallFailed
 from kvserver.kubernetes.quantity import to_integer
@@ -16,14 +17,30 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests, steps
 from kvserver.tools.operator.backups import backup_problem, scheduled_backups
-from kvserver.tools.operator.certificates import KeyPair, issue, new_authority, renewal_due
+from kvserver.tools.operator.certificates import certify, create_authorities, identities
 from kvserver.tools.operator.continuous_backup import continuous_problem
-from kvserver.tools.operator.manifests import JOINED, RECOVERING, RETIRED, VOTER, Start
+from kvserver.tools.operator.manifests import (
+    JOINED,
+    LAST_IMAGE,
+    LAST_SETTINGS,
+    LEAVING,
+    RECOVERING,
+    REMOVED,
+    RETIRED,
+    VOTER,
+    Start,
+)
 from kvserver.tools.operator.members import name_of
-from kvserver.tools.operator.objects import INVALID, EtcdCluster, Objects, Refused, is_voter
+from kvserver.tools.operator.objects import (
+    FORBIDDEN,
+    INVALID,
+    NOT_FOUND,
+    EtcdCluster,
+    Objects,
+    Refused,
+)
 from kvserver.tools.operator.observer import ClusterObserver, ObservedCluster
-from kvserver.tools.operator.plan import plan
-from kvserver.tools.operator.pods import is_ready
+from kvserver.tools.operator.plan import plan, serving
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES
 from kvserver.tools.operator.status import new_status
@@ -37,6 +54,22 @@ FAILURES = Counter(
     "Reconciliations that failed and were tried again",
     ["namespace", "cluster"],
 )
+CONDITIONS = Gauge(
+    "keydeck_operator_condition",
+    "1 if a condition of an EtcdCluster is true, otherwise 0",
+    ["namespace", "cluster", "condition"],
+)
+EXPORTED = ("Available", "BackupFresh", "Degraded", "QuorumLost", "Split")
+
+
+def export_conditions(namespace: str, cluster: str, conditions: Iterable[Any]) -> None:
+    """Set a cluster's metrics to its conditions, and remove those of other conditions."""
+    values = {found["type"]: found["status"] == "True" for found in conditions}
+    for kind in EXPORTED:
+        if kind in values:
+            CONDITIONS.labels(namespace, cluster, kind).set(values[kind])
+        else:
+            CONDITIONS.remove(namespace, cluster, kind)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +92,9 @@ class Reconciler:
         self._clock = clock
         self._log = log
         self._observer = ClusterObserver(self._objects, clock)
-        self._names: set[str] = set()
-        """The members that had a pod or a volume when unused certificates were last deleted."""
-        self._applied: list[manifests.Manifest] = []
+        self._errors: list[str] = []
+        """The errors of the current reconciliation that didn't end it."""
+        self._applied: object = None
         self._apply_again = 0.0
         """The monotonic time at which the operator next re-applies even unchanged manifests."""
 
@@ -77,66 +110,60 @@ class Reconciler:
         last = cluster.get("status") or {}
         if not spec.deletes_volumes:  # neither a pause nor a failure may delay this protection
             self._objects.follow_reclaim(spec, self._objects.volumes(spec))
-        problem = ""
-        try:
-            if not spec.is_paused:
-                self._prepare(spec)
-        except (ApiError, Refused) as error:
-            if not last.get("formed"):
-                raise
-            problem = str(error)  # a running cluster still needs its pods and a true status
+        self._errors = []
         observed = self._observer.observe(spec, last)
+        if not spec.is_paused:
+            self._prepare(spec, last, observed)
         step = plan(observed.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
+        if self._errors and not observed.state.is_formed:
+            step = Wait(self._errors[0], True)
         if not spec.is_paused:
-            self._record_passwords(spec, observed)
+            self._follow_changes(spec, observed)
             if step.is_action:
                 step = self._attempt(spec, observed, step)
-            self._follow_changes(spec, observed)
-        if problem and type(step) is Step:
-            step = Wait(problem, True)
+        is_idle = type(step) is Step
+        if self._errors and is_idle:
+            step = Wait(self._errors[0], True)
         self._report(spec, cluster, last, observed, step)
-        return IDLE_SECONDS if type(step) is Step else BUSY_SECONDS
+        return IDLE_SECONDS if is_idle else BUSY_SECONDS
+
+    @contextmanager
+    def _isolated(self, spec: ClusterSpec) -> Iterator[None]:
+        """Show an error in the status, and continue with the other work."""
+        try:
+            yield
+        except (ApiError, Refused) as error:
+            FAILURES.labels(spec.namespace, spec.name).inc()
+            self._errors.append(str(error))
 
     # Shared objects
 
-    def _prepare(self, spec: ClusterSpec) -> None:
-        wanted = list(manifests.shared_objects(spec))
+    def _prepare(
+        self, spec: ClusterSpec, last: Mapping[str, Any], observed: ObservedCluster
+    ) -> None:
+        """Apply the Services, the disruption budget and the certificates. The budget follows the
+        previous status, so it rises before a pod is labeled as a voter, and falls afterwards."""
+        voters = sum(not member.get("learner") for member in last.get("members", []))
+        shared = manifests.shared_objects(spec, voters or spec.replicas)
+        names = [i.name for i in observed.state.instances if not i.is_retired or i.pod]
+        needed = identities(spec, names) if spec.has_tls else {}
         now = self._clock.monotonic()
-        if wanted != self._applied or now >= self._apply_again:
-            for manifest in wanted:
+        if (spec, shared, needed) == self._applied and now < self._apply_again:
+            return
+        for manifest in shared:
+            with self._isolated(spec):
                 self._objects.apply(manifest)
-            self._applied, self._apply_again = wanted, now + IDLE_SECONDS
-        if spec.has_tls:
-            self._certify(spec, f"{spec.name}-client-tls", "client", [])
-
-    def _certify(self, spec: ClusterSpec, name: str, common_name: str, hosts: list[str]) -> None:
-        """Issue or renew the certificate in the Secret `name` if needed (spec/operator.md R10)."""
-        if spec.issuer is not None:
-            self._objects.apply(manifests.issued_certificate(spec, name, common_name, hosts))
-            return
-        now = self._clock.wall()
-        found = self._objects.secret(spec, name)
-        if found and not renewal_due(found["tls.crt"], now):
-            return
-        authority = self._authority(spec, now)
-        pair = issue(authority, common_name, hosts, now, self._settings.certificate_seconds)
-        content = {
-            "tls.crt": pair.certificate,
-            "tls.key": pair.key,
-            "ca.crt": authority.certificate,
-        }
-        self._objects.apply(manifests.secret(spec, name, content, "kubernetes.io/tls"))
-
-    def _authority(self, spec: ClusterSpec, now: float) -> KeyPair:
-        name = manifests.authority_name(spec)
-        found = self._objects.secret(spec, name)
-        if not found:
-            pair = new_authority(spec.name, now)
-            content = {"tls.crt": pair.certificate, "tls.key": pair.key}
-            self._objects.create(manifests.secret(spec, name, content, "kubernetes.io/tls"))
-            found = self._objects.secret(spec, name)  # another operator may have created it first
-        return KeyPair(found["tls.crt"], found["tls.key"])
+        wall, seconds = self._clock.wall(), self._settings.certificate_seconds
+        with self._isolated(spec):
+            if needed:
+                create_authorities(self._objects, spec, wall, is_new=not observed.state.is_formed)
+                self._objects.delete_certificates(spec, keep=needed)
+        for name, identity in needed.items():
+            with self._isolated(spec):
+                certify(self._objects, spec, name, identity, wall, seconds)
+        self._applied = None if self._errors else (spec, shared, needed)
+        self._apply_again = now + IDLE_SECONDS
 
     def _record_passwords(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
         accepted, passwords = self._observer.password, observed.passwords
@@ -151,7 +178,7 @@ class Reconciler:
         status is still updated."""
         try:
             self._execute(spec, observed, step)
-        except (ApiError, CallFailed) as error:
+        except (ApiError, CallFailed, Refused) as error:
             if any(text in str(error) for text in TOO_EARLY):
                 return Wait("Waiting for the cluster to accept the next membership change")
             FAILURES.labels(spec.namespace, spec.name).inc()
@@ -160,26 +187,42 @@ class Reconciler:
 
     def _execute(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> None:
         objects = self._objects
+
+        def label(name: str, labels: Mapping[str, str | None]) -> None:
+            with _unless_gone():
+                objects.label(PersistentVolumeClaim, name, labels)
+
         match step:
             case steps.CreateVolume(name):
                 objects.create(manifests.volume(spec, name))
             case steps.StartPod(name):
                 self._start_pod(spec, observed, step)
             case steps.StopPod(name):
-                self._stop_pod(spec, observed, name)
+                objects.delete(Pod, name)
+            case steps.UpdatePod(name):
+                self._update_pod(spec, name)
+            case steps.RequireData(name):
+                objects.annotate(Pod, name, manifests.initial_annotations(spec, name, Start()))
+            case steps.RetireVolume(name):
+                label(name, {RETIRED: "true"})
             case steps.DeleteVolume(name):
-                objects.delete_volume(spec, name)
+                objects.delete(PersistentVolumeClaim, name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
-                objects.label_volume(spec, name, {JOINED: "true"})
+                label(name, {JOINED: "true", LEAVING: None})
             case steps.BeginRecovery(name):
-                objects.label_volume(spec, name, {RECOVERING: "true"})
+                label(name, {RECOVERING: "true"})
             case steps.CancelRecovery(name):
-                objects.label_volume(spec, name, {RECOVERING: None})
+                label(name, {RECOVERING: None})
             case steps.NoteRecovered(name):
                 for other in observed.volumes:
                     if other != name:
-                        objects.label_volume(spec, other, {RETIRED: "true"})
-                objects.label_volume(spec, name, {RECOVERING: None})
+                        label(other, {RETIRED: "true"})
+                label(name, {RECOVERING: None, LEAVING: None})
+            case steps.RemoveMember(name):
+                label(name, {LEAVING: "true"})
+                self._change_members(spec, observed, step)
+                if (instance := observed.state.instance(name)) and not instance.is_retired:
+                    label(name, {RETIRED: REMOVED, LEAVING: None})
             case _:
                 self._change_members(spec, observed, step)
 
@@ -194,13 +237,17 @@ class Reconciler:
                 members.promote(member_id)
             case steps.RemoveMember(_, member_id):
                 members.remove(member_id)
+            case steps.DisarmAlarm(member_id):
+                members.disarm_corrupt(member_id)
             case steps.MoveLeader(member_id):
                 members.move_leader(leader, member_id)
             case steps.AnnounceDowngrade(version):
                 members.announce_downgrade(version)
             case steps.EnableAuth():
+                self._record_passwords(spec, observed)
                 members.enable_auth(password)
             case steps.ChangePassword():
+                self._record_passwords(spec, observed)
                 members.change_password(password)
                 self._observer.password = password
             case steps.FreeSpace():
@@ -211,68 +258,62 @@ class Reconciler:
     def _start_pod(
         self, spec: ClusterSpec, observed: ObservedCluster, step: steps.StartPod
     ) -> None:
-        name = step.name
-        if spec.has_tls:
-            hosts = manifests.member_hosts(spec, name)
-            self._certify(spec, manifests.certificate_name(name), name, hosts)
-        known = [name_of(spec, row.member) for row in observed.health.rows]
-        if step.founds_cluster or step.forces_new_cluster:
-            known = []
-        cluster = {other: spec.peer_url(other) for other in {name, *known}}
-        start = Start(cluster, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd)
-        instance = observed.state.instance(name)
-        if instance is not None and instance.image != step.image:
-            self._objects.note_image(spec, name, SEVERAL_IMAGES if instance.image else step.image)
-        spec = replace(spec, image=step.image)
+        """Create a member's pod with the settings that the member had. If the API server no longer
+        accepts those, use the spec's."""
+        name, instance = step.name, observed.state.instance(step.name)
+        assert instance is not None
+        peers = [member.name for member in observed.state.members or () if step.joins_cluster]
+        start = Start(peers, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd)
+        current = replace(spec, image=step.image)
+        spec = current.with_settings(instance.settings)
+        if spec != current and self._rejection(spec, name):
+            spec = current
+        image = step.image if instance.image in ("", step.image) else SEVERAL_IMAGES
+        noted = {LAST_IMAGE: image, LAST_SETTINGS: spec.settings}
+        self._objects.annotate(PersistentVolumeClaim, name, noted)
         self._objects.create(manifests.pod(spec, name, start, manifests.revision(spec)))
 
-    def _stop_pod(self, spec: ClusterSpec, observed: ObservedCluster, name: str) -> None:
-        """Delete a pod. Raises `ApiError` instead if the pod works and its replacement would be
-        invalid, which the CRD can't rule out."""
-        if spec.replicas and is_ready(observed.pods[name]):
-            try:
-                self._objects.dry_run(manifests.pod(spec, f"{name}-new", Start({}), ""))
-            except ApiError as error:
-                if error.status.code in INVALID:  # a quota has room once the old pod is gone
-                    raise
+    def _update_pod(self, spec: ClusterSpec, name: str) -> None:
+        """Delete a pod, and the record of its settings. Raises `ApiError` instead if the new pod
+        would be rejected, which the CRD can't rule out."""
+        if error := self._rejection(spec, name):
+            raise error
+        with _unless_gone():
+            self._objects.annotate(PersistentVolumeClaim, name, {LAST_SETTINGS: None})
         self._objects.delete(Pod, name)
 
-    def _follow_changes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
-        """Update pod labels, certificates and volume sizes, none of which needs a pod restart."""
-        voters = {member.name for member in observed.state.voters if member.is_healthy}
-        if observed.report is None:
-            # Clients may work although the operator's requests fail, so label restarted voters.
-            voters = {name for name, pod in observed.pods.items() if is_voter(pod)}
-            members = (row.member for row in observed.health.rows)
-            voters |= {member.name for member in members if member.id and not member.is_learner}
-        for name, pod in observed.pods.items():
-            if is_voter(pod) != (name in voters):
-                self._label_voter(name, name in voters)
-            if spec.has_tls:
-                hosts = manifests.member_hosts(spec, name)
-                self._certify(spec, manifests.certificate_name(name), name, hosts)
-        for instance in observed.state.instances:
-            if instance.image == SEVERAL_IMAGES and instance.pod and instance.pod.is_ready:
-                image = observed.pods[instance.name].spec.containers[0].image
-                self._objects.note_image(spec, instance.name, image)
-        names = {instance.name for instance in observed.state.instances}
-        if names != self._names:
-            self._objects.delete_certificates(spec, keep=names)
-            self._names = names
-        self._objects.follow_reclaim(spec, observed.volumes)
-        for name, volume in observed.volumes.items():
-            if spec.is_durable and _is_smaller(volume, spec.storage_size):
-                try:
-                    self._objects.resize_volume(name, spec.storage_size)
-                except ApiError as error:  # not every storage class supports it
-                    self._log.warn("the volume isn't enlarged", volume=name, error=str(error))
-
-    def _label_voter(self, name: str, is_voting: bool) -> None:
+    def _rejection(self, spec: ClusterSpec, name: str) -> ApiError | None:
+        """Return the error with which the API server would reject a member's pod."""
         try:
-            self._objects.label_pod(name, {VOTER: "true" if is_voting else None})
+            self._objects.dry_run(manifests.pod(spec, f"{name}-new", Start(), ""))
         except ApiError as error:
-            if error.status.code != 404:  # the pod has just been deleted
+            if error.status.code not in (*INVALID, FORBIDDEN):
                 raise
+            if "exceeded quota" not in str(error):  # a quota has room once the old pod is gone
+                return error
+        return None
+
+    def _follow_changes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
+        """Update passwords, pod labels and volumes, none of which needs a pod restart."""
+        objects, voters = self._objects, serving(observed.state)
+        with self._isolated(spec):
+            self._record_passwords(spec, observed)
+            objects.follow_reclaim(spec, observed.volumes)
+        for instance in observed.state.instances:
+            name, pod = instance.name, instance.pod
+            with self._isolated(spec), _unless_gone():
+                if pod and pod.has_clients != (name in voters):
+                    objects.label(Pod, name, {VOTER: "true" if name in voters else None})
+                if pod and pod.is_ready and instance.image == SEVERAL_IMAGES:
+                    image = observed.pods[name].spec.containers[0].image
+                    objects.annotate(PersistentVolumeClaim, name, {LAST_IMAGE: image})
+                volume = observed.volumes.get(name)
+                if pod and pod.is_ready and volume and _is_smaller(volume, spec.storage_size):
+                    size = {"resources": {"requests": {"storage": spec.storage_size}}}
+                    objects.patch(PersistentVolumeClaim, name, {"spec": size})
+        size_bytes = to_integer(spec.storage_size)
+        if "quota-backend-bytes" in spec.options and spec.quota_bytes > size_bytes:
+            self._errors.append("The option quota-backend-bytes is larger than storage.size")
 
     # Reporting
 
@@ -292,8 +333,18 @@ class Reconciler:
         generation = cluster["metadata"].get("generation", 0)
         backups = self._backup_problem(cluster, spec)
         status = new_status(
-            spec, generation, last, state, observed.health, observed.report, nodes, step, backups
+            spec,
+            generation,
+            last,
+            state,
+            observed.health,
+            observed.report,
+            nodes,
+            step,
+            backups,
+            self._errors,
         )
+        export_conditions(spec.namespace, spec.name, status["conditions"])
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)
         if step.is_action:
@@ -311,9 +362,19 @@ class Reconciler:
         now = self._clock.wall()
         problems = [continuous_problem(self._objects, cluster, now)]
         if spec.backup:
-            scheduled = scheduled_backups(self._objects, spec)
+            scheduled = scheduled_backups(self._objects, cluster)
             problems.append(backup_problem(spec.backup.schedule, scheduled, now))
         return ". ".join(filter(None, problems))
+
+
+@contextmanager
+def _unless_gone() -> Iterator[None]:
+    """Ignore the error that an object has just been deleted."""
+    try:
+        yield
+    except ApiError as error:
+        if error.status.code != NOT_FOUND:
+            raise
 
 
 def _is_smaller(volume: Any, size: str) -> bool:

@@ -14,7 +14,9 @@ from lightkube import ApiError
 from lightkube.resources.core_v1 import ConfigMap, PersistentVolumeClaim, Pod
 
 from kvserver.membership.ids import cluster_id, member_id
+from kvserver.platform.clock import SystemClock
 from kvserver.tools.operator import manifests, tasks
+from kvserver.tools.operator.certificates import create_authorities
 from kvserver.tools.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAGED, Manifest
 from kvserver.tools.operator.objects import INVALID, EtcdBackup, EtcdCluster, EtcdRestore, Objects
 from kvserver.tools.operator.spec import ClusterSpec
@@ -175,6 +177,8 @@ def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) 
     interrupted call can be repeated."""
     name, volumes = _first_member(restore), objects.volumes(spec)
     if name not in volumes:
+        if spec.has_tls:
+            create_authorities(objects, spec, SystemClock().wall(), is_new=True)
         for old in volumes:
             labels = {CLUSTER: None, REPLACED_BY: restore["metadata"]["name"]}
             objects.patch(PersistentVolumeClaim, old, {"metadata": {"labels": labels}})

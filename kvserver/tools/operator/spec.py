@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kvserver.kubernetes.quantity import to_integer
@@ -13,6 +14,8 @@ QUOTA_BYTES_DEFAULT = 2 * 1024**3
 """The default backend quota of both etcd and Keydeck."""
 RESOURCES_DEFAULT = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 """Without requests, the members would be the first pods that a node evicts."""
+COMPACTION_DEFAULT = {"auto-compaction-retention": "1h"}
+"""Without compaction, every cluster that is written to fills its quota."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +43,15 @@ class ClusterSpec:
     image_pull_policy: str
     storage_size: str
     storage_class: str | None
-    is_durable: bool
     deletes_volumes: bool
-    """Whether the volumes are deleted with the EtcdCluster."""
+    """Whether volumes are deleted with the EtcdCluster, and after the removal of their member."""
     options: Mapping[str, str]
     """The members' command-line options, with sizes such as 4Gi converted to plain numbers."""
     has_tls: bool
     issuer: Mapping[str, str] | None
-    """The cert-manager issuer for the cluster; None if the operator issues the certificates."""
+    """The cert-manager issuer for the client port; None if the operator issues all certificates."""
+    extra_names: tuple[str, ...]
+    """More host names and IP addresses under which clients reach the members."""
     root_secret: str
     """The name of the Secret with root's password; empty if authentication is disabled."""
     pod_template: Mapping[str, Any]
@@ -66,7 +70,9 @@ class ClusterSpec:
         spec, meta = cluster["spec"], cluster["metadata"]
         storage, tls = spec.get("storage", {}), spec.get("tls", {})
         backup, recovery = spec.get("backup"), spec.get("recovery")
-        stream = spec.get("continuousBackup")
+        stream, options = spec.get("continuousBackup"), spec.get("options", {})
+        if "auto-compaction-mode" not in options:
+            options = {**COMPACTION_DEFAULT, **options}
         return cls(
             name=meta["name"],
             namespace=meta["namespace"],
@@ -76,14 +82,14 @@ class ClusterSpec:
             image_pull_policy=spec.get("imagePullPolicy", "IfNotPresent"),
             storage_size=storage.get("size", "8Gi"),
             storage_class=storage.get("storageClassName"),
-            is_durable=storage.get("medium", "Disk") == "Disk",
             deletes_volumes=storage.get("reclaim") == "Delete",
             options={
                 name: str(to_integer(value)) if name.endswith("-bytes") else value
-                for name, value in spec.get("options", {}).items()
+                for name, value in options.items()
             },
             has_tls=tls.get("mode", "Enabled") == "Enabled",
             issuer=tls.get("issuerRef"),
+            extra_names=tuple(tls.get("extraNames", ())),
             root_secret=spec.get("auth", {}).get("rootSecret", ""),
             pod_template=spec.get("podTemplate", {}),
             replace_after_seconds=spec.get("replaceAfterSeconds", 300),
@@ -105,6 +111,16 @@ class ClusterSpec:
                 "blockOwnerDeletion": True,
             },
         )
+
+    @property
+    def settings(self) -> str:
+        """The fields that a member keeps until its pod is updated, as JSON."""
+        return json.dumps({"options": self.options, "pod_template": self.pod_template})
+
+    def with_settings(self, settings: str) -> ClusterSpec:
+        """Return this spec with the `settings` of an earlier one, unless they are empty."""
+        found = json.loads(settings or self.settings)
+        return replace(self, options=found["options"], pod_template=found["pod_template"])
 
     @property
     def scheme(self) -> str:

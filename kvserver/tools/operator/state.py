@@ -27,6 +27,12 @@ class Pod:
     """Whether the pod has succeeded or failed. Kubernetes never restarts such a pod."""
     forces_new_cluster: bool = False
     """Whether the pod was started with `--force-new-cluster`."""
+    may_start_empty: bool = False
+    """Whether the server would found or join a cluster if it started without data."""
+    has_clients: bool = False
+    """Whether the client Service selects the pod."""
+    is_stuck: bool = False
+    """Whether the pod has been unready for longer than a restart takes."""
     problem: str = ""
     """Kubernetes' reason why the pod doesn't run."""
 
@@ -67,16 +73,22 @@ class Instance:
     created: float
     """The creation time, in Unix seconds."""
     has_data: bool = True
-    """Whether the member's data still exists, on its volume or in its pod's ephemeral storage."""
+    """Whether the member has a volume that a pod can use."""
     has_volume: bool = True
     """Whether the member has a volume that is not being deleted."""
     image: str = ""
     """The image that last used the volume, or `SEVERAL_IMAGES`; empty if no pod has used it."""
+    settings: str = ""
+    """The options and pod template with which the member restarts; empty for those of the spec."""
     has_joined: bool = True
-    """Whether the member has ever joined the cluster. If such a member is no longer in the member
-    list, the operator deletes its volume."""
+    """Whether the member has ever been in the member list."""
+    is_leaving: bool = False
+    """Whether the operator has begun to remove the member, and hasn't seen that succeed."""
     is_retired: bool = False
-    """Whether this member was dropped in a recovery from a lost quorum. Its volume is kept."""
+    """Whether the volume is no longer used, after a removal, a recovery, or the user's decision."""
+    is_removed: bool = False
+    """Whether the volume is retired because the operator has removed its member. No other volume is
+    ever deleted (spec/operator.md R5)."""
     is_recovering: bool = False
     """Whether a recovery from this member's data has begun and isn't complete."""
     pod: Pod | None = None
@@ -99,6 +111,8 @@ class Member:
     is_corrupt: bool = False
     unhealthy_since: float | None = None
     """When the member became unhealthy, in Unix seconds."""
+    leader: int = 0
+    """The ID of the leader that this member reports; 0 if it reports none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,14 +134,20 @@ class ClusterState:
     known_voters: frozenset[str] = frozenset()
     """The names of the voters in the last member list that the operator has seen."""
     leader: int = 0
+    leaders: tuple[str, ...] = ()
+    """The members that claim to lead. Only read if a ready pod doesn't report its status."""
     problem: str = ""
     """Why the member list couldn't be read, and what the user can do about it."""
     outage: str = ""
     """The ID of the current outage if the cluster is known to have had no quorum for some time. It
     stays empty if the operator merely can't connect."""
     is_paused: bool = False
-    is_durable: bool = True
-    """Whether a member's data survives the deletion of its pod."""
+    deletes_volumes: bool = False
+    """Whether `storage.reclaim` is Delete."""
+    last_disagreement: str = ""
+    """What the members disagreed about when the member list was last read."""
+    stale_alarms: tuple[int, ...] = ()
+    """The IDs of former members that still have a CORRUPT alarm."""
     replace_after_seconds: float = 300.0
     """How long to wait before replacing a member that has lost its data (spec/operator.md R6)."""
     recovery: Recovery | None = None

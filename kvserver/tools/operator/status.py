@@ -9,9 +9,9 @@ from kvserver.admin.diagnosis import Health, MemberHealth, Severity
 from kvserver.admin.observation import Member
 from kvserver.observability.logs import seconds_of
 from kvserver.platform.clock import utc
-from kvserver.tools.operator.manifests import CLUSTER, Manifest
+from kvserver.tools.operator.manifests import CLUSTER, RETIRED, Manifest
 from kvserver.tools.operator.members import Report, name_of
-from kvserver.tools.operator.plan import loss, recovery_refusal
+from kvserver.tools.operator.plan import disagreement, loss, recovery_refusal, serving
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import NoteFormed, NoteRecovered, Promote, Step, Wait
@@ -19,6 +19,10 @@ from kvserver.tools.operator.steps import NoteFormed, NoteRecovered, Promote, St
 PASSWORD_ADVICE = (
     "The members reject the operator's password for user root. Put the current one into the Secret"
     " that spec.auth.rootSecret names."
+)
+SPLIT_ADVICE = (
+    "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
+    f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
 )
 
 
@@ -33,6 +37,12 @@ def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
         for member in status.get("members", [])
         if member.get("unhealthySince")
     }
+
+
+def condition_message(status: Mapping[str, Any], kind: str) -> str:
+    """Return the message of a condition in an EtcdCluster's `status`, or ""."""
+    found = (each for each in status.get("conditions", []) if each["type"] == kind)
+    return next((each.get("message", "") for each in found), "")
 
 
 def known_members(
@@ -79,21 +89,29 @@ def new_status(
     nodes: Mapping[str, str],
     step: Step,
     backup_problem: str | None,
+    errors: Iterable[str] = (),
 ) -> Manifest:
     """Build an EtcdCluster's `status`. Values that can't be observed now are copied from `last`,
-    the previous status. `backup_problem` is None if the spec asks for no backups."""
+    the previous status. `backup_problem` is None if the spec asks for no backups. `errors`
+    describe the other work that has failed."""
     since = unhealthy_since(last)
     members = [_member(name_of(spec, row.member), row, state, nodes, since) for row in health.rows]
     if isinstance(step, Promote):  # the list may not be readable again before an outage
         members = [{**m, "learner": m["learner"] and m["name"] != step.name} for m in members]
-    healthy = sum(member["healthy"] for member in members)
+    split = disagreement(state)
+    if split:  # the list may be that of the wrong cluster, so the last one is kept
+        ready = {found.name for found in state.instances if found.pod and found.pod.is_ready}
+        ready &= serving(state)
+        members = [{**m, "healthy": m["name"] in ready} for m in last.get("members", [])]
+    healthy = sum(member["healthy"] and not member["learner"] for member in members)
     conditions = _Conditions(last, state.now)
+    conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
     _set_availability(conditions, state, health)
     is_settled = type(step) is Step
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
-    problem = _sentences(_problems(state, health, step))
+    problem = _sentences([split, split and SPLIT_ADVICE, *errors, *_problems(state, health, step)])
     reason = "Problem" if problem else "MemberUnhealthy"
-    unhealthy = [f"{m['name']}: {m['reason']}" for m in members if _is_missing(m, state)]
+    unhealthy = [f"{m['name']}: {m.get('reason')}" for m in members if _is_missing(m, state)]
     is_degraded = bool(problem or unhealthy)
     message = problem or _sentences(unhealthy)
     conditions.set("Degraded", is_degraded, reason if is_degraded else "AsExpected", message)
@@ -111,7 +129,9 @@ def new_status(
     return {
         "observedGeneration": generation,
         "formed": state.is_formed or isinstance(step, NoteFormed),
-        "clusterID": f"{report.cluster_id:x}" if report else last.get("clusterID", ""),
+        "clusterID": f"{report.cluster_id:x}"
+        if report and not split
+        else last.get("clusterID", ""),
         "version": report.version if report else last.get("version", ""),
         "leader": health.leader.name if health.leader else "",
         "replicas": len(members),
@@ -139,12 +159,15 @@ def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
 def _set_availability(conditions: _Conditions, state: ClusterState, health: Health) -> None:
     quorum = health.quorum_finding
     reason = quorum.id.title().replace("-", "")
-    has_ready_pod = any(found.pod and found.pod.is_ready for found in state.instances)
-    if health.has_quorum:
+    pods = (found.pod for found in state.instances if found.pod)
+    has_ready_pod = any(pod.is_ready and not pod.may_start_empty for pod in pods)
+    if health.has_quorum and has_ready_pod:
         conditions.set("Available", True, reason, quorum.summary)
     elif state.replicas == 0 or not state.is_formed:
         reason = "Starting" if state.replicas else "Stopped"
         conditions.set("Available", False, reason, "")
+    elif health.has_quorum:
+        conditions.set("Available", False, "NoReadyPod", "The client Service has no ready pod")
     else:
         is_down = health.is_quorum_lost and not has_ready_pod
         conditions.set("Available", False if is_down else None, reason, quorum.summary)
@@ -184,7 +207,7 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
         yield str(step)
     if state.members is not None:
         for finding in health.problems:
-            if finding.severity is Severity.DANGER or finding.id == "near-quota":
+            if finding.severity is Severity.DANGER or finding.id in ("near-quota", "member-errors"):
                 yield finding.summary
 
 
@@ -208,8 +231,9 @@ def _member(
     member, instance = row.member, state.instance(name)
     pod = instance.pod if instance else None
     listed = next((other for other in state.members or () if other.id == member.id), None)
-    is_ready = pod is not None and pod.is_ready and row.severity is not Severity.DANGER
-    is_healthy = listed.is_healthy if listed else is_ready
+    is_ready = pod is not None and pod.is_ready and not pod.may_start_empty
+    responds = listed.is_healthy if listed else is_ready and row.severity is not Severity.DANGER
+    is_healthy = responds and is_ready
     shown: Manifest = {
         "name": name,
         "id": member.hex_id,
@@ -221,10 +245,11 @@ def _member(
         shown["version"] = member.status.version
         shown["dbSize"] = member.status.db_size_bytes
         shown["dbSizeInUse"] = member.status.db_in_use_bytes
-    if not is_healthy:
+    if not responds:
         shown["unhealthySince"] = timestamp(since.get(name, state.now))
     if not (is_healthy and row.has_caught_up):
         diagnosis = f"{row.state} ({member.failure})" if member.failure else str(row.state)
+        diagnosis = "not ready" if responds and not is_ready else diagnosis
         shown["reason"] = (pod.problem or diagnosis) if pod else "no pod"
     return shown
 

@@ -52,6 +52,7 @@ class StartPod(Step):
     converts_to_etcd: bool = False
     founds_cluster: bool = False
     forces_new_cluster: bool = False
+    joins_cluster: bool = False
 
     def __str__(self) -> str:
         if self.founds_cluster:
@@ -70,10 +71,37 @@ class StopPod(Step):
 
 
 @dataclass(frozen=True, slots=True)
+class UpdatePod(Step):
+    """An operator step that stops a pod, whose successor gets the image and settings of the spec.
+    After any other stop, a member keeps those that it had (spec/operator.md R8)."""
+
+    name: str
+
+    EVENT = "Stopped the pod of {name}: its settings have changed"
+
+
+@dataclass(frozen=True, slots=True)
+class RequireData(Step):
+    """An operator step that ends a member's first start. From then on, its server doesn't start
+    without data (spec/operator.md R3)."""
+
+    name: str
+
+    EVENT = "{name} has its data, and will not start without it"
+
+
+@dataclass(frozen=True, slots=True)
+class RetireVolume(Step):
+    name: str
+
+    EVENT = "Kept the volume of {name}, which is no longer a member"
+
+
+@dataclass(frozen=True, slots=True)
 class DeleteVolume(Step):
     name: str
 
-    EVENT = "Deleted the volume of {name}, which is no longer a member"
+    EVENT = "Deleted the volume of {name}, which the operator has removed from the cluster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +179,13 @@ class RemoveMember(Step):
 
 
 @dataclass(frozen=True, slots=True)
+class DisarmAlarm(Step):
+    member_id: int
+
+    EVENT = "Disarmed the CORRUPT alarm of {member_id:x}, which is no longer a member"
+
+
+@dataclass(frozen=True, slots=True)
 class MoveLeader(Step):
     member_id: int
     name: str
@@ -179,4 +214,4 @@ class AnnounceDowngrade(Step):
 class FreeSpace(Step):
     """An operator step that compacts, defragments and disarms NOSPACE (spec/operator.md R12)."""
 
-    EVENT = "Freed the space of deleted keys and disarmed the NOSPACE alarm"
+    EVENT = "Discarded all old revisions, defragmented, and disarmed the NOSPACE alarm"

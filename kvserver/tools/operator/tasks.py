@@ -33,8 +33,20 @@ if [ -n "${S3_CA:-}" ]; then
   printf '%s\\n' "$S3_CA" > "$AWS_CA_BUNDLE"
 fi
 """
+S3_KEYS = (
+    ("AWS_ACCESS_KEY_ID", "accessKey"),
+    ("AWS_SECRET_ACCESS_KEY", "secretKey"),
+    ("S3_CA", "ca.crt"),
+)
 RESOURCES = {"requests": {"cpu": "100m", "memory": "128Mi"}}
-TEMPLATE_FIELDS = ("imagePullSecrets", "nodeSelector", "priorityClassName", "tolerations")
+TEMPLATE_FIELDS = (
+    "imagePullSecrets",
+    "nodeSelector",
+    "priorityClassName",
+    "securityContext",
+    "serviceAccountName",
+    "tolerations",
+)
 
 
 class Unfinished(Exception):
@@ -169,12 +181,12 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
         "kind": "Pod",
         "metadata": metadata,
         "spec": {
+            "securityContext": POD_SECURITY,
             **{key: template[key] for key in TEMPLATE_FIELDS if key in template},
             "affinity": {"nodeAffinity": template.get("affinity", {}).get("nodeAffinity")},
             "restartPolicy": "Never",
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
-            "securityContext": POD_SECURITY,
             "volumes": [{"name": basename(path), **source} for path, source in volumes.items()],
             "containers": [container],
         },
@@ -188,9 +200,8 @@ def _environment(task: Task) -> list[Manifest]:
         name: {"name": secret, "key": key} for name, (secret, key) in task.secrets.items()
     }
     if secret := task.target.get("s3", {}).get("secret"):
-        secrets["AWS_ACCESS_KEY_ID"] = {"name": secret, "key": "accessKey"}
-        secrets["AWS_SECRET_ACCESS_KEY"] = {"name": secret, "key": "secretKey"}
-        secrets["S3_CA"] = {"name": secret, "key": "ca.crt", "optional": True}
+        # Without keys, the credentials are those of the pod's service account.
+        secrets |= {name: {"name": secret, "key": key, "optional": True} for name, key in S3_KEYS}
     variables = {"RESULT": RESULT, **task.variables}
     return [
         *({"name": name, "value": value} for name, value in variables.items()),

@@ -62,6 +62,18 @@ class FakeApi:
     def add_volume(self, spec: ClusterSpec, name: str) -> None:
         self.objects.create(manifests.volume(spec, name))
 
+    def add_member(self, spec: ClusterSpec, name: str) -> Any:
+        """Add the volume of a member that has run with `spec`, and return it."""
+        self.add_volume(spec, name)
+        volume = self.stored["PersistentVolumeClaim", name]
+        noted = {manifests.LAST_IMAGE: spec.image, manifests.LAST_SETTINGS: spec.settings}
+        _merge(volume["metadata"], {"labels": {manifests.JOINED: "true"}, "annotations": noted})
+        return volume
+
+    def condition(self, cluster: str, kind: str) -> Any:
+        conditions = self.status("EtcdCluster", cluster)["conditions"]
+        return next(found for found in conditions if found["type"] == kind)
+
     def names(self, kind: str) -> Any:
         return sorted(name for other, name in self.stored if other == kind)
 
@@ -119,9 +131,6 @@ class FakeApi:
     def patch(self, kind: Any, name: str, changes: Any, **_: Any) -> None:
         self._count_write()
         _merge(self._find(kind, name), deepcopy(changes))
-
-    def set(self, kind: Any, name: str, namespace: str, **metadata: Any) -> None:
-        self.patch(kind, name, {"metadata": metadata})
 
     def delete(self, kind: Any, name: str, **_: Any) -> None:
         self._count_write()

@@ -14,20 +14,34 @@ SETTLED_TICKS = 3
 
 
 def settle(world: World, *, may_recover: bool = False) -> None:
-    """Run the operator until the cluster matches its spec. With `may_recover`, the user requests a
-    recovery if a majority of the data is gone for good."""
+    """Run the operator until the cluster matches its spec. With `may_recover`, the user does what
+    the operator must not decide."""
     settled = 0
     for _ in range(TICKS_MAX):
         settled = settled + 1 if type(world.tick()) is Step else 0
         returns = [volume.node_down_until for volume in world.volumes.values()]
         if settled >= SETTLED_TICKS and not any(world.now - 60 < at < inf for at in returns):
             return check_settled(world)
-        if may_recover and world.status.outage:
-            intact = world.intact_voters()
-            voters = sum(not entry.is_learner for entry in world.cluster.members.values())
-            if len(intact) < quorum(voters):
-                world.request_recovery(world.random.choice(intact))
+        if may_recover:
+            _help(world)
     raise AssertionError(f"does not converge: {plan(world.observe())!r}")
+
+
+def _help(world: World) -> None:
+    """Give up members whose data is gone or wrong, and recover if that is a majority."""
+    members = world.cluster.members
+    voters = {name for name, entry in members.items() if not entry.is_learner}
+    for name, volume in world.volumes.items():
+        if world.is_stray(name):
+            volume.is_retired = True
+        elif name in voters and volume.cluster is None and world.was_formed:
+            world.lose_volume(name)
+    intact = world.intact_voters()
+    corrupt = world.cluster.corrupt & {entry.id for entry in members.values()}
+    if len(intact) - len(corrupt) < quorum(len(voters) - 1):
+        world.cluster.corrupt -= corrupt
+    if world.status.outage and len(intact) < quorum(len(voters)):
+        world.request_recovery(world.random.choice(intact))
 
 
 def check_settled(world: World) -> None:
@@ -36,15 +50,16 @@ def check_settled(world: World) -> None:
     if world.replicas == 0:
         assert not world.pods
         return
-    assert len(members) == world.replicas
+    assert len(members) == world.replicas and not world.cluster.corrupt
     assert set(world.serving(world.cluster)) == set(world.intact_voters()) == set(members)
     assert alive.intersection(world.pods) == set(members)
-    assert {name for name in alive if not world.volumes[name].is_retired} == set(members)
+    used = {name for name in alive if world.volumes[name].has_joined}
+    assert {name for name in used if not world.volumes[name].is_retired} == set(members)
     assert world.cluster.password == world.password
     for name in members:
         pod = world.pods[name]
         assert (pod.settings, pod.step.image) == (world.settings, world.image)
-        assert not pod.step.forces_new_cluster
+        assert pod.has_clients and not pod.step.forces_new_cluster
 
 
 def run_history(world: World) -> None:
@@ -56,7 +71,7 @@ def run_history(world: World) -> None:
         step = world.tick()
         if step and step.is_action and rng.random() < 0.05:
             world.restart_operator()
-        if world.status.outage and rng.random() < 0.3:
+        if world.status.outage and not world.cluster.corrupt and rng.random() < 0.3:
             world.request_recovery(rng.choice(world.intact_voters()))
         if rng.random() < rate:
             rng.choice((_edit, _disturb_member, _disturb_member, _disturb_all))(world)
@@ -98,7 +113,7 @@ def _disturb_member(world: World) -> None:
     if not world.volumes:
         return
     name, seconds = rng.choice(sorted(world.volumes)), rng.choice((5, 20, 60, 150))
-    match rng.randrange(7 if _may_lose(world, name) else 4):
+    match rng.randrange(10 if _may_lose(world, name) else 4):
         case 0:
             world.delete_pod(name)
         case 1:
@@ -113,6 +128,12 @@ def _disturb_member(world: World) -> None:
             world.lose_volume(name)
         case 6:
             world.volumes[name].is_deleted = True
+        case 7:
+            world.empty_volume(name)
+        case 8 if name in world.intact_voters() and not any(map(world.is_stray, world.volumes)):
+            world.roll_back_volume(name)
+        case 9 if name in world.serving(world.cluster) and not world.status.outage:
+            world.cluster.corrupt.add(world.cluster.members[name].id)
 
 
 def _may_lose(world: World, name: str) -> bool:

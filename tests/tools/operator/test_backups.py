@@ -57,25 +57,42 @@ def test_bad_objects_show_their_errors_and_do_not_stop_other_backups() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "target", "spec", "label"),
+    ("kind", "target"),
     [
-        ("PersistentVolumeClaim", {"persistentVolumeClaim": "x"}, {}, (FOR_BACKUPS, "true")),
-        ("Secret", {"s3": {"bucket": "b", "secret": "x"}}, {}, (FOR_BACKUPS, "true")),
-        ("Secret", TARGET, {"auth": {"rootSecret": "x"}}, (CLUSTER, "c")),
+        ("PersistentVolumeClaim", {"persistentVolumeClaim": "x"}),
+        ("Secret", {"s3": {"bucket": "b", "secret": "x"}}),
     ],
 )
-def test_backup_waits_until_its_volume_or_secret_is_labeled(
-    kind: str, target: Any, spec: Any, label: tuple[str, str]
-) -> None:
+def test_backup_waits_until_its_volume_or_secret_is_labeled(kind: str, target: Any) -> None:
     api = with_target()
-    api.add_cluster("c", HEALTHY, **spec)
-    used = api.add(kind, "x", data={"password": "cA=="})
+    api.add_cluster("c", HEALTHY)
+    used = api.add(kind, "x")
     api.add("EtcdBackup", "b", spec={"cluster": "c", "target": target})
     api.reconcile_requests()
-    assert "=".join(label) in api.status("EtcdBackup", "b")["message"] and not api.names("Pod")
-    used["metadata"]["labels"] = dict([label])
+    assert FOR_BACKUPS in api.status("EtcdBackup", "b")["message"] and not api.names("Pod")
+    used["metadata"]["labels"] = {FOR_BACKUPS: "true"}
     api.reconcile_requests()
     assert api.names("Pod")
+
+
+def test_backup_signs_in_with_the_known_password_although_the_spec_has_no_auth() -> None:
+    api = with_target()
+    api.add_cluster("c", HEALTHY)
+    api.add("Secret", "c-known-passwords", {CLUSTER: "c"}, data={"current": "cA=="})
+    api.add("EtcdBackup", "b", spec={"cluster": "c", "target": TARGET})
+    api.reconcile_requests()
+    assert "c-known-passwords" in json.dumps(api.stored["Pod", api.names("Pod")[0]])
+
+
+def test_new_or_restored_cluster_takes_its_first_scheduled_backup_at_once() -> None:
+    api = with_target()
+    api.add_cluster("c", backup={"schedule": "0 0 29 2 *", "target": TARGET})
+    cluster = api.stored["EtcdCluster", "c"]
+    cluster["metadata"]["creationTimestamp"] = "2999-01-01T00:00:00Z"
+    for count, cluster_id in enumerate(("", "1d", "2d")):
+        cluster["status"] = {"clusterID": cluster_id}
+        api.reconcile_requests()
+        assert len(api.names("EtcdBackup")) == count
 
 
 def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
@@ -103,6 +120,8 @@ def test_pod_has_default_requests_and_follows_the_pod_template(request_kind: str
         "imagePullSecrets": [{"name": "registry"}],
         "nodeSelector": {"disk": "fast"},
         "priorityClassName": "high",
+        "securityContext": {"runAsUser": 7},
+        "serviceAccountName": "backups",
         "tolerations": [{"key": "etcd"}],
     }
     nodes: Any = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": []}}

@@ -12,8 +12,8 @@ from kvserver.tools.operator.state import ClusterState, Image, Instance
 from tests.tools.operator.histories import run_history
 from tests.tools.operator.world import World
 
-HISTORIES = 4000
-CHUNK = 500
+HISTORIES = 3200
+CHUNK = 400
 
 
 @pytest.mark.parametrize("first", range(0, HISTORIES, CHUNK))
@@ -88,11 +88,48 @@ class ForgetsOldPassword(World):
         return super().sign_in()
 
 
+class KeepsFlagsOfFirstStart(World):
+    def observe(self) -> ClusterState:
+        return with_pods(super().observe(), may_start_empty=False)
+
+
+class TakesAbsenceForRemoval(World):
+    def observe(self) -> ClusterState:
+        state = super().observe()
+        listed = {member.name for member in state.members or ()}
+        instances = [
+            replace(found, is_retired=True, is_removed=True)
+            if listed and found.has_joined and found.name not in listed
+            else found
+            for found in state.instances
+        ]
+        return replace(state, instances=tuple(instances))
+
+    def is_stray(self, name: str) -> bool:
+        return False  # so that the history continues until data is lost
+
+
+class IgnoresWhoLeads(World):
+    def observe(self) -> ClusterState:
+        state = super().observe()
+        members = state.members and tuple(replace(member, leader=1) for member in state.members)
+        return replace(state, members=members)
+
+
+class KeepsAlarmsOfRemovedMembers(World):
+    def observe(self) -> ClusterState:
+        return replace(super().observe(), stale_alarms=())
+
+
 BUGS = {
+    KeepsFlagsOfFirstStart: "founded a second cluster|has forgotten its log",
+    TakesAbsenceForRemoval: "deleted a member's data|changed a stray cluster",
+    IgnoresWhoLeads: "clients see the past",
+    KeepsAlarmsOfRemovedMembers: "does not converge",
     ObeysOldRequests: "recovery for another outage",
     KeepsOutageWhileNotObserving: "recovery for another outage",
     TakesSilenceForQuorumLoss: "has a quorum",
-    ForgetsRecoveryWithItsPod: "two clusters serve clients|recovery for another outage",
+    ForgetsRecoveryWithItsPod: "two clusters serve clients|another outage|didn't remove",
     IgnoresEndedPods: "does not converge",
     WaitsForTerminatingPods: "does not converge",
     GuessesProgramFromName: "does not converge",

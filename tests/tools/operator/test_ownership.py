@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any
@@ -40,8 +41,8 @@ def test_foreign_object_is_unchanged_and_named_in_the_status(
     api.add_cluster("shop", **spec)
     api.reconcile_cluster("shop")
     assert api.stored[kind, name] == before
-    (degraded,) = api.status("EtcdCluster", "shop")["conditions"]
-    assert (degraded["type"], degraded["status"]) == ("Degraded", "True")
+    degraded = api.condition("shop", "Degraded")
+    assert degraded["status"] == "True" and not api.names("PersistentVolumeClaim")
     assert f"{kind} {name} already exists" in degraded["message"]
 
 
@@ -112,8 +113,23 @@ def test_key_of_a_member_without_pod_and_volume_is_deleted() -> None:
     api.add("Secret", "shop-c-tls", template["labels"])
     api.add_volume(spec, "shop-c")
     api.reconcile_cluster("shop")
-    assert api.names("Secret") == ["shop-b-tls", "shop-c-tls"]
+    assert api.names("Secret") == ["shop-b-tls", "shop-c-peer-tls", "shop-c-tls", "shop-ca"]
     assert "shop-a-tls" not in api.names("Certificate")
+
+
+def test_only_the_operators_pods_are_watched() -> None:
+    class Watched(FakeApi):
+        def watch(self, kind: Any, namespace: str, labels: Any) -> Any:
+            selectors[kind.__name__] = labels
+            if len(selectors) == 4:
+                stopped.set()
+            return ()
+
+    selectors: dict[str, Any] = {}
+    client: Any = Watched()
+    stopped = threading.Event()
+    Controller(client, SETTINGS, SystemClock(), NULL_LOGGER).run(["*"], stopped)
+    assert selectors["Pod"] == MANAGED
 
 
 def test_pod_of_a_deleted_cluster_does_not_count_as_a_cluster() -> None:
@@ -122,6 +138,7 @@ def test_pod_of_a_deleted_cluster_does_not_count_as_a_cluster() -> None:
     controller.changed("n", "shop")
     controller.deleted("n", "shop")
     controller.pod_changed("n", "shop")
+    controller.stop()
     assert [sample.value for metric in CLUSTERS.collect() for sample in metric.samples] == [0]
 
 
@@ -129,10 +146,8 @@ def test_terminating_pod_of_a_deleted_cluster_does_not_keep_other_members_from_s
     api = FakeApi()
     old = api.add_cluster("shop")
     for name in ("shop-a", "shop-b"):
-        api.add_volume(old, name)
-        api.objects.label_volume(old, name, {manifests.JOINED: "true"})
-        api.objects.note_image(old, name, old.image)
-    api.objects.create(manifests.pod(old, "shop-a", manifests.Start({}), ""))
+        api.add_member(old, name)
+    api.objects.create(manifests.pod(old, "shop-a", manifests.Start(), ""))
     api.stored["Pod", "shop-a"]["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
     api.stored["Pod", "shop-a"]["status"] = {"phase": "Running"}
     del api.stored["EtcdCluster", "shop"]

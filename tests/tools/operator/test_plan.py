@@ -1,4 +1,4 @@
-"""The operator's decisions (spec/operator.md R1 to R8), against a model of a cluster."""
+"""The operator's decisions (spec/operator.md R1 to R8, R17), against a model of a cluster."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from kvserver.tools.operator import steps
-from kvserver.tools.operator.plan import plan, recovery_refusal
+from kvserver.tools.operator.plan import disagreement, plan, recovery_refusal, serving
 from kvserver.tools.operator.state import Image, Pod, Recovery
 from kvserver.tools.operator.steps import Step, Wait
 from tests.tools.operator.histories import settle
@@ -91,18 +91,82 @@ def test_only_member_gets_a_successor_before_its_deleted_volume_is_released() ->
     assert world.cluster is cluster and old not in world.volumes
 
 
-def test_ready_member_that_the_list_does_not_include_keeps_its_pod_and_volume() -> None:
-    """A first member whose volume was emptied founds a new cluster and answers for it."""
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_member_whose_volume_is_emptied_neither_founds_nor_joins_a_cluster(replicas: int) -> None:
+    for index in range(replicas):
+        world = settled(replicas)
+        name = list(world.pods)[index]
+        world.empty_volume(name)
+        assert not actions(world)
+        world.delete_pod(name)
+        actions(world)
+        assert world.volumes[name].cluster is None
+
+
+def test_authentication_is_on_before_a_new_cluster_serves_clients() -> None:
+    world = World(3)
+    while not world.was_formed:
+        world.tick()
+    assert world.cluster.password
+
+
+def test_split_cluster_is_left_alone_until_the_user_retires_the_stray_volume() -> None:
+    world = settled()
+    world.deletes_volumes = True
+    cluster, (first, second, third) = world.cluster, world.pods
+    world.roll_back_volume(first)
+    assert not actions(world, 5)
+    world.replicas, world.settings = 1, "s2"
+    world.evict(second)
+    assert {type(step) for step in actions(world)} == {steps.StopPod, steps.StartPod}
+    assert disagreement(world.observe())
+    assert {name for name, pod in world.pods.items() if pod.has_clients} == {second, third}
+    world.volumes[first].is_retired = True
+    settle(world)
+    assert world.cluster is cluster and first in world.volumes
+
+
+def test_second_leader_is_a_split_although_the_member_list_is_unreadable() -> None:
+    """With authentication, each side of a split rejects the other's token."""
     state = settled().observe()
-    assert isinstance(plan(replace(state, members=state.voters[:1])), Wait)
+    first, second, third = (member.name for member in state.voters)
+    state = replace(state, members=None, leaders=(first, second))
+    assert plan(state) == Wait(disagreement(state), True) and serving(state) == {third}
+
+
+def test_member_that_the_user_has_removed_keeps_its_volume_and_the_others_their_clients() -> None:
+    world = settled()
+    world.deletes_volumes = True
+    *others, removed = world.pods
+    del world.cluster.members[removed]
+    assert not actions(world)
+    assert [name for name, pod in world.pods.items() if pod.has_clients] == others
+    world.lose_volume(removed)
+    settle(world)
+
+
+@pytest.mark.parametrize("deletes_volumes", [False, True])
+def test_volume_of_a_removed_member_follows_the_reclaim_policy(deletes_volumes: bool) -> None:
+    world = settled(5)
+    world.replicas, world.deletes_volumes = 1, deletes_volumes
+    settle(world)
+    assert (len(world.volumes) < 5) == deletes_volumes
+
+
+def test_corrupt_member_is_replaced_and_its_alarm_disarmed() -> None:
+    world = settled()
+    name, entry = next(iter(world.cluster.members.items()))
+    world.cluster.corrupt.add(entry.id)
+    settle(world)
+    assert name not in world.cluster.members
 
 
 def test_unschedulable_pod_gets_corrected_settings_although_its_first_node_is_gone() -> None:
     """A network volume outlives the node for which it was provisioned."""
     state = settled(1).observe()
     (only,) = state.instances
-    only = replace(only, has_data=False, pod=Pod("outdated", is_ready=False))
-    assert isinstance(plan(replace(state, members=None, instances=(only,))), steps.StopPod)
+    only = replace(only, has_data=False, pod=Pod("old", is_ready=False, problem="Unschedulable"))
+    assert isinstance(plan(replace(state, members=None, instances=(only,))), steps.UpdatePod)
 
 
 def test_scaling_to_zero_replicas_keeps_the_data() -> None:
@@ -117,7 +181,7 @@ def test_rolling_update_replaces_the_leader_last() -> None:
     world = settled()
     (leader,) = [name for name, e in world.cluster.members.items() if e.id == world.cluster.leader]
     world.settings = "s2"
-    stopped = [step.name for step in actions(world) if isinstance(step, steps.StopPod)]
+    stopped = [step.name for step in actions(world) if isinstance(step, steps.UpdatePod)]
     assert len(stopped) == 3 and stopped[-1] == leader
 
 
@@ -130,6 +194,28 @@ def test_rolling_update_stops_at_the_first_failing_member_until_the_spec_is_corr
     actions(world)
     assert [pod.settings for pod in world.pods.values()].count(BAD_SETTINGS) == 1
     world.settings = "s3"
+    settle(world)
+
+
+@pytest.mark.parametrize("fault", [World.delete_pod, World.evict])
+def test_bad_settings_stay_on_one_member_although_the_others_restart(
+    fault: Callable[[World, str], None],
+) -> None:
+    world = settled()
+    world.settings = BAD_SETTINGS
+    actions(world)
+    for name in list(world.pods):
+        fault(world, name)
+        actions(world)
+        assert len(world.serving(world.cluster)) == 2
+
+
+def test_new_settings_reach_all_members_of_a_cluster_that_is_down() -> None:
+    """For example a higher memory limit, with which one member alone still isn't ready."""
+    world = settled()
+    for name in world.pods:
+        world.kill_container(name, inf)
+    world.settings = "s2"
     settle(world)
 
 

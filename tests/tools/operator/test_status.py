@@ -9,6 +9,7 @@ import pytest
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
 
 from kvserver.admin.observation import Cause, MemberStatus, Observation
+from kvserver.rafthttp.joining import NOT_FETCHED
 from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE
 from kvserver.tools.operator.members import diagnose_pods
@@ -29,7 +30,9 @@ SPEC = ClusterSpec.parse(
     }
 )
 NAMES = ("c-a", "c-b", "c-c")
-LISTED = {"members": [{"name": name, "id": str(i)} for i, name in enumerate(NAMES, 1)]}
+LISTED = {
+    "members": [{"name": name, "id": str(i), "learner": False} for i, name in enumerate(NAMES, 1)]
+}
 SILENT = Observation(known_members(SPEC, LISTED, ()))
 LEADING = MemberStatus("3.7.5", 1, 1, 0, 1, 2, 9, 9, 1, False, ())
 READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
@@ -50,15 +53,15 @@ def waiting(reason: str, message: str, /, **last: Any) -> Any:
     return pod({**UNREADY, "containerStatuses": [container]})
 
 
-def observed(pods: list[Pod], spec: ClusterSpec = SPEC, **fields: Any) -> ClusterState:
+def observed(pods: list[Pod], **fields: Any) -> ClusterState:
     metadata = {
         "creationTimestamp": timestamp(0),
         "labels": {JOINED: "true"},
-        "annotations": {LAST_IMAGE: spec.image},
+        "annotations": {LAST_IMAGE: SPEC.image},
     }
     volumes = dict.fromkeys(NAMES, PersistentVolumeClaim.from_dict({"metadata": metadata}))
-    found = instances(spec, dict(zip(NAMES, pods, strict=True)), volumes, (), 1000)
-    image = Image(spec.image, is_new=False)
+    found = instances(dict(zip(NAMES, pods, strict=True)), volumes, (), 1000)
+    image = Image(SPEC.image, is_new=False)
     return ClusterState(1000, 3, "", image, "c-d", is_formed=True, instances=found, **fields)
 
 
@@ -83,6 +86,7 @@ def status_with_third_pod(third: Pod, **fields: Any) -> dict[str, Any]:
 
 UNSCHEDULABLE = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
 FATAL = '{"level":"info"}\n{"ts":"1","msg":"failed to start","error":"invalid database"}\n'
+LATE = '{"level":"fatal","msg":"disk failed"}\n{"level":"info","msg":"closed etcd server"}\n'
 POD_PROBLEMS = {
     "Evicted: low on memory": pod(
         {"phase": "Failed", "reason": "Evicted", "message": "low on memory. "}
@@ -93,6 +97,10 @@ POD_PROBLEMS = {
     "etcd exited with code 1: failed to start: invalid database": waiting(
         "CrashLoopBackOff", "back-off 10s", exitCode=1, message=FATAL
     ),
+    "etcd exited with code 1: disk failed": waiting(
+        "CrashLoopBackOff", "", exitCode=1, message=LATE
+    ),
+    "Its volume has no data": waiting("CrashLoopBackOff", "", exitCode=1, message=NOT_FETCHED),
     "etcd exited with code 2: see its log": waiting(
         "CrashLoopBackOff", "back-off 10s", exitCode=2, message="  --name\n    The name.\n"
     ),
@@ -148,11 +156,9 @@ def test_restarting_member_degrades_the_cluster_but_needs_no_attention() -> None
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
-def test_pod_that_has_ended_is_deleted_and_its_data_in_memory_is_lost(phase: str) -> None:
+def test_pod_that_has_ended_is_deleted(phase: str) -> None:
     pods = [pod({"phase": phase}), pod(READY), pod(READY)]
     assert plan(observed(pods)) == StopPod("c-a", f"it has ended ({phase})")
-    in_memory = observed(pods, replace(SPEC, is_durable=False))
-    assert [instance.has_data for instance in in_memory.instances] == [False, True, True]
 
 
 def test_recovery_request_for_a_healthy_cluster_is_refused_visibly() -> None:
@@ -166,6 +172,26 @@ def test_cluster_that_rejects_the_operators_password_is_degraded_but_available()
     status = status_of(Observation(members, has_quorum=True), [pod(READY)] * 3)
     assert (status["Available"]["status"], status["ready"]) == ("True", "3/3")
     assert "reject the operator's password" in status["Degraded"]["message"]
+
+
+def test_cluster_with_a_quorum_but_no_ready_pod_is_not_available() -> None:
+    seen = tuple(replace(member, status=LEADING) for member in SILENT.members)
+    members = tuple(Member(member.id, member.name) for member in seen)
+    status = status_of(Observation(seen, has_quorum=True), [pod(UNREADY)] * 3, members=members)
+    assert (status["ready"], status["Available"]["status"]) == ("0/3", "False")
+    assert status["Degraded"]["status"] == "True"
+
+
+def test_split_cluster_keeps_its_last_member_list_and_says_what_to_do() -> None:
+    stray = Observation((replace(SILENT.members[0], status=LEADING),), has_quorum=True)
+    status = status_of(stray, [pod(READY)] * 3, members=(Member(1, "c-a", leader=1),))
+    assert [member["healthy"] for member in status["members"]] == [False, True, True]
+    assert (status["Split"]["status"], status["Degraded"]["status"]) == ("True", "True")
+    assert "lacks c-b" in status["reason"] and "keydeck.dev/retired=true" in status["reason"]
+
+
+def test_paused_cluster_gives_the_pause_as_the_reason_for_a_missing_member() -> None:
+    assert status_with_third_pod(pod(UNREADY), is_paused=True)["reason"].startswith("Paused")
 
 
 def test_availability_is_unknown_if_pods_are_ready_but_do_not_respond() -> None:

@@ -2,7 +2,7 @@
 
 The operator's decisions come from the real `plan`, `Outage`, `Passwords`, `judge` and `diagnose`.
 The model fails an assertion as soon as an acknowledged write is lost without a recovery request for
-that outage, two clusters serve clients, or a step is unsafe.
+that outage or is on no volume, two clusters serve clients, or a step is unsafe.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvserver.tools.operator import steps
 from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.observer import Passwords
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
-from kvserver.tools.operator.plan import plan
+from kvserver.tools.operator.plan import disagreement, plan, serving
 from kvserver.tools.operator.state import (
     SEVERAL_IMAGES,
     ClusterState,
@@ -32,7 +32,7 @@ from kvserver.tools.operator.state import (
 
 TICK_SECONDS = 5.0
 GRACE_SECONDS = 30.0
-REPLACE_AFTER_SECONDS = 40.0
+REPLACE_AFTER_SECONDS = STUCK_SECONDS = 40.0
 BAD_SETTINGS = "bad"
 """Pods with these settings are OOM-killed at every start."""
 KEYDECK, ETCD, MISSING = "keydeck:1", "etcd:3.7", "missing:1"
@@ -55,15 +55,22 @@ class Cluster:
     writes: int = 0
     password: str = ""
     leader: int = 0
+    corrupt: set[int] = field(default_factory=set)
+    """The members with a CORRUPT alarm, which makes all pods unready."""
+    is_stray: bool = False
+    """Whether this is the past of the cluster, on a volume that was rolled back."""
 
 
 @dataclass
 class Volume:
     created: float
     has_joined: bool = False
+    is_leaving: bool = False
     is_retired: bool = False
+    is_removed: bool = False
     is_recovering: bool = False
     image: str = ""
+    settings: str = ""
     is_deleted: bool = False
     """Whether the volume disappears as soon as no pod uses it."""
     node_down_until: float = 0.0
@@ -78,6 +85,10 @@ class NodePod:
     settings: str
     initial_members: frozenset[str]
     starts_at: float
+    ready_at: float
+    may_start_empty: bool
+    has_clients: bool = False
+    is_crashing: bool = False
     is_running: bool = False
     is_converted: bool = False
     has_ended: bool = False
@@ -93,6 +104,7 @@ class Status:
     """Whether each member is a learner."""
     unhealthy_since: dict[str, float] = field(default_factory=dict)
     outage: str = ""
+    disagreement: str = ""
 
 
 class World:
@@ -105,6 +117,7 @@ class World:
         self.image = KEYDECK
         self.password = "p1"
         self.recovery: Recovery | None = None
+        self.deletes_volumes = seed % 2 == 1
         # Kubernetes
         self.volumes: dict[str, Volume] = {}
         self.pods: dict[str, NodePod] = {}
@@ -117,8 +130,11 @@ class World:
         self.requested_at: int | None = None
         """The value of `acknowledged` when the user last requested a recovery."""
         self.was_formed = False
+        """Whether the Service has ever led to a member."""
         self.last_id = 0
         # The operator
+        self.observed = self.cluster
+        """The cluster that has answered the operator's last request."""
         self.unreachable_until = self.operator_down_until = 0.0
         self.restart_operator()
 
@@ -154,7 +170,9 @@ class World:
         """Let the operator take one step if it is running, then let time pass."""
         step = None
         if self.now >= self.operator_down_until:
-            step = plan(self.observe())
+            state = self.observe()
+            self._label_pods(state)
+            step = plan(state)
             if step.is_action:
                 self.execute(step)
         self.now += TICK_SECONDS
@@ -164,9 +182,23 @@ class World:
             if volume.is_deleted and name not in self.pods:
                 del self.volumes[name]
             elif volume.cluster and volume.cluster is not self.cluster:
-                assert not self.serving(volume.cluster), "two clusters serve clients"
+                is_serving = not volume.cluster.is_stray and self.serving(volume.cluster)
+                assert not is_serving, "two clusters serve clients"
         self._write()
         return step
+
+    def _label_pods(self, state: ClusterState) -> None:
+        selected = serving(state)
+        self.was_formed |= bool(selected)
+        self.status.disagreement = disagreement(state)
+        for name, pod in self.pods.items():
+            pod.has_clients = name in selected
+            is_seen = state.members is not None and pod.is_running and not state.recovering
+            assert not (is_seen and pod.has_clients and self.is_stray(name)), "clients see the past"
+
+    def is_stray(self, name: str) -> bool:
+        cluster = self.volumes[name].cluster
+        return cluster is not None and cluster.is_stray
 
     def _write(self) -> None:
         cluster = self.cluster
@@ -194,6 +226,7 @@ class World:
                 del self.pods[name]
         elif not (pod.is_running or pod.has_ended) and self.now >= pod.starts_at:
             pod.is_running = self._open_data(pod, volume) and self._boot(name, pod, volume)
+            pod.is_crashing = not pod.is_running
 
     def _open_data(self, pod: NodePod, volume: Volume) -> bool:
         """Run the init container, and return whether the server can then read the data."""
@@ -209,14 +242,18 @@ class World:
 
     def _boot(self, name: str, pod: NodePod, volume: Volume) -> bool:
         if pod.step.forces_new_cluster:
-            assert volume.cluster, "forced a new cluster without data"
+            old = volume.cluster
+            assert old, "forced a new cluster without data"
             members = {name: Entry(self._new_id())}
-            self.cluster = volume.cluster = Cluster(members, volume.writes, volume.cluster.password)
-        elif volume.cluster is None and pod.step.founds_cluster:
-            assert not self.was_formed, "founded a second cluster"
-            self.cluster = volume.cluster = Cluster({name: Entry(self._new_id())})
-        elif self.has_quorum() and pod.initial_members == self.cluster.members.keys():
-            volume.cluster = volume.cluster or self.cluster
+            self.cluster = Cluster(members, volume.writes, old.password, corrupt=set(old.corrupt))
+            volume.cluster = self.cluster
+        elif volume.cluster is None and pod.may_start_empty:
+            if pod.step.founds_cluster:
+                assert not self.was_formed, "founded a second cluster"
+                self.cluster = volume.cluster = Cluster({name: Entry(self._new_id())})
+            elif self.has_quorum() and pod.initial_members == self.cluster.members.keys():
+                assert self.cluster.members[name].is_learner, "a voter has forgotten its log"
+                volume.cluster = self.cluster
         return volume.cluster is not None
 
     def _new_id(self) -> int:
@@ -226,10 +263,23 @@ class World:
     # The operator's view
 
     def observe(self) -> ClusterState:
-        serving, status = self.serving(self.cluster), self.status
-        is_reachable = self.now >= self.unreachable_until
-        members = self._members(serving) if serving and is_reachable and self.sign_in() else None
-        instances = tuple(self._instance(name, name in serving) for name in sorted(self.volumes))
+        groups = {
+            cluster: self.serving(cluster)
+            for cluster in dict.fromkeys(volume.cluster for volume in self.volumes.values())
+            if cluster is not None
+        }
+        running = {name: cluster for cluster, names in groups.items() for name in names}
+        asked = {
+            name: found for name, found in running.items() if not self.volumes[name].is_retired
+        }
+        status, members = self.status, None
+        if asked and self.now >= self.unreachable_until and self.sign_in():
+            self.observed = self.random.choice(list(asked.values()))
+            members = self._members(asked)
+        instances = tuple(
+            self._instance(name, name in running and not running[name].corrupt)
+            for name in sorted(self.volumes)
+        )
         status.is_formed |= any(found.has_joined and found.has_volume for found in instances)
         known = status.members or {i.name: False for i in instances if i.has_joined}
         is_down = members is None and self.has_evidence(known, instances)
@@ -245,11 +295,14 @@ class World:
             instances=instances,
             members=members,
             known_voters=frozenset(name for name, is_learner in known.items() if not is_learner),
-            leader=self.cluster.leader,
-            problem="No response" if serving else "No quorum",
+            leader=self.observed.leader,
+            problem="No response" if running else "No quorum",
             outage=status.outage,
             replace_after_seconds=REPLACE_AFTER_SECONDS,
             recovery=self.recovery,
+            deletes_volumes=self.deletes_volumes,
+            last_disagreement=status.disagreement,
+            stale_alarms=tuple(self.observed.corrupt - {member.id for member in members or ()}),
             wants_auth=not self.cluster.password,
             wants_new_password=self.used_password != self.password,
         )
@@ -280,24 +333,33 @@ class World:
             return Image(self.image)
         return judge(self.image, OUTPUTS[PROGRAMS[self.image]], "3.7.5", announced=False)
 
-    def _members(self, serving: list[str]) -> tuple[Member, ...]:
-        entries, status = self.cluster.members, self.status
-        status.members = {name: entry.is_learner for name, entry in entries.items()}
+    def _members(self, running: dict[str, Cluster]) -> tuple[Member, ...]:
+        entries, corrupt, status = self.observed.members, self.observed.corrupt, self.status
+        if not self.observed.is_stray:
+            status.members = {name: entry.is_learner for name, entry in entries.items()}
         since = status.unhealthy_since = {
             name: status.unhealthy_since.get(name, self.now)
-            for name in entries
-            if name not in serving
+            for name, entry in entries.items()
+            if name not in running or entry.id in corrupt
         }
         return tuple(
-            Member(e.id, name, e.is_learner, name in serving, unhealthy_since=since.get(name))
-            for name, e in entries.items()
+            Member(
+                entry.id,
+                name,
+                entry.is_learner,
+                is_healthy=name not in since,
+                is_corrupt=entry.id in corrupt,
+                unhealthy_since=since.get(name),
+                leader=running[name].leader if name in running else 0,
+            )
+            for name, entry in entries.items()
         )
 
     def _instance(self, name: str, is_ready: bool) -> Instance:
         volume, pod, seen = self.volumes[name], self.pods.get(name), None
         if pod is not None:
             if is_ready:
-                volume.image = pod.step.image
+                volume.image, pod.ready_at = pod.step.image, self.now
             seen = Pod(
                 revision=f"{pod.settings} {pod.step.image}",
                 is_ready=is_ready,
@@ -305,6 +367,10 @@ class World:
                 is_overdue=self.now > pod.deleted_at + GRACE_SECONDS,
                 has_ended=pod.has_ended,
                 forces_new_cluster=pod.step.forces_new_cluster,
+                may_start_empty=pod.may_start_empty,
+                has_clients=pod.has_clients,
+                is_stuck=self.now > pod.ready_at + STUCK_SECONDS,
+                problem="crash" if pod.is_crashing or pod.has_ended else "",
             )
         is_stranded = volume.node_down_until == inf and seen is not None and not seen.is_terminating
         return Instance(
@@ -314,7 +380,10 @@ class World:
             has_volume=not volume.is_deleted,
             image=volume.image,
             has_joined=volume.has_joined,
+            settings=volume.settings,
+            is_leaving=volume.is_leaving,
             is_retired=volume.is_retired,
+            is_removed=volume.is_removed,
             is_recovering=volume.is_recovering,
             pod=seen,
         )
@@ -329,12 +398,17 @@ class World:
                 self.start_pod(step)
             case steps.StopPod(name):
                 self.delete_pod(name)
+            case steps.UpdatePod(name):
+                self.volumes[name].settings = ""
+                self.delete_pod(name)
+            case steps.RequireData(name):
+                self.pods[name].may_start_empty = False
+            case steps.RetireVolume(name):
+                self.volumes[name].is_retired = True
             case steps.DeleteVolume(name):
-                assert name not in self.pods
-                assert name not in self.cluster.members, "deleted a member's data"
-                del self.volumes[name]
+                self._delete_volume(name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
-                self.volumes[name].has_joined = self.was_formed = True
+                self.volumes[name].has_joined, self.volumes[name].is_leaving = True, False
             case steps.BeginRecovery(name):
                 assert not self.has_quorum(), "recovery of a cluster that has a quorum"
                 assert self.requested_at == self.acknowledged, "recovery for another outage"
@@ -343,10 +417,30 @@ class World:
                 self.volumes[name].is_recovering = False
             case steps.NoteRecovered(name):
                 for other, volume in self.volumes.items():
-                    volume.is_retired, volume.is_recovering = other != name, False
+                    volume.is_retired = other != name
+                    volume.is_recovering = volume.is_leaving = volume.is_removed = False
             case _:
-                assert self.has_quorum()
+                assert self.has_quorum() and self.observed is self.cluster, (
+                    "changed a stray cluster"
+                )
                 self._call_members(step)
+
+    def _delete_volume(self, name: str) -> None:
+        assert self.deletes_volumes and name not in self.pods
+        assert name not in self.cluster.members, "deleted a member's data"
+        deleted = self.volumes.pop(name)
+        copies = [found.writes for found in self.volumes.values() if found.cluster is self.cluster]
+        assert max(copies, default=-1) >= deleted.writes, "acknowledged data is on no volume"
+
+    def _remove_member(self, name: str) -> None:
+        """The operator sometimes ends before or after the call that removes the member."""
+        volume, ends = self.volumes.get(name, Volume(0)), self.random.randrange(10)
+        volume.is_leaving = True
+        if ends != 0:
+            del self.cluster.members[name]
+            assert self.has_quorum(), f"removing {name} cost the quorum"
+        if ends > 1 and not volume.is_retired:
+            volume.is_leaving, volume.is_retired, volume.is_removed = False, True, True
 
     def start_pod(self, step: steps.StartPod) -> None:
         assert step.name not in self.pods
@@ -355,7 +449,9 @@ class World:
             volume.image = SEVERAL_IMAGES if volume.image else step.image
         starts_at = self.now + self.random.choice((1, 1, 2)) * TICK_SECONDS
         members = frozenset({step.name, *self.status.members})
-        self.pods[step.name] = NodePod(step, self.settings, members, starts_at)
+        settings = volume.settings = volume.settings or self.settings
+        is_first = step.founds_cluster or step.joins_cluster
+        self.pods[step.name] = NodePod(step, settings, members, starts_at, self.now, is_first)
 
     def _call_members(self, step: steps.Step) -> None:
         cluster, serving = self.cluster, self.serving(self.cluster)
@@ -367,8 +463,9 @@ class World:
                 assert self.volumes[name].writes == cluster.writes
                 cluster.members[name].is_learner = self.status.members[name] = False
             case steps.RemoveMember(name):
-                del cluster.members[name]
-                assert self.has_quorum(), f"removing {name} cost the quorum"
+                self._remove_member(name)
+            case steps.DisarmAlarm(member_id):
+                cluster.corrupt.remove(member_id)
             case steps.MoveLeader(member_id, name):
                 assert name in serving
                 cluster.leader = member_id
@@ -402,6 +499,18 @@ class World:
     def lose_volume(self, name: str) -> None:
         self.volumes[name].is_deleted = True
         self.delete_pod(name)
+
+    def empty_volume(self, name: str) -> None:
+        """Erase a member's data, as a local disk can at a reboot. The pod stays."""
+        volume = self.volumes[name]
+        volume.cluster, volume.writes, volume.format = None, 0, ""
+        self.kill_container(name, 0)
+
+    def roll_back_volume(self, name: str) -> None:
+        """Return a member's volume to a time at which it was the only member."""
+        volume, entry = self.volumes[name], Entry(self.cluster.members[name].id)
+        volume.cluster, volume.writes = Cluster({name: entry}, leader=entry.id, is_stray=True), 0
+        self.kill_container(name, 0)
 
     def delete_and_apply(self) -> None:
         """Delete the EtcdCluster, which deletes its pods, and apply the same manifest."""

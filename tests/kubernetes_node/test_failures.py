@@ -1,0 +1,148 @@
+"""The rows of "When a member fails" in docs/guides/kubernetes.md that damage a volume or a pod.
+`test_faults.py` deletes and evicts them, and `test_guide.py` loses a majority.
+
+The tests share a cluster, and each leaves it with three members.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from kvserver.proto import rpc_pb2
+from kvserver.tools.operator.manifests import RETIRED
+from kvserver.tools.operator.observer import SELECTED_NODE
+from tests.kubernetes_node.deployment import Kubernetes, cluster, object_of, secret
+from tests.kubernetes_node.guide import blocks
+
+NAME = "fragile"
+ROOT = {"user": "root", "password": "secret"}
+
+
+def edit(kubernetes: Kubernetes, **spec: Any) -> None:
+    kubernetes.node.apply(cluster(NAME, replaceAfterSeconds=1, auth={"rootSecret": "root"}, **spec))
+
+
+def members(kubernetes: Kubernetes) -> list[str]:
+    """Wait for three members, check that each has the key, and return them, the leader last."""
+    status = kubernetes.wait_settled(NAME, 3)
+    names = sorted((m["name"] for m in status["members"]), key=lambda n: n == status["leader"])
+    for name in names:
+        request = rpc_pb2.RangeRequest(key=b"k")
+        assert kubernetes.read(NAME, lambda stubs: stubs.kv.Range, request, pod=name, **ROOT).kvs
+    return names
+
+
+def wait_reason(kubernetes: Kubernetes, text: str) -> None:
+    kubernetes.wait(text, lambda: text in kubernetes.status(NAME).get("reason", ""))
+
+
+def wait_replaced(kubernetes: Kubernetes, name: str) -> None:
+    kubernetes.wait(
+        f"{name} is removed", lambda: name not in json.dumps(kubernetes.status(NAME)["members"])
+    )
+    assert name not in members(kubernetes)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def first(kubernetes: Kubernetes) -> str:
+    """The founder. Its volume has a copy of its data from when it was the only member."""
+    kubernetes.node.apply(secret("root", NAME, password=ROOT["password"]))
+    edit(kubernetes, replicas=1)
+    name = str(kubernetes.wait_settled(NAME, 1)["leader"])
+    kubernetes.run_in(name, "cp", "-a", "/var/lib/etcd/data", "/var/lib/etcd/past")
+    edit(kubernetes)
+    kubernetes.wait_settled(NAME, 3)
+    kubernetes.put(NAME, b"k", b"v", **ROOT)
+    return name
+
+
+def test_emptied_founder_does_not_start_and_its_past_splits_the_cluster_without_harm(
+    kubernetes: Kubernetes, first: str
+) -> None:
+    others = set(members(kubernetes)) - {first}
+    data = kubernetes.data_directory(first)
+    data.rename(data.with_name("lost"))
+    kubernetes.kill_container(first)
+    wait_reason(kubernetes, f"{first}: Its volume has no data")
+    assert kubernetes.serving(NAME) == others
+
+    shutil.rmtree(data, ignore_errors=True)
+    data.with_name("past").rename(data)
+    kubernetes.node.kubectl("delete", "pod", first)
+    kubernetes.wait("Split", lambda: kubernetes.condition(NAME, "Split")["status"] == "True")
+    kubernetes.node.kubectl("delete", "pod", min(others))
+    kubernetes.wait("only the majority serves", lambda: kubernetes.serving(NAME) == others)
+    kubernetes.node.run("sh", "-ec", "\n".join([f"member={first}", *blocks("Resolve a split")]))
+    wait_replaced(kubernetes, first)
+    assert others < set(members(kubernetes)) and first in kubernetes.names("pvc", NAME)
+
+
+def test_corrupt_member_is_replaced_and_its_volume_kept(kubernetes: Kubernetes) -> None:
+    name = members(kubernetes)[0]
+    (member,) = (found for found in kubernetes.status(NAME)["members"] if found["name"] == name)
+    alarm = rpc_pb2.AlarmRequest(
+        action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=int(member["id"], 16), alarm=rpc_pb2.CORRUPT
+    )
+    with closing(kubernetes.etcd_client(NAME, **ROOT)) as client:
+        client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 30)
+    wait_replaced(kubernetes, name)
+    kubernetes.put(NAME, b"k", b"v", **ROOT)
+    assert RETIRED in kubernetes.get("pvc", name)["metadata"]["labels"]
+
+
+def test_member_whose_pod_stays_terminating_is_replaced(kubernetes: Kubernetes) -> None:
+    name = members(kubernetes)[0]
+    patch = ("patch", "pod", name, "--type=merge", "--patch")
+    kubernetes.node.kubectl(*patch, "metadata: {finalizers: [example.com/stay]}")
+    try:
+        kubernetes.node.kubectl("delete", "pod", name, "--wait=false")
+        wait_replaced(kubernetes, name)
+    finally:
+        kubernetes.node.kubectl(*patch, "metadata: {finalizers: null}")
+
+
+def test_member_whose_node_is_deleted_is_replaced(kubernetes: Kubernetes) -> None:
+    """Its claim is exchanged for one whose volume is on a node that doesn't exist."""
+    name = members(kubernetes)[0]
+    claim = kubernetes.get("pvc", name)
+    edit(kubernetes, paused=True)
+    kubernetes.wait("it pauses", lambda: "Paused" in json.dumps(kubernetes.status(NAME)))
+    kubernetes.node.kubectl("delete", "pvc", name, "--wait=false")
+    kubernetes.node.kubectl("delete", "pod", name, "--now")
+    kubernetes.wait("the claim is gone", lambda: name not in kubernetes.names("pvc", NAME))
+
+    node = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["gone"]}
+    shared = {"accessModes": ["ReadWriteOnce"], "storageClassName": "gone"}
+    volume = {
+        **shared,
+        "capacity": {"storage": "1Gi"},
+        "local": {"path": "/gone"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
+    }
+    spec = {**shared, "resources": claim["spec"]["resources"], "volumeName": "gone"}
+    new = object_of("PersistentVolumeClaim", name, spec, "v1")
+    new["metadata"]["labels"] = claim["metadata"]["labels"]
+    kubernetes.node.apply(object_of("PersistentVolume", "gone", volume, "v1"), new)
+    kubernetes.node.kubectl("wait", f"pvc/{name}", "--for=jsonpath={.status.phase}=Bound")
+    kubernetes.node.kubectl("annotate", "pvc", name, f"{SELECTED_NODE}=gone")
+    edit(kubernetes)
+    wait_replaced(kubernetes, name)
+
+
+def test_pending_member_is_reported_and_the_others_restart_with_their_settings(
+    kubernetes: Kubernetes,
+) -> None:
+    before = set(members(kubernetes))
+    edit(kubernetes, podTemplate={"nodeSelector": {"disk": "none"}})
+    wait_reason(kubernetes, "Unschedulable")
+    kubernetes.wait("two members serve", lambda: len(kubernetes.serving(NAME)) == 2)
+    working = kubernetes.serving(NAME)
+    kubernetes.node.kubectl("delete", "pod", min(working))
+    kubernetes.wait("both serve again", lambda: kubernetes.serving(NAME) == working)
+    edit(kubernetes)
+    assert set(members(kubernetes)) == before
