@@ -58,10 +58,10 @@ MODULES = {
     """,
     "storage/wal": "encoder payload wal writer",
     "transport": """
-        context control_frame_limiter handler_turns limits memory_limit outbox traffic turns
+        context control_frame_limiter handler_turns limits memory_limit outbox paced_input traffic
+        turns
     """,
     "transport/grpc": "deadlines framing method",
-    "transport/http1": "paced_input",
     "transport/http2": """
         connection continued_block control_frames frame_writer frames grpc_call hpack_decoder
         hpack_encoder http_exchange huffman keepalive request_head request_reader stream

@@ -161,7 +161,9 @@ class ProtocolDetector(asyncio.Protocol):
             return
         data, self._data = self._data, b""
         try:
-            layer = self.remote.tls = self.remote.tls or TlsLayer(transport, source.context())
+            layer = self.remote.tls = self.remote.tls or TlsLayer(
+                transport, source.context(), self._context.turns, self._context.memory.grew
+            )
             is_complete = layer.shake_hands(data)
         except (OSError, ValueError) as error:
             self._reject(source.explain(error))

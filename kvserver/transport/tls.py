@@ -5,8 +5,12 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Protocol
+
+from kvserver.transport.paced_input import PacedInput
+from kvserver.transport.turns import Turns
 
 RECORD_BYTES = 16 * 1024
 SESSION_BYTES = 20 * 1024
@@ -45,10 +49,20 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     The event loop's own TLS layer can't be measured, and keeps buffers as large as its largest read
     and write until the connection ends. This one gives OpenSSL one record at a time, and leaves all
-    other buffering to the socket's transport. Used only on the event loop."""
+    other buffering to the socket's transport. Input takes turns, because records cost time even if
+    they contain no data. Used only on the event loop."""
 
-    def __init__(self, socket: asyncio.Transport, context: ssl.SSLContext) -> None:
-        self._socket = socket
+    def __init__(
+        self,
+        socket: asyncio.Transport,
+        context: ssl.SSLContext,
+        turns: Turns,
+        grew: Callable[[int], None],
+    ) -> None:
+        """`grew` is called with the number of bytes of input that have to wait."""
+        self._socket, self._turns, self._grew = socket, turns, grew
+        self._input: PacedInput | None = None
+        self._is_paused = False
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._protocol: Any = None
@@ -62,6 +76,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def memory_bytes(self) -> int:
         """An estimate: a session keeps the client's certificates; a `MemoryBIO` never shrinks."""
         size = SESSION_BYTES + 2 * self._handshake_bytes + len(self._early)
+        size += self._input.held_bytes if self._input else 0
         size += (self._largest_input + self._largest_output) * 4 // 3
         return size if self._is_established else size + HANDSHAKE_BYTES
 
@@ -79,30 +94,41 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def start(self) -> None:
         """Pass input to the protocol from now on. Call after the handshake and `set_protocol`."""
         early, self._early = self._early, b""
-        self.resume_reading()
         if not self._socket.is_closing():
+            self._socket.resume_reading()
+            self._input = PacedInput(self._turns, self._socket, self._decrypt, self._bytes_max)
+            self._decrypt(b"")  # OpenSSL may have input that followed the handshake
             self.data_received(early)
 
     # The socket's protocol
 
     def data_received(self, data: bytes) -> None:
+        assert self._input is not None
+        self._input.feed(data, must_wait=self._turns.check_clock())
+        if held := self._input.held_bytes:
+            self._grew(held)
+
+    def _bytes_max(self) -> int:
+        return 0 if self._is_paused or self._socket.is_closing() else RECORD_BYTES
+
+    def _decrypt(self, data: bytes) -> None:
         incoming = self._incoming
         parts: list[bytes] = []
         has_ended = False
+        self._largest_input = max(incoming.write(data), self._largest_input)
         try:
-            for at in range(0, len(data) or 1, RECORD_BYTES):
-                size = incoming.write(data[at : at + RECORD_BYTES])
-                self._largest_input = max(size, self._largest_input)
-                try:
-                    while incoming.pending:
-                        parts.append(self.session.read(RECORD_BYTES))
-                        if not parts[-1]:
-                            raise ssl.SSLZeroReturnError
-                except ssl.SSLWantReadError:
-                    self._largest_input = RECORD_BYTES  # OpenSSL keeps the incomplete record
+            while incoming.pending:
+                parts.append(self.session.read(RECORD_BYTES))
+                if not parts[-1]:
+                    raise ssl.SSLZeroReturnError
+        except ssl.SSLWantReadError:
+            self._largest_input = RECORD_BYTES  # OpenSSL keeps the incomplete record
         except ssl.SSLZeroReturnError:
             has_ended = True
         except ssl.SSLError:
+            self.abort()
+            return
+        if self._outgoing.pending > RECORD_BYTES:  # alerts that refuse renegotiations
             self.abort()
             return
         if self._linger is None and (plain := b"".join(parts)):
@@ -120,6 +146,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         if self._linger is not None:
             self._linger.cancel()
+        if self._input:
+            self._input.close()
         protocol, self._protocol = self._protocol, None  # it refers to this object
         protocol.connection_lost(error)
 
@@ -144,11 +172,16 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         the connection, and the client could lose the last response."""
         if self.is_closing():
             return
-        with suppress(ssl.SSLError):
-            self.session.unwrap()
-        self._socket.write(self._outgoing.read())
-        self.resume_reading()
         self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, self.abort)
+        if self.session.version() == "TLSv1.2" and self.session.getpeercert(binary_form=True):
+            # After close_notify, OpenSSL would cache the session with its certificates, and resume
+            # it after they have expired. Python can't turn that cache off.
+            self._socket.write_eof()
+        else:
+            with suppress(ssl.SSLError):
+                self.session.unwrap()
+            self._socket.write(self._outgoing.read())
+        self.resume_reading()
 
     def abort(self) -> None:
         self._socket.abort()
@@ -157,12 +190,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         return self._linger is not None or self._socket.is_closing()
 
     def pause_reading(self) -> None:
-        if not self.is_closing():
-            self._socket.pause_reading()
+        self._is_paused = self._linger is None
 
     def resume_reading(self) -> None:
-        if not self.is_closing():
-            self._socket.resume_reading()
+        self._is_paused = False
+        if self._input and self._input.held_bytes:
+            self._input.await_turn()
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol

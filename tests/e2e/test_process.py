@@ -130,6 +130,7 @@ def test_proxy_subcommand_fails_and_refers_to_etcds_own(name: str) -> None:
 
 def test_data_directory_is_accessible_to_its_owner_only(member: ServerProcess) -> None:
     """Directories have mode 0700 and files 0600."""
+    member.terminate()  # a running member renames files
     for path in (member.data_dir, *member.data_dir.rglob("*")):
         wanted = 0o700 if path.is_dir() else 0o600
         assert path.stat().st_mode & 0o777 == wanted, path

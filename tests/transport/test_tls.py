@@ -9,6 +9,7 @@ import ssl
 import time
 import weakref
 from contextlib import ExitStack, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,7 +25,7 @@ from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
 from kvserver.transport.http2 import frames
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.server import ALPN_PROTOCOLS
-from kvserver.transport.tls import server_name_of
+from kvserver.transport.tls import RECORD_BYTES, TlsLayer, server_name_of
 from kvserver.transport.turns import Turns
 from tests.support.certificates import Authority
 from tests.transport.raw import RawClient
@@ -522,3 +523,47 @@ async def test_unread_output_below_tls_counts_towards_the_memory_limit(
         connection.abort()
         connection.measure()  # it is closed, but still listed
         client.writer.transport.abort()
+
+
+async def test_tls_input_is_decrypted_one_record_in_a_turn(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Records such as key updates cost time, and give the protocol nothing to count."""
+    decrypt, pieces, turns = TlsLayer._decrypt, [], set()
+
+    def counted(layer: TlsLayer, data: bytes) -> None:
+        pieces.append(len(data))
+        asyncio.get_running_loop().call_soon(lambda: turns.add(len(pieces)))
+        decrypt(layer, data)
+
+    monkeypatch.setattr(TlsLayer, "_decrypt", counted)
+    monkeypatch.setattr("kvserver.transport.turns.STEP_SECONDS", 0)
+    async with running(ssl=server_context(certificates)) as run:
+        client = await RawClient.connect(run.port, ssl=client_context(certificates, ["h2"]))
+        client.call(1, bytes(60_000))
+        assert (await client.answered(1))["grpc-status"] == "0"
+        await client.close()
+    assert max(sum(pieces[a:b]) for a, b in pairwise([0, *sorted(turns)])) <= 2 * RECORD_BYTES
+
+
+async def test_closed_session_with_a_client_certificate_is_not_cached(
+    certificates: Certificates,
+) -> None:
+    """It would take memory, and could be resumed after the certificate has expired."""
+
+    def request(port: int, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool]:
+        plain = socket.create_connection(("127.0.0.1", port), WAIT_SECONDS)
+        with client.wrap_socket(plain, session=session) as tls:
+            found = tls.session, bool(tls.session_reused)
+            tls.sendall(b"GET /health HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n")
+            assert b"200 OK" in tls.makefile("rb").read()
+            return found
+
+    server = server_context(certificates, client_auth=True)
+    server.options |= ssl.OP_NO_TICKET
+    client = client_context(certificates, ["http/1.1"], with_certificate=True)
+    client.maximum_version = ssl.TLSVersion.TLSv1_2
+    async with running(ssl=server) as run:
+        session, _ = await asyncio.to_thread(request, run.port, None)
+        await run.until(lambda: not server.session_stats()["number"])
+        assert not (await asyncio.to_thread(request, run.port, session))[1]

@@ -19,7 +19,6 @@ import httptools
 from kvserver.transport.body_stream import BodyStream
 from kvserver.transport.context import ServerContext
 from kvserver.transport.handler_turns import HandlerTurns
-from kvserver.transport.http1.paced_input import PacedInput
 from kvserver.transport.http_message import (
     BODILESS,
     HttpRequest,
@@ -29,6 +28,7 @@ from kvserver.transport.http_message import (
     text_response,
 )
 from kvserver.transport.memory_limit import Usage
+from kvserver.transport.paced_input import PacedInput
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES
 

@@ -24,9 +24,9 @@ from kvserver.transport.body_stream import BodyStream
 from kvserver.transport.context import ServerContext
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
 from kvserver.transport.handler_turns import HandlerTurns
-from kvserver.transport.http1.paced_input import PacedInput
 from kvserver.transport.http_message import HttpRequest, HttpResponse, close_body
 from kvserver.transport.memory_limit import Usage
+from kvserver.transport.paced_input import PacedInput
 
 PARSED_BYTES = 128
 """How many bytes of WebSocket input are parsed in one step."""

@@ -1,4 +1,4 @@
-"""Passes the input of an HTTP/1.1 or WebSocket connection to its parser, a little at a time.
+"""Passes the input of a TLS, HTTP/1.1 or WebSocket connection to its parser, a little at a time.
 
 Invariant: the socket is read only while no input is buffered, so the kernel's buffers slow down a
 fast client. Used only on the event loop."""
@@ -45,8 +45,12 @@ class PacedInput:
     def held_bytes(self) -> int:
         return len(self._held)
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes, must_wait: bool = False) -> None:
+        """Add input. With `must_wait`, none of it is parsed before other connections have run."""
         self._held = self.take_rest() + data
+        if must_wait:
+            self.await_turn()
+            self._read(False)
         self.resume()
 
     def take_rest(self) -> bytes:
@@ -70,8 +74,7 @@ class PacedInput:
         used = 0
         while self._handled < len(self._held) and (size := self._bytes_max()):
             if used and (used >= SLICE_BYTES or self._turns.check_clock()):
-                self._awaits_turn = True
-                self._turns.add(self._take_turn)
+                self.await_turn()
                 break
             piece = self._held[self._handled : self._handled + size]
             self._handled += len(piece)
@@ -80,6 +83,12 @@ class PacedInput:
         if self._handled >= len(self._held):
             self._held, self._handled = b"", 0
         self._read(not self._held)
+
+    def await_turn(self) -> None:
+        """Resume after other connections have run."""
+        if not self._awaits_turn:
+            self._awaits_turn = True
+            self._turns.add(self._take_turn)
 
     def _take_turn(self) -> None:
         self._awaits_turn = False
