@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -103,7 +104,7 @@ def test_cluster_is_not_checked_anonymously_before_the_etcd_sign_in(
 
     def healthy(reader: Reader):
         users.append(reader.cluster.user_name)
-        return health(member(1))
+        return health(replace(member(1), reached_at=cluster.endpoint_list[0]))
 
     monkeypatch.setattr(Reader, "health", healthy)
     monkeypatch.setattr("console.monitoring.summary.WAIT_SECONDS", CALL_SECONDS_MAX)
