@@ -89,8 +89,8 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
         if code:
             raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
         after = Path(path).read_bytes()
-        if after != before and not before.endswith(b"\n") and after == before + b"\n":
-            after = before  # editors add a final newline
+        if not before.endswith(b"\n"):
+            after = after.removesuffix(b"\n")  # editors add a final newline
         reason = problem(after, kind)
         if not reason:
             return after

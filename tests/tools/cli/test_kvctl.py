@@ -44,7 +44,7 @@ def test_edit_command_stores_the_new_value_and_keeps_the_lease_of_the_key(
 ) -> None:
     lease = done("lease", "grant", "600").split()[1]
     done("put", "edit/a", '{"n": 1}', f"--lease={lease}")
-    done("edit", "edit/a", VISUAL=editor("sed -i s/1/2/ $1"))
+    done("edit", "edit/a", VISUAL=editor("sed -i s/1/2/ $1; echo >> $1"))  # as vi does
     fields = done("get", "edit/a", "-w", "fields", "--hex")
     assert '"Value" : "{\\"n\\": 2}"' in fields
     assert f'"Lease" : {lease}' in fields
