@@ -14,6 +14,10 @@ import yaml
 YamlReader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 YAML_DEPTH_MAX = 100
 """The parser's time for each token grows with the depth."""
+LONG_TOML_NAME = re.compile(
+    r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){20}"""
+)
+"""The parser's memory grows with the square of a name's parts, so such a text isn't checked."""
 JSON_TOKEN = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*:)?|[{}]|NaN|Infinity')
 
 
@@ -128,6 +132,8 @@ def _yaml(text: str) -> Problem | None:
 
 
 def _toml(text: str) -> Problem | None:
+    if LONG_TOML_NAME.search(text):
+        return None
     try:
         tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

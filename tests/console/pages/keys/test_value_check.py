@@ -47,6 +47,12 @@ def test_deeply_nested_json_is_reported_as_a_problem() -> None:
     assert problem and problem.message == "Nested too deeply"
 
 
+@pytest.mark.parametrize("part", ["a.", '"\\"=" . ', "'a'\t."])
+def test_toml_name_with_very_many_parts_is_not_parsed(part: str) -> None:
+    assert problem_of(b"/a.toml", None, part * 10 + "a = ")
+    assert problem_of(b"/a.toml", None, part * 1000 + "a = ") is None
+
+
 def test_yaml_check_does_not_expand_aliases() -> None:
     levels = (f"- &a{level + 1} [*a{level}, *a{level}]\n" for level in range(100))
     assert problem_of(b"/a.yaml", None, "- &a0 x\n" + "".join(levels)) is None
