@@ -151,6 +151,7 @@ def _rows(cluster: Cluster, health: Health, second: int) -> Iterable[Sample]:
             sample.db_in_use_bytes = status.db_in_use_bytes
             sample.db_quota_bytes = status.db_quota_bytes
             sample.revision = status.revision
+            sample.applied_index = status.applied_index
             sample.applied_lag = status.applied_lag
             sample.round_trip_ms = 1000 * (member.round_trip_seconds or 0)
             slowest = disk_times.slowest_ms(cluster, member.hex_id)

@@ -51,19 +51,22 @@ def _thin_span(first: int, until: int) -> int:
             # A member counts as down, or as the leader, if it was so in most samples.
             is_up=2 * group["up"] >= group["count"],
             is_leader=2 * group["led"] > group["count"],
+            applied_index=group["applied"],
             **{name: group[name] for name in MAXIMA},
         )
-        for group in by_slot(fine, COARSE_SECONDS)
+        for group in by_slot(fine, COARSE_SECONDS, applied=Max("applied_index"))
     ]
     with transaction.atomic():
         Sample.objects.bulk_create(rows, ignore_conflicts=True)
         return fine.delete()[0]
 
 
-def by_slot(samples: QuerySet[Sample], slot_seconds: int) -> Iterable[Mapping[str, Any]]:
+def by_slot(
+    samples: QuerySet[Sample], slot_seconds: int, **more: Max
+) -> Iterable[Mapping[str, Any]]:
     """Aggregate health samples by member and period of `slot_seconds`, oldest first. Each row has
-    the `MAXIMA` fields and three sample counts: all (`count`), responding (`up`), leading
-    (`led`)."""
+    the `MAXIMA` fields, the aggregates `more`, and three sample counts: all (`count`), responding
+    (`up`), leading (`led`)."""
     return (
         samples.annotate(slot=F("second") / slot_seconds)
         .values("cluster", "slot", "member")
@@ -72,6 +75,7 @@ def by_slot(samples: QuerySet[Sample], slot_seconds: int) -> Iterable[Mapping[st
             up=Count("pk", filter=Q(is_up=True)),
             led=Count("pk", filter=Q(is_leader=True)),
             **{name: Max(name) for name in MAXIMA},
+            **more,
         )
         .order_by("slot")
     )

@@ -3,6 +3,7 @@
 Each sample of the console contains the revision that the cluster had reached
 (monitoring/recorder.py). Between two samples nothing is known, so results are intervals.
 Samples without a leader are ignored: the members that the console can't reach may have been ahead.
+A restored cluster gives old revisions to new changes, so all samples before a restore are ignored.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ from array import array
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from math import inf
 
-from django.db.models import Count, Max, Min, Q
+from django.db.models import Count, F, Max, Min, Q
 from django.utils.timezone import localtime
 
 from console.models import Cluster, Sample
@@ -34,9 +36,11 @@ class SampledRevisions:
         """For each revision, the end of the first sample that has it."""
         self._current_until = array("q")
         """For each revision, the last time at which it was certainly the newest."""
-        self._discarded: list[tuple[int, int]] = []
-        """The periods whose revisions a restore has discarded."""
         self._members: set[str] = set()
+        self._applied_index = 0
+        self._surplus_min = -inf
+        """A lower bound for the Raft index minus the revision. Each revision takes a log entry, so
+        this difference never falls. A restore keeps the revision and starts a new log."""
         self._read_until = 0
 
     def update(self, cluster: Cluster) -> None:
@@ -49,28 +53,34 @@ class SampledRevisions:
                 second__gt=self._read_until,
             )
             rows = samples.order_by("second").values_list("second", "grain_seconds")
-            for second, grain, revision, leaders, *members in rows.annotate(
+            for second, grain, revision, applied, committed, leaders, *members in rows.annotate(
                 newest=Max("revision"),
+                applied=Max("applied_index"),
+                committed=Max(F("applied_index") + F("applied_lag")),
                 leaders=Count("pk", filter=Q(is_leader=True)),
                 first=Min("member"),
                 last=Max("member"),
             ):
                 if not revision or not leaders:
                     continue
-                if self._members.isdisjoint(members):  # the connection leads to another cluster
+                if self._members.isdisjoint(members) or not self.continues(revision, committed):
                     del self._revisions[:], self._reached_by[:], self._current_until[:]
-                    self._members.clear()
+                    self._members, self._surplus_min = set(), -inf
+                else:
+                    # A member doesn't report both at one instant, so take the earlier index.
+                    self._surplus_min = max(self._surplus_min, self._applied_index - revision)
                 self._members.update(members)
                 self._add(second, grain, revision)
-                self._read_until = second
+                self._applied_index, self._read_until = applied, second
+
+    def continues(self, revision: int, raft_index: int) -> bool:
+        """Whether a cluster in this state can have the history of the samples."""
+        newest = max(self._revisions[-1:], default=0)
+        surplus_min = max(self._surplus_min, self._applied_index - revision)
+        return revision >= newest and raft_index - revision >= surplus_min
 
     def _add(self, second: int, grain: int, revision: int) -> None:
-        # A restored cluster has a lower revision; forget the higher ones.
-        kept = bisect_right(self._revisions, revision)
-        if kept < len(self._revisions):
-            self._discarded.append((self._current_until[kept - 1] if kept else 0, second + grain))
-        del self._revisions[kept:], self._reached_by[kept:], self._current_until[kept:]
-        if not kept or self._revisions[-1] < revision:
+        if not self._revisions or self._revisions[-1] < revision:
             self._revisions.append(revision)
             self._reached_by.append(second + grain)
             self._current_until.append(0)
@@ -87,8 +97,6 @@ class SampledRevisions:
     def bounds(self, at: datetime) -> tuple[int, int]:
         """Bounds for the revision that was current at a time. An unknown bound is 0."""
         with self._lock:
-            if any(start < at.timestamp() < end for start, end in self._discarded):
-                return 0, 0
             earlier = bisect_right(self._reached_by, at.timestamp())
             later = bisect_left(self._current_until, at.timestamp())
             return (

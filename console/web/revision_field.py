@@ -15,7 +15,12 @@ from django.utils.timezone import get_current_timezone, now
 
 from console.cluster_api import ClusterError, Reader
 from console.domain.paging import EVERYTHING
-from console.monitoring.time_lookup import NoRevisionAtTime, RevisionAtTime, revision_at_time
+from console.monitoring.time_lookup import (
+    NoRevisionAtTime,
+    RevisionAtTime,
+    revision_at_time,
+    sampled_revisions,
+)
 from console.web.errors import plain
 from console.web.key_urls import BadAddress
 from kvserver.platform.times import BadTime, parse_time
@@ -24,6 +29,7 @@ PARAMETERS = {
     **dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev"),
 }
 """The query parameter for a revision, by route."""
+RESTORED = "The cluster's history isn't the one that the console recorded. Enter a revision."
 
 
 def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
@@ -70,6 +76,11 @@ def look_up(reader: Reader, text: str) -> RevisionAtTime | None:
     requested = time_of(text, asked)
     if requested is None:
         return None
+    sampled = sampled_revisions(reader.cluster)
+    health = reader.health()  # the last sample may be older than a restore
+    states = [(s.revision, s.raft_index) for row in health.rows if (s := row.member.status)]
+    if health.leader and not sampled.continues(*max(states)):
+        raise NoRevisionAtTime(RESTORED)
     try:
         newest, compacted = reader.retained(EVERYTHING)
     except ClusterError:

@@ -205,7 +205,7 @@ def _revision(reader: Reader, text: str, prefix: bytes, notes: list[str]) -> int
         number = found.revision if found else number_of(text)
     except (BadAddress, NoRevisionAtTime) as error:
         raise forms.ValidationError({"revision": sentence(error)}) from None
-    if found and not found.is_exact:
+    if found:
         notes.append(found.description)
     if number and number > (newest := reader.newest_revision(prefix_range(prefix))):
         raise forms.ValidationError({"revision": f"The newest revision is {newest}."})

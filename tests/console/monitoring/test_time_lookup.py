@@ -11,6 +11,7 @@ import pytest
 from django.urls import reverse
 
 from console.models import Cluster, Sample
+from console.monitoring.thinning import thin
 from console.monitoring.time_lookup import (
     NoRevisionAtTime,
     SampledRevisions,
@@ -30,7 +31,9 @@ def sampled(db: None) -> Cluster:
     return Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
 
 
-def sample(cluster: Cluster, second: int, revision: int, *, grain: int = 10, member: str = "a"):
+def sample(
+    cluster: Cluster, second: int, revision: int, *, grain: int = 10, member: str = "a", index=0
+):
     return Sample.objects.create(
         cluster=cluster,
         second=START + second,
@@ -40,6 +43,7 @@ def sample(cluster: Cluster, second: int, revision: int, *, grain: int = 10, mem
         is_up=revision > 0,
         is_leader=True,
         revision=revision,
+        applied_index=index or revision,
     )
 
 
@@ -111,6 +115,30 @@ def test_time_before_a_restore_is_not_mapped_to_a_reused_revision(sampled: Clust
     with pytest.raises(NoRevisionAtTime):
         moment(sampled, 50)
     assert moment(sampled, 115).revision == 20
+
+
+@pytest.mark.parametrize("is_thinned", [False, True])
+def test_restore_is_noticed_although_the_revision_has_caught_up(sampled, is_thinned: bool) -> None:
+    """The snapshot had revision 50, and the new log is longer than the old one by now."""
+    for second, revision, index in (
+        (0, 100, 105),
+        (300, 100, 105),
+        (600, 900, 855),
+        (900, 900, 855),
+    ):
+        sample(sampled, second, revision, index=index)
+    if is_thinned:
+        thin(START + 200_000)
+    with pytest.raises(NoRevisionAtTime):
+        moment(sampled, 450)
+    assert moment(sampled, 950).is_exact
+
+
+def test_restore_since_the_last_sample_is_noticed(as_viewer, cluster, store: Store, prefix) -> None:
+    revision = store.put(prefix, b"v")
+    sample(cluster, int(time()) - START - 60, revision, index=10**9)
+    answer = as_viewer.get("/c/one/keys", {"rev": "30 s ago"})
+    assert answer.status_code == 422 and "Enter a revision" in answer.text
 
 
 def test_member_that_is_cut_off_does_not_prove_that_nothing_was_written(sampled: Cluster) -> None:

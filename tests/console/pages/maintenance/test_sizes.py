@@ -385,6 +385,7 @@ def sample(cluster, at, revision: int, in_use: int, member: str = "1") -> None:
         is_up=True,
         is_leader=True,
         revision=revision,
+        applied_index=revision,
         db_in_use_bytes=in_use,
     )
 
