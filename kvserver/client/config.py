@@ -161,6 +161,7 @@ class ClientConfig:
             token=options.get("token"),
             timeout_seconds=options.get("timeout_seconds", 10.0),
             waits_for_ready=True,
+            keepalive_seconds=10.0,  # etcd allows a ping every five seconds
             receive_bytes_max=options.get("receive_bytes_max", MESSAGE_BYTES_MAX),
             send_bytes_max=options.get("send_bytes_max", MESSAGE_BYTES_MAX),
         )

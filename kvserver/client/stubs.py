@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import sys
 import threading
@@ -18,14 +17,12 @@ from google.protobuf.descriptor_pb2 import MethodDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.errors import NO_CONNECTION, CallFailed, is_member_at_fault
+from kvserver.client.errors import CallFailed, is_member_at_fault, is_unreachable
 from kvserver.client.waiting import in_thread, is_blocking, monotonic, wake_job
 from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
 OPTIONS: tuple[tuple[str, Any], ...] = (
-    # A member that comes back is found again within seconds, not within gRPC's two minutes.
     ("grpc.initial_reconnect_backoff_ms", 200),
-    ("grpc.max_reconnect_backoff_ms", 2000),
     # Keepalive pings also continue on a stream that only receives.
     ("grpc.http2.max_pings_without_data", 0),
     # The pings that measure the bandwidth are answered behind large messages, and would time out
@@ -39,17 +36,22 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     # Two clients with different credentials for one address never share a connection.
     ("grpc.use_local_subchannel_pool", 1),
 )
-CONNECTIONS_MAX = 4
-RETIRED_SECONDS = 40.0
-"""The time within which gRPC closes a connection that is unused or dead."""
+REPLACE_SECONDS = 0.5
+"""The least time between two new channels of a pool. It doubles until one answers."""
+REPLACE_SECONDS_MAX = 8.0
+"""Enough for a slow handshake, and spares members that have no leader."""
+UNREACHABLE_SECONDS_MAX = 1.0
+"""The limit instead while connecting fails."""
 WELL_SECONDS = 3.0
 """For how long after its last response a connection gets writes without a probe."""
 
-_grpc_loop: asyncio.AbstractEventLoop | None = None
+Loop = asyncio.AbstractEventLoop | None
+
+_grpc_loop: Loop = None
 _grpc_loop_process = 0
 
 
-def grpc_loop() -> asyncio.AbstractEventLoop | None:
+def grpc_loop() -> Loop:
     """Return the running event loop if the current coroutine can use `grpc.aio`, which is the
     cheapest way to wait for a call there. It is reliable with only one running loop at a time, so
     further loops wait for the futures of an ordinary channel. So does a process whose parent has
@@ -67,46 +69,75 @@ def grpc_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class Pool:
-    """Connections to one endpoint, of which new calls use the `current` one. Thread-safe.
+    """The channels to one endpoint. Thread-safe. New calls use the current one, which is the newest
+    or the last to answer.
 
-    A connection that is silent or fails may be dead, be busy with a large message, or lead through
-    a load balancer to a bad member. It is retired, but not closed, because it may only be slow."""
+    A channel on which a call fails or is silent is replaced. Its connection may be dead, or lead
+    through a load balancer to a bad member. gRPC can't be left to reconnect either: it keeps a
+    name's old address for 30 seconds, and releases before 1.80 may never succeed. The calls of a
+    replaced channel continue, because it may only be slow."""
 
     def __init__(self, connect: Callable[[], Stubs]) -> None:
         self._connect = connect
+        self._lock = threading.RLock()  # a finalizer may run while it is held
         self.current = connect()
         self.connections = [self.current]
+        self._answered: Stubs | None = None
+        self._opened_at, self._pause = monotonic(), REPLACE_SECONDS
 
-    def record(self, used: Stubs, failure: CallFailed | None = None) -> None:
-        """Take note of the outcome of a call. A connection that answers becomes the current one."""
-        if failure and is_member_at_fault(failure) and NO_CONNECTION not in failure.message:
-            self.retire(used)
-        elif failure and not failure.message.startswith("etcdserver: "):
-            used.well_until = 0.0
-        else:
-            used.well_until, used.retired_at = monotonic() + WELL_SECONDS, -math.inf
-            self.current = used
+    def take(self, check: Callable[[Stubs], object] = lambda _: None) -> Stubs:
+        """Return the channel for a new call, which stays open until `release`.
 
-    def retire(self, used: Stubs) -> None:
-        """Let new calls use another connection, if possible one that hasn't been retired lately."""
-        used.well_until, used.retired_at = 0.0, monotonic()
-        if used is self.current:
-            best = min(self.connections, key=lambda stubs: stubs.retired_at)
-            is_suspect = best.retired_at > used.retired_at - RETIRED_SECONDS
-            if is_suspect and len(self.connections) < CONNECTIONS_MAX:
-                self.connections.append(best := self._connect())
-            self.current = best
+        If a replacement has failed too, new connections may be refused while an old one works.
+        `check` then takes the last channel that has answered, and starts a call on it."""
+        with self._lock:
+            failed = self.current
+            if failed.has_failed and monotonic() >= self._opened_at + self._pause:
+                self._opened_at = monotonic()
+                self._pause = min(self._pause * 2, REPLACE_SECONDS_MAX)
+                self.connections.append(new := self._connect())
+                self.current = new
+                for stubs in [s for s in self.connections if not s.calls]:
+                    if stubs not in (new, self._answered):
+                        self.connections.remove(stubs)
+                        stubs.close_soon()
+                if (earlier := self._answered) and earlier is not failed:
+                    earlier.calls += 1
+                    check(earlier)
+            taken = self.current
+            taken.calls += 1
+            return taken
+
+    def release(self, used: Stubs, failure: CallFailed | None, is_cancelled: bool = False) -> None:
+        """Record the end of a call."""
+        with self._lock:
+            used.calls -= 1
+            if is_cancelled:
+                return
+            if failure and is_member_at_fault(failure):
+                used.fail()
+                if is_unreachable(failure):
+                    self._pause = min(self._pause, UNREACHABLE_SECONDS_MAX)
+                    self._answered = None if used is self._answered else self._answered
+            elif failure and not failure.message.startswith("etcdserver: "):
+                used.well_until = 0.0
+            else:
+                used.well_until, used.has_failed = monotonic() + WELL_SECONDS, False
+                self.current = self._answered = used
+                self._pause = REPLACE_SECONDS
 
 
 class Stubs:
     """One channel, which connects at its first call, and the gRPC stubs of a member's services on
-    it; with `is_asyncio`, those of `grpc.aio`."""
+    it; with `loop`, those of `grpc.aio`."""
 
-    def __init__(self, endpoint: Endpoint, config: ClientConfig, is_asyncio: bool = False) -> None:
-        self.channel = _open_channel(grpc.aio if is_asyncio else grpc, endpoint, config)
+    def __init__(self, endpoint: Endpoint, config: ClientConfig, loop: Loop = None) -> None:
+        self.channel = _open_channel(grpc.aio if loop else grpc, endpoint, config)
+        self.loop = loop
         self.well_until = 0.0
         """The time until which a write needs no probe, because the member has just answered."""
-        self.retired_at = -math.inf
+        self.has_failed = False
+        self.calls = 0
         self.kv = self._service(rpc_pb2, "KV")
         self.watch = self._service(rpc_pb2, "Watch")
         self.lease = self._service(rpc_pb2, "Lease")
@@ -117,6 +148,20 @@ class Stubs:
         self.clients = self._service(clients_pb2, "Clients")
         lease_methods = rpc_pb2.DESCRIPTOR.services_by_name["Lease"].methods_by_name
         self.keep_alive_once = _method(self.channel, lease_methods["LeaseKeepAlive"], is_unary=True)
+
+    def fail(self) -> None:
+        """Let the pool replace this channel, unless it answers first."""
+        self.well_until, self.has_failed = 0.0, True
+
+    def close_soon(self) -> Future[None] | None:
+        """Close the channel without waiting: gRPC hangs if the start of a call was interrupted."""
+        if self.loop:
+            return asyncio.run_coroutine_threadsafe(self.channel.close(), self.loop)
+        try:
+            return in_thread(self.channel.close)
+        except RuntimeError:  # the interpreter exits
+            self.channel.close()
+            return None
 
     @property
     def has_background_calls(self) -> bool:

@@ -3,7 +3,7 @@
 A read goes to the member that answered last; while it is unanswered, it is joined by copies to
 each member in turn (hedged_read.py). A write is sent on a connection that has just answered, if
 necessary a probe, and again only if it has provably been refused. A connection on which any call
-fails or needs a copy is replaced, and one that answers is used again (`Pool`).
+fails or needs a copy is replaced (`Pool`).
 
 Renewals, sign-ins and the checks of a silent member are reads like any other, but have a separate
 pool, because gRPC would queue them behind large messages.
@@ -44,6 +44,7 @@ from kvserver.client.errors import (
 from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, failure_of, probe_succeeded
 from kvserver.client.stubs import (
     WELL_SECONDS,
+    Loop,
     MethodSelector,
     Pool,
     Stubs,
@@ -71,7 +72,6 @@ from kvserver.proto import rpc_pb2
 
 T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
-Loop = asyncio.AbstractEventLoop | None
 
 REQUIRE_LEADER = (("hasleader", "true"),)
 """With this metadata, a member without a leader refuses a call instead of holding it."""
@@ -136,13 +136,17 @@ class Transport:
         with self._lock:
             self.is_closed = True
             opened, self._pools = self._pools, {}
-        for (_, loop, _), pool in opened.items():
-            for stubs in pool.connections:
-                await _close_channel(stubs.channel, loop)
+        for stubs in [stubs for pool in opened.values() for stubs in pool.connections]:
+            if (loop := stubs.loop) and (
+                not loop.is_running() or loop is asyncio._get_running_loop()
+            ):
+                await stubs.channel.close()
+            elif (closing := stubs.close_soon()) and not loop:
+                await has_ended(closing, monotonic() + CLOSE_SECONDS)
 
     def stubs(self, endpoint: Endpoint) -> Stubs:
-        """Return the stubs of the connection that an ordinary blocking call would use."""
-        return self._pool(endpoint).current
+        """Return stubs that stay open until `close`. Failures of their calls go unnoticed."""
+        return self._pool(endpoint).take()
 
     def _pool(self, endpoint: Endpoint, loop: Loop = None, is_urgent: bool = False) -> Pool:
         """Return a pool of ordinary channels, or of those of `grpc.aio` for the running loop."""
@@ -156,8 +160,19 @@ class Transport:
             for ended in [other for other in self._pools if other[1] and other[1].is_closed()]:
                 del self._pools[ended]
             if key not in self._pools:
-                self._pools[key] = Pool(partial(Stubs, endpoint, self.config, loop is not None))
+                self._pools[key] = Pool(partial(Stubs, endpoint, self.config, loop))
             return self._pools[key]
+
+    def _take(
+        self, endpoint: Endpoint, select_method: MethodSelector, loop: Loop
+    ) -> tuple[Pool, Stubs]:
+        pool = self._pool(endpoint, loop, select_method in URGENT)
+
+        def check(stubs: Stubs) -> None:
+            request, seconds = rpc_pb2.StatusRequest(), self.config.connect_seconds
+            self._start(endpoint, pool, stubs, _status, request, seconds, self._token_metadata())
+
+        return pool, pool.take(check)
 
     @contextmanager
     def _calling(self, endpoint: Endpoint) -> Iterator[None]:
@@ -211,24 +226,36 @@ class Transport:
         loop: Loop = None,
     ) -> Any:
         """Start a call to one endpoint and return gRPC's future, or a task of `loop`."""
-        pool = self._pool(endpoint, loop, select_method in URGENT)
-        method = select_method(stubs := pool.current)
+        pool, stubs = self._take(endpoint, select_method, loop)
+        return self._start(endpoint, pool, stubs, select_method, request, seconds, metadata)
+
+    def _start(
+        self,
+        endpoint: Endpoint,
+        pool: Pool,
+        stubs: Stubs,
+        select_method: MethodSelector,
+        request: Any,
+        seconds: float,
+        metadata: Metadata,
+    ) -> Any:
+        method = select_method(stubs)
 
         async def on_loop() -> Any:
             return await method(request, timeout=seconds, metadata=metadata)
 
-        def record(ended: Any) -> None:
-            # The exception is always retrieved, or asyncio would log it.
-            if not ended.cancelled() and not (ended.exception() and self.is_closed):
-                pool.record(stubs, failure_of(ended, endpoint))
-
         with self._calling(endpoint):
-            if loop:
-                call = loop.create_task(on_loop())
+            if stubs.loop:
+                call = stubs.loop.create_task(on_loop())
             else:
                 call = method.future(request, timeout=seconds, metadata=metadata)
-        call.add_done_callback(record)
+        call.add_done_callback(partial(self._release, pool, stubs))
         return call
+
+    def _release(self, pool: Pool, stubs: Stubs, ended: Any) -> None:
+        # The exception is always retrieved, or asyncio would log it.
+        is_cancelled = ended is None or ended.cancelled() or (ended.exception() and self.is_closed)
+        pool.release(stubs, None if is_cancelled else failure_of(ended), is_cancelled)
 
     def stream(
         self,
@@ -240,9 +267,14 @@ class Transport:
     ) -> Any:
         """Start a streaming call to `endpoint` and return gRPC's response iterator. `requests` is
         one request or an iterator of requests. The iterator raises gRPC's errors."""
-        method = select_method(self.stubs(endpoint))
+        metadata = (*self.metadata(), *metadata)
+        pool, stubs = self._take(endpoint, select_method, None)
         with self._calling(endpoint):
-            return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
+            call = select_method(stubs)(requests, timeout=seconds, metadata=metadata)
+        weak = weakref.ref(call)  # gRPC cancels a stream that is no longer referenced
+        if not call.add_callback(lambda: self._release(pool, stubs, weak())):
+            self._release(pool, stubs, call)
+        return call
 
     async def _call(
         self,
@@ -254,9 +286,8 @@ class Transport:
         is_write: bool = False,
     ) -> Any:
         """Make one call in the cheapest way: without a thread, a task or a future."""
-        loop = grpc_loop()
-        pool = self._pool(endpoint, loop, select_method in URGENT)
-        method, seconds = select_method(stubs := pool.current), _left(deadline)
+        pool, stubs = self._take(endpoint, select_method, loop := grpc_loop())
+        method, seconds = select_method(stubs), _left(deadline)
         try:
             if loop:
                 response = await method(request, timeout=seconds, metadata=metadata)
@@ -268,7 +299,7 @@ class Transport:
                 )
         except grpc.RpcError as error:
             failure = CallFailed.from_rpc(error, str(endpoint), is_write=is_write)
-            pool.record(stubs, failure)
+            pool.release(stubs, failure)
             raise failure from None
         except (ValueError, grpc.aio.UsageError):
             if self.is_closed:
@@ -277,8 +308,11 @@ class Transport:
         except asyncio.CancelledError:  # `grpc.aio` ends the calls of a closed channel with it
             if self.is_closed and (task := asyncio.current_task()) and not task.cancelling():
                 raise _closed(endpoint, is_sent_write=is_write) from None
+            if monotonic() >= stubs.well_until:  # the caller's timeouts may be shorter than ours
+                stubs.fail()
+            pool.release(stubs, None, is_cancelled=True)
             raise
-        pool.record(stubs)
+        pool.release(stubs, None)
         return response
 
     async def _first_response(
@@ -290,24 +324,31 @@ class Transport:
         skipped: Collection[Endpoint] = (),
     ) -> tuple[Endpoint, Any]:
         hedged = partial(self._hedged, select_method, request, deadline, metadata)
-        first, is_alone = self._preferred, len(self.config.endpoints) == 1
+        first = self._preferred
         is_suspect = monotonic() < self._slow_until or self._has_failed(first)
         if skipped or is_suspect or select_method in URGENT:
             return await hedged(self._in_order(skipped), {})
-        # A busy member gets the whole time if there is no other.
-        limit = deadline if is_alone else min(deadline, monotonic() + HEDGE_SECONDS)
+        limit = min(deadline, monotonic() + self._first_attempt_seconds(deadline))
         try:
             return first, await self._call(first, select_method, request, limit, metadata)
         except CallFailed as error:
             if not is_member_at_fault(failure := error):
                 raise
-        is_slow = failure.code is Code.DEADLINE_EXCEEDED and not is_alone
+        is_slow = failure.code is Code.DEADLINE_EXCEEDED and limit < deadline
         if is_slow:
             self._slow_until = monotonic() + SLOW_SECONDS
         if monotonic() < deadline and (is_slow or failure.message == LEADER_CHANGED):
             return await hedged([*self._in_order([first]), first], {})
         self._mark_failed(first)
         return await hedged(self._in_order([first]), {first: failure})
+
+    def _first_attempt_seconds(self, deadline: float) -> float:
+        if len(self.config.endpoints) > 1:
+            return HEDGE_SECONDS
+        if not self.config.waits_for_ready:
+            return math.inf
+        # Only a new connection can be tried, so a busy member gets more time.
+        return max(HEDGE_SECONDS, min(_left(deadline) / 10, PATIENCE_SECONDS_MAX))
 
     async def _hedged(
         self,
@@ -319,22 +360,21 @@ class Transport:
         failures: dict[Endpoint, CallFailed],
     ) -> tuple[Endpoint, Any]:
         loop, is_patient = grpc_loop(), self._is_patient(deadline)
-        latest: dict[Endpoint, tuple[Any, Pool, Stubs]] = {}
+        latest: dict[Endpoint, tuple[Any, Stubs]] = {}
 
         def give_up(endpoint: Endpoint) -> None:
-            call, pool, stubs = latest.pop(endpoint)
-            if (call.cancelled() or not call.done()) and not self.is_closed:
-                pool.retire(stubs)
+            call, stubs = latest.pop(endpoint)
+            if call.cancelled() or not call.done():
+                stubs.fail()
 
         def start(endpoint: Endpoint) -> Any:
             if endpoint in latest:
                 give_up(endpoint)
-            pool, seconds = self._pool(endpoint, loop, select_method in URGENT), _left(deadline)
+            (pool, stubs), seconds = self._take(endpoint, select_method, loop), _left(deadline)
             if select_method is _status and not is_patient:
                 seconds = min(seconds, self._probe_seconds(endpoint))
-            stubs = pool.current
-            call = self.start_call(endpoint, select_method, request, seconds, metadata, loop)
-            latest[endpoint] = call, pool, stubs
+            call = self._start(endpoint, pool, stubs, select_method, request, seconds, metadata)
+            latest[endpoint] = call, stubs
             return call
 
         needs_probes = select_method not in CHEAP and len(self.config.endpoints) > 1
@@ -505,7 +545,7 @@ class Transport:
         """Try this endpoint last for some seconds, and on another connection."""
         self._mark_failed(endpoint)
         if pool := self._pools.get((endpoint, None, False)):
-            pool.retire(pool.current)
+            pool.current.fail()
 
     def _mark_failed(self, endpoint: Endpoint) -> None:
         self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
@@ -631,18 +671,6 @@ URGENT = frozenset({renewal, renewal_at_proxy, _authenticate, _urgent_status})
 CHEAP = frozenset({renewal, renewal_at_proxy, _status})
 
 
-async def _close_channel(channel: Any, loop: Loop) -> None:
-    if loop is None:
-        try:  # gRPC waits for ever for a call whose start was interrupted
-            await has_ended(in_thread(channel.close), monotonic() + CLOSE_SECONDS)
-        except RuntimeError:  # the interpreter exits
-            channel.close()
-    elif not loop.is_running() or loop is asyncio._get_running_loop():
-        await channel.close()
-    else:
-        asyncio.run_coroutine_threadsafe(channel.close(), loop)
-
-
 def _left(deadline: float) -> float:
     return max(deadline - monotonic(), CALL_SECONDS_MIN)
 
@@ -681,8 +709,8 @@ def _before_fork() -> None:
                 return
             for transport in in_use:
                 transport._pools = {}
-            for found in stubs:  # in threads, because it can hang
-                in_thread(found.channel.close)
+            for found in stubs:
+                found.close_soon()
         forks[forking] = True
         threading.Event().wait(0.002)
     forks[forking] = True

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 
 import grpc
 import pytest
 
-from kvserver.client import CallFailed, Code
-from kvserver.client.stubs import CONNECTIONS_MAX, Pool
+from kvserver.client import AsyncClient, CallFailed, Code
+from kvserver.client.errors import NO_CONNECTION
+from kvserver.client.stubs import Pool, Stubs
 from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
 
+TIMEOUT = CallFailed(Code.DEADLINE_EXCEEDED, "", "", was_sent=True)
+REFUSED = CallFailed(Code.UNAVAILABLE, NO_CONNECTION, "", was_sent=True)
 RESPONSES = {
     "Range": rpc_pb2.RangeResponse(kvs=[{"key": b"k"}]),
     "LeaseKeepAlive": rpc_pb2.LeaseKeepAliveResponse(TTL=600),
@@ -78,13 +82,70 @@ def test_sign_in_and_renewal_leave_a_bad_connection(
     assert etcd.renew_lease(7).TTL == 600
 
 
-def test_pool_is_bounded_and_returns_to_a_connection_that_was_only_slow() -> None:
-    pool = Pool(lambda: SimpleNamespace(retired_at=-float("inf")))
-    first, timeout = pool.current, CallFailed(Code.DEADLINE_EXCEEDED, "", "", was_sent=True)
-    for _ in range(3):  # concurrent calls replace it once
-        pool.record(first, timeout)
-    assert len(pool.connections) == 2 and pool.current is not first
-    for _ in range(20):
-        pool.record(pool.current, timeout)
-    pool.record(first)
-    assert pool.current is first and len(pool.connections) == CONNECTIONS_MAX
+def test_read_leaves_a_silent_connection_to_the_only_endpoint(
+    member: Member, connect, monkeypatch
+) -> None:
+    member.fault = "silence"
+    monkeypatch.setattr("kvserver.client.transport.PATIENCE_SECONDS_MAX", 0.0)
+    assert connect(member.address).get("k") is not None
+
+
+def test_cancelled_read_leaves_a_silent_connection(member: Member) -> None:
+    async def read_with_own_timeout() -> None:
+        async with AsyncClient(member.address, timeout_seconds=3600) as etcd:
+            for attempt in range(1, 30):
+                with suppress(TimeoutError):
+                    assert await asyncio.wait_for(etcd.get("k"), attempt * 0.3)
+                    return
+            pytest.fail("all reads were silent")
+
+    member.fault = "silence"
+    asyncio.run(read_with_own_timeout())
+
+
+class Channel(Stubs):
+    def __init__(self) -> None:
+        self.calls, self.has_failed, self.is_closed = 0, False, False
+
+    def close_soon(self) -> None:
+        self.is_closed = True
+
+
+@pytest.fixture
+def now(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    clock = [0.0]
+    monkeypatch.setattr("kvserver.client.stubs.monotonic", lambda: clock[0])
+    return clock
+
+
+@pytest.mark.parametrize(("failure", "channels"), [(REFUSED, 61), (TIMEOUT, 11)])
+def test_failing_channels_are_replaced_at_a_bounded_rate_and_closed(
+    now: list[float], failure: CallFailed, channels: int
+) -> None:
+    pool, used = Pool(Channel), set()
+    for step in range(240):
+        now[0] = step / 4
+        used.add(channel := pool.take())
+        assert not channel.is_closed
+        pool.release(channel, failure)
+    assert len(used) == channels
+    assert [channel for channel in used if not channel.is_closed] == pool.connections == [channel]
+
+
+def test_replaced_channel_keeps_its_calls_and_is_used_again_if_it_answers(now: list[float]) -> None:
+    pool = Pool(Channel)
+    slow = pool.take()
+    pool.release(pool.take(), TIMEOUT)
+    now[0] += 60
+    assert pool.take() is not slow and not slow.is_closed
+    pool.release(slow, None)
+    assert pool.take() is slow
+
+
+def test_channel_that_has_answered_is_checked_if_new_ones_are_refused(now: list[float]) -> None:
+    pool, checked = Pool(Channel), []
+    established = pool.current
+    for outcome in (None, TIMEOUT, REFUSED, REFUSED):
+        now[0] += 60
+        pool.release(pool.take(checked.append), outcome)
+    assert checked == [established] and not established.is_closed

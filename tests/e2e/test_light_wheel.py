@@ -30,7 +30,8 @@ def use(endpoint):
         assert pickle.loads(pickle.dumps(next(events))).kv == etcd.get("key")
 """
 PROJECT_TEST = f"""
-import aetcd, django, json, urllib.request
+import aetcd, django, json, pytest, urllib.request
+from kvserver.client import Unavailable
 {SESSION}
 async def use_both(keydeck):
     async with aetcd.Client(keydeck.host, keydeck.port) as other:
@@ -44,6 +45,18 @@ def test_both_clients(keydeck):
     asyncio.run(use_both(keydeck))
     with urllib.request.urlopen(keydeck.endpoint + "/v3/kv/range", b'{{"key": "a2V5"}}') as found:
         assert json.load(found)["kvs"]
+
+def test_restart(keydeck):
+    with Client(keydeck.endpoint, timeout_seconds=60) as etcd:
+        for value in (b"1", b"2"):
+            etcd.put("key", "before")
+            keydeck.kill()
+            with pytest.raises(Unavailable):
+                etcd.with_options(timeout_seconds=2).get("key")
+            keydeck.start()
+            with etcd.watch("key") as events:
+                etcd.put("key", value)
+                assert events.get(timeout_seconds=60).kv.value == value
 """
 
 
