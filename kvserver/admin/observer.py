@@ -145,8 +145,9 @@ class Observer:
         pending = []
         for endpoint in endpoints:
             is_unresponsive, timer = endpoint in self._unresponsive, Timer()
-            status = self._transport.stubs(endpoint).maintenance.Status
-            call = status.future(rpc_pb2.StatusRequest(), timeout=seconds, metadata=metadata)
+            call = self._transport.start_call(
+                endpoint, lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), seconds, metadata
+            )
             call.add_done_callback(timer.stop)
             call.add_done_callback(partial(self._record_outcome, endpoint))
             pending.append((endpoint, call, timer, is_unresponsive))
@@ -181,8 +182,8 @@ class Observer:
 
         def start_read(endpoint: Endpoint) -> Any:
             request = rpc_pb2.RangeRequest(key=b"health", count_only=True)
-            read = self._transport.stubs(endpoint).kv.Range
-            return read.future(request, timeout=seconds, metadata=REQUIRE_LEADER)
+            start = self._transport.start_call
+            return start(endpoint, lambda s: s.kv.Range, request, seconds, REQUIRE_LEADER)
 
         leaderless: set[Endpoint] = set()
         reads = HedgedRead(endpoints, start_read, hedge_seconds=HEDGE_SECONDS)
@@ -218,10 +219,12 @@ class Observer:
         """Refresh the stored member list from `endpoints`. Return None, or why that failed."""
         reason = "no member responds"
         metadata = self._transport.metadata(signs_in=False)
+        request = rpc_pb2.MemberListRequest()
         for endpoint in endpoints:
             try:
-                member_list = self._transport.stubs(endpoint).cluster.MemberList
-                listed = member_list(rpc_pb2.MemberListRequest(), seconds, metadata)
+                listed = self._transport.start_call(
+                    endpoint, lambda s: s.cluster.MemberList, request, seconds, metadata
+                ).result()
             except grpc.RpcError as error:
                 reason = failure_reason(CallFailed.from_rpc(error, str(endpoint), is_write=False))
                 continue
