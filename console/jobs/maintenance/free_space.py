@@ -174,6 +174,9 @@ class FreeSpace(Worker):
         for _ in range(HEALTH_CHECKS_MAX):
             health = self._requests.read_health()
             self.check_allowed()
+            rejected = [f for f in health.problems if f.id == "credentials-rejected"]
+            if rejected and health.has_quorum and not any(r.member.status for r in health.rows):
+                raise Stopped(f"{rejected[0].summary} {rejected[0].advice}")  # waiting can't help
             new = [text for about, text in problems(health).items() if about not in accepted]
             if not new:
                 step["state"], step["detail"] = "waiting", ""

@@ -392,6 +392,7 @@ def test_job_continues_with_the_credentials_of_its_user(personal_cluster: Cluste
         execute(job.pk, credentials=own_page)
         job.refresh_from_db()
         assert job.state == state, job.detail
+        assert own_page or "user name is empty" in job.detail
         assert not step or [job_step["state"] for job_step in job.steps] == [step]
         assert "root's" not in f"{job.__dict__}"
 
