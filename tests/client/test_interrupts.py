@@ -36,8 +36,9 @@ class Interrupter:
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Return the function's result; None if it was interrupted."""
+        hook = self._interrupt  # CPython may still call it after it has raised in a finalizer
         try:
-            sys.setprofile(self._interrupt)
+            sys.setprofile(hook)
             return function()
         except self._kind:
             return None
