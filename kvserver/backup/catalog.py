@@ -80,15 +80,29 @@ class Moment:
         ]
         return max([self.snapshot.compact_revision, *(n for n in found if n <= self.revision)])
 
-    def users_file(self) -> UsersFile | None:
-        """Return None if the users are the snapshot's. Raises `Damaged` or `TargetError`."""
+    def users_files(self) -> tuple[list[UsersFile], list[UsersFile]]:
+        """Return the changes of users whose states the moment may have, and all files near it. Both
+        are empty if the users are the snapshot's. Raises `Damaged` or `TargetError`."""
         if self.series is None or not self.series.head.users_files:
-            return None
-        files = {file.index: file for file in format.list_users(self.target, self.series.name)}
-        index = max((i for i in files if files[i].since <= self.point), default=-1)
-        if index < 0 or (index + 1 not in files and index + 1 < self.series.head.users_files):
+            return [], []
+        path = self.period.series[: self.period.series.index(self.series) + 2]
+        files: list[UsersFile] = []
+        changes: list[UsersFile] = []
+        is_whole = is_final = False
+        for series in (one for one in path if one.name >= self.snapshot.series):
+            stored = {file.index: file for file in format.list_users(self.target, series.name)}
+            files += stored.values()
+            for index in range(max(series.head.users_files, max(stored, default=-1) + 1)):
+                if (file := stored.get(index)) is None:
+                    is_whole &= is_final or series.name > self.series.name
+                elif not file.is_copy:
+                    if file.until <= self.point:
+                        changes, is_whole = [], True
+                    if not (is_final := file.since >= self.point < file.until):
+                        changes.append(file)
+        if not (is_whole and changes):
             raise Damaged(f"a file is missing in {self.target.url}/users/{self.series.name}")
-        return files[index]
+        return changes, files
 
 
 @dataclass(frozen=True, slots=True)

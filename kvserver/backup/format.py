@@ -2,7 +2,7 @@
 
     snapshots/<series>-<index>-<time>-<compact revision>-<revision>-<bytes>-<digest>.db
     changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
-    users/<series>/<index>-<since: revision>-<time>-<until: revision>-<time>
+    users/<series>/<index>-<interruptions>-<auth revision>-<enabled>[-<since>-<until>]
     compactions/<series>/<since: revision>-<time>-<compact revision>
     heads/<series>-<start: revision>-<time>[-<parent series>-<its end: revision>-<time>]
 
@@ -14,7 +14,7 @@ and indexes give the order; times never do. Series whose revisions mean the same
 Only the process that started a series writes to it, and only until a later series has a head or
 another history. The *head* says how far a series is complete, and is the only object that is ever
 overwritten. Times in names are Unix milliseconds, except a snapshot's. A compaction has only a
-name.
+name, and so has a change of users, whose `since` and `until` are each a revision and a time.
 
 A snapshot is etcd's file, unchanged; its name has the start of the SHA-256 that ends it. The other
 objects are `MAGIC`, the format number, a newline, the SHA-256 of the object's name and the rest,
@@ -56,7 +56,7 @@ _TIME = r"(\d{4}(?:0[1-9]|1[0-2])[0-3]\dT\d{6}Z)"
 _TWO = r"(\d+)-(\d+)"
 _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/{_SERIES}-(\d+)-{_TIME}-{_TWO}-(\d+)-([0-9a-f]{{16}})\.db")
 _CHANGES = re.compile(rf"{CHANGES}/{_SERIES}/(\d{{19}})-(\d{{19}})-{_TWO}-(\d+)")
-_USERS = re.compile(rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO}-{_TWO}")
+_USERS = re.compile(rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO}-([01])(?:-{_TWO}-{_TWO})?")
 _COMPACTION = re.compile(rf"{COMPACTIONS}/{_SERIES}/{_TWO}-(\d+)")
 _HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO}(?:-{_SERIES}-{_TWO})?")
 
@@ -299,27 +299,40 @@ def write_compaction(target: Target, compaction: Compaction) -> None:
 # Users
 
 
-@dataclass(frozen=True, slots=True)
-class UsersFile:
-    """A stored object with all users and roles. They took effect between `since` and `until`, and
-    replace those of lower indexes."""
+class UsersState(NamedTuple):
+    """Identifies users and roles. States compare in the order in which the cluster had them."""
 
     series: str
+    interruptions: int
+    version: AuthVersion
+
+
+@dataclass(frozen=True, slots=True)
+class UsersFile:
+    """A *change*, which says that `state` took effect between two points, or a *copy* of the users
+    that a snapshot had in `state`. Indexes have no gaps, so a missing file is noticed."""
+
     index: int
-    since: Point
-    until: Point
+    state: UsersState
+    since: Point = BEGINNING
+    until: Point = BEGINNING
+    is_copy: bool = False
 
     @property
     def name(self) -> str:
-        return f"{USERS}/{self.series}/{self.index:08}-{self.since}-{self.until}"
+        series, interruptions, (revision, is_enabled) = self.state
+        points = "" if self.is_copy else f"-{self.since}-{self.until}"
+        return f"{USERS}/{series}/{self.index:08}-{interruptions}-{revision}-{is_enabled:d}{points}"
 
 
 def list_users(target: Target, series: str) -> list[UsersFile]:
     found = []
     for name, _ in target.list(f"{USERS}/{series}"):
         if parts := _USERS.fullmatch(name):
-            index, *points = map(int, parts.groups()[1:])
-            found.append(UsersFile(series, index, Point(*points[:2]), Point(*points[2:])))
+            index, count, revision, is_enabled, *points = (int(n or 0) for n in parts.groups()[1:])
+            state = UsersState(series, count, AuthVersion(revision, bool(is_enabled)))
+            since, until = Point(*points[:2]), Point(*points[2:])
+            found.append(UsersFile(index, state, since, until, is_copy=not parts[6]))
     return found
 
 
@@ -335,10 +348,7 @@ def write_users(target: Target, file: UsersFile, users: Users) -> None:
         table: {key.hex(): value.hex() for key, value in rows.items()}
         for table, rows in users.tables.items()
     }
-    header = {"version": users.version, "tables": tables, "is_complete": users.is_complete}
-    header["hashes_revision"] = users.hashes_revision
-    header["unchanged_since"] = {name.hex(): since for name, since in users.unchanged_since.items()}
-    _write(target, file.name, _compressed(header))
+    _write(target, file.name, _compressed({"tables": tables}))
 
 
 def read_users(target: Target, file: UsersFile) -> Users:
@@ -347,9 +357,7 @@ def read_users(target: Target, file: UsersFile) -> Users:
         table: {bytes.fromhex(key): bytes.fromhex(value) for key, value in rows.items()}
         for table, rows in header["tables"].items()
     }
-    version = AuthVersion(*header["version"])
-    since = {bytes.fromhex(name): n for name, n in header.get("unchanged_since", {}).items()}
-    return Users(version, tables, header["is_complete"], header.get("hashes_revision", 0), since)
+    return Users(tables)
 
 
 # The envelope

@@ -21,7 +21,7 @@ from operator import attrgetter
 
 from kvserver.backup.format import Head
 from kvserver.backup.leases import LeaseReader, Ttls
-from kvserver.backup.users import AuthVersion
+from kvserver.backup.users import NO_USERS, AuthVersion
 from kvserver.proto import kv_pb2, rpc_pb2
 
 PENDING_BYTES_MAX = 32 * 1024 * 1024
@@ -33,7 +33,6 @@ SAMPLES_MAX = 100_000
 """More than a day of samples, for as long as the target is unavailable."""
 CLOCK_STEP_SECONDS_MAX = 1.0
 
-NO_USERS = AuthVersion(False, 0)
 _REVISION = attrgetter("revision")
 
 

@@ -9,15 +9,14 @@ name, in `TMPDIR`. All functions raise `BackupError`, or `OSError` for the file 
 from __future__ import annotations
 
 import hashlib
-import math
 import os
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
-from itertools import groupby
+from functools import partial, reduce
+from itertools import groupby, pairwise
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
@@ -28,7 +27,7 @@ from kvserver.backup.catalog import PARALLEL_READS, Moment
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import ChangesFile, UsersFile, time_text
 from kvserver.backup.target import temporary_file
-from kvserver.backup.users import Users, users_in
+from kvserver.backup.users import AuthVersion, Users, users_in
 from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.backend import tables
@@ -275,61 +274,69 @@ class _State:
     def _users(self) -> Users:
         moment, stored = self._moment, users_in(self._image)
         try:
-            users = self._recorded_users(stored)
+            changes, files = moment.users_files()
+            found = copies_around(changes, files)
+            copies = [format.read_users(moment.target, file) for file in found]
         except Damaged as error:
-            users = stored.locked()
             self.notes.append(f"Authentication is on, and users have no roles, because {error}.")
-        head = moment.series.head if moment.series else None
-        if head and head.sampled_revision < moment.revision <= head.revision:
+            return self._usable(stored.locked(), AuthVersion(stored.version.revision, True))
+        if not changes:
+            return stored
+        head = moment.period.series[-1].head
+        if head.sampled_revision < moment.revision <= head.revision:
             self.notes.append(f"Users and roles were last checked at {time_text(head.time)}.")
-        if users.is_complete:
-            return users
-        users, password = users.with_usable_root()
+        versions = [change.state.version for change in changes]
+        version = AuthVersion(max(versions).revision, any(one.is_enabled for one in versions))
+        if not found or found[0].state > changes[0].state:
+            copies.insert(0, stored)
+        if not found or found[-1].state < changes[-1].state:
+            self.notes.append(
+                "Users have lost their passwords and roles, because the backup has no snapshot "
+                "after their last change or its last interruption. Users, and the permissions of "
+                f"roles, may be out of date: check them.{self._last_known(files)}"
+            )
+            return self._usable(copies[-1].locked(), version)
+        if all(copy == copies[0] for copy in copies) and set(versions) == {copies[0].version}:
+            return copies[0]
+        self.notes.append(
+            "Users or roles have changed at about this time. Only the access that the snapshots "
+            f"before and after it both have is restored.{self._last_known(files)}"
+        )
+        return self._usable(reduce(Users.common_with, reversed(copies)), version)
+
+    def _last_known(self, files: list[UsersFile]) -> str:
+        """Name the last whole second before the moment whose users are certain."""
+        copied, moment = {file.state for file in files if file.is_copy}, self._moment
+        text = ""
+        for change, following in pairwise(file for file in files if not file.is_copy):
+            second = (following.since.time_ms - 1) // 1000
+            since = max(change.until.time, moment.period.start)
+            if change.state in copied and since <= second <= moment.time:
+                text = f" The state of {time_text(second)} has all its users."
+        return text
+
+    def _usable(self, users: Users, version: AuthVersion) -> Users:
+        users, password = users.usable(version)
         if names := [
-            one.name for one in users.users if not (one.password or one.options.no_password)
+            repr(name)[1:]
+            for name, user in users.users.items()
+            if not (user.password or user.options.no_password)
         ]:
-            text = _some([repr(name)[1:] for name in names])
-            self.notes.append(f"These users have no password until you set one: {text}.")
+            self.notes.append(f"These users have no password until you set one: {_some(names)}.")
         if password:
             self.notes.append(f"The password of root isn't known, and is now {password}")
         return users
 
-    def _recorded_users(self, stored: Users) -> Users:
-        """Return the users of the moment. Near a change, that is what both sides share."""
-        moment, last = self._moment, self._moment.users_file()
-        if not (last and moment.series):
-            return stored
-        files = format.list_users(moment.target, last.series)
-        users = self._with_passwords(last, files, stored)
-        if not users.is_complete:
-            self.notes.append("The last change of users wasn't recorded in full. Check all users.")
-        if moment.point >= last.until or moment.point == moment.period.series[-1].end:
-            return users
-        known = time_text(math.ceil(last.until.time))
-        self.notes.append(
-            "Users or roles may have changed at about this time. Only the access that existed both "
-            f"before and after is restored. They are known from {known} on."
-        )
-        for file in [file for file in reversed(files) if file.index < last.index]:
-            if moment.point < last.until and (file.since, file.until) != (last.since, last.until):
-                users, last = users.common_with(self._with_passwords(file, files, stored)), file
-        return users
 
-    def _with_passwords(self, file: UsersFile, files: list[UsersFile], stored: Users) -> Users:
-        """Read users. Passwords that may have changed come from the next snapshot, or are none."""
-        read = partial(format.read_users, self._moment.target)
-        users = read(file)
-        if users.is_complete:
-            return users
-        is_first = (file.series, file.since) == (self._moment.snapshot.series, format.BEGINNING)
-        if is_first and users.version == stored.version:
-            return stored
-        others = [stored]
-        for later in (read(one) for one in files if one.index > file.index):
-            if later.hashes_revision >= users.version.revision:
-                others.append(later)
-                break
-        return users.with_certain_passwords(others)
+def copies_around(changes: list[UsersFile], files: list[UsersFile]) -> list[UsersFile]:
+    """Return the copies of users from the last one that isn't after `changes` to the first one that
+    isn't before them, as far as they exist."""
+    copies = {file.state: file for file in files if file.is_copy}
+    states = sorted(copies)
+    if not changes:
+        return []
+    first = max(bisect_right(states, changes[0].state) - 1, 0)
+    return [copies[state] for state in states[first : bisect_left(states, changes[-1].state) + 1]]
 
 
 def _some(names: list[str]) -> str:

@@ -57,9 +57,7 @@ def _held_histories(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
         begins_alone = first.index == 0 and series.origin and not series.origin.parent
         if is_recent(first.name) and series.head.revision and not begins_alone:
             changes = next(format.list_changes(catalog.target, series.name), None)
-            users = {
-                file.until for file in _users_before(catalog.target, series.name, first.revision)
-            }
+            users = _users_before(catalog.target, series.name, first.revision)
             if (changes and changes.last <= first.revision) or len(users) > 1:
                 held.add(period.history)
     return held
@@ -162,12 +160,15 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
     for compaction in list(format.list_compactions(target, series)):
         if compaction.revision < compacted:
             target.delete(compaction.name)
-    for users in _users_before(target, series, revision)[:-1]:
-        target.delete(users.name)
+    for needed in _users_before(target, series, revision)[-1:]:
+        for users in format.list_users(target, series):
+            if users.index < needed.index:
+                target.delete(users.name)
 
 
 def _users_before(target: Target, series: str, revision: float) -> list[UsersFile]:
-    return [file for file in format.list_users(target, series) if file.until.revision < revision]
+    files = format.list_users(target, series)
+    return [file for file in files if not file.is_copy and file.until.revision < revision]
 
 
 def _delete_partial_files(target: Target, folder: str, before: float) -> None:

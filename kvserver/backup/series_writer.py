@@ -23,12 +23,13 @@ from kvserver.backup.format import (
     Point,
     StoredSnapshot,
     UsersFile,
+    UsersState,
 )
 from kvserver.backup.recording import Recording, Revision, Sample
 from kvserver.backup.retention import Retention, delete_series
 from kvserver.backup.source import clock
 from kvserver.backup.target import Target
-from kvserver.backup.users import Users, read_users, users_in
+from kvserver.backup.users import NO_USERS, Users, users_in
 from kvserver.client import CallFailed, Client, Denied
 from kvserver.client.watch_stream import WatchStream
 from kvserver.errors import BackupError
@@ -39,7 +40,7 @@ RETRY_SECONDS = 0.5
 CHECK_SECONDS = 60.0
 """How often the target is checked and retention is applied; also the longest retry delay."""
 STOP_SECONDS = 5.0
-"""How long a stop waits for the next change, and for a snapshot that is being uploaded."""
+"""How long a stop waits for the users, for the next change, and for an upload of a snapshot."""
 ONE_WEEK = Retention(seconds=7 * 86400.0)
 
 UnreadLeases = list[tuple[ChangesFile, list[leases.Ttls]]]
@@ -138,8 +139,7 @@ class SeriesWriter:
 
     _origin: Origin
     _recording: Recording
-    _users: Users
-    _users_file: UsersFile
+    _users_state: UsersState
 
     def __init__(
         self,
@@ -158,8 +158,10 @@ class SeriesWriter:
         self._stream: WatchStream | None = None
         self._has_snapshot = False
         self._unstored_users: deque[tuple[UsersFile, Users]] = deque()
-        self._users_files = 0
-        self._was_interrupted = False
+        self._storing_users = threading.Lock()
+        self._users_added = self._users_files = 0
+        self._copied_state: UsersState | None = None
+        self._interruptions = 0
         self._unstored_compactions: deque[Compaction] = deque()
         self._addresses: set[str] = set()
         self._batch: list[Revision] = []
@@ -189,9 +191,8 @@ class SeriesWriter:
 
     def _begin(self, name: str, place: lineage.Place, seen: Sample) -> None:
         parent = place.parent
-        # Before the first sample: reading many users takes longer than a series may be unobserved.
-        users = read_users(self._client, seen.auth)
-        earlier_users = self._users_of(parent) if parent else None
+        if seen.auth.is_enabled:
+            self._client.get_user("root")  # needs the role root, as snapshots do
         self._addresses = lineage.addresses_of(self._client)
         first = source.read_sample(self._client, seen.compact_revision)
         is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
@@ -203,16 +204,12 @@ class SeriesWriter:
             head = replace(parent.head, revision=parent.end.revision, digest="")
         limit = self._policy.unobserved_seconds_max
         self._recording = Recording(first, limit, self._lease_reader, head)
-        self._users_file = UsersFile(name, -1, BEGINNING, BEGINNING)
         if parent:
             since = Point.at(parent.head.sampled_revision, parent.head.time)
-            self._add_users(earlier_users or users)
-            self._change_users(users, since, self._origin.start)
-            self._follow_users(first, since)
+            self._change_users(UsersState(name, 0, first.auth), since, self._now())
             self._follow_compaction(first, parent.head.compact_revision, since)
         else:
-            self._add_users(users)
-            self._follow_users(first, self._origin.start)
+            self._change_users(UsersState(name, 0, first.auth), BEGINNING, BEGINNING)
 
     def _announce(self, parent: Series | None) -> None:
         try:
@@ -276,8 +273,7 @@ class SeriesWriter:
                 self._sample()  # the cluster may have been replaced since the last watch
                 if not recording.ended.is_set():
                     source.follow(self._stream, recording, self._note_watching)
-            with self._sampling:
-                self._was_interrupted = True
+            self._interruptions += 1  # at once: a sample may be waiting for a restored cluster
             recording.ended.wait(RETRY_SECONDS)
 
     def _note_watching(self) -> None:
@@ -299,7 +295,10 @@ class SeriesWriter:
                     self._follow_compaction(sample, last.compact_revision, since)
             except Denied as error:  # the watch would go on, and store keys without their users
                 if not self._recording.ended.is_set():
-                    self._add_users(self._users.enabled(), since, since)
+                    series, count, version = self._users_state
+                    state = UsersState(series, count + 1, version._replace(is_enabled=True))
+                    since = Point(since.revision, since.time_ms - 1)
+                    self._change_users(state, since, since)
                     self._recording.end(_text(error))
                 raise
             self._recording.add_sample(sample)
@@ -313,46 +312,35 @@ class SeriesWriter:
 
     # Users
 
-    def _users_of(self, parent: Series) -> Users | None:
-        with suppress(Damaged):
-            for file in format.list_users(self._target, parent.name)[-1:]:
-                return format.read_users(self._target, file)
-        return None
+    def _now(self) -> Point:
+        return Point.at(self._client.revision(), clock.wall())
 
     def _follow_users(self, sample: Sample, since: Point) -> None:
-        is_due = self._was_interrupted or sample.auth != self._users.version
-        if is_due and not self._recording.ended.is_set():
-            until = Point.at(self._client.revision(), clock.wall())
-            users = read_users(self._client, sample.auth, self._observer(sample))
-            if not self._recording.ended.is_set():
-                self._change_users(users, since, until)
-            self._was_interrupted = False
+        state = UsersState(self._origin.series, self._interruptions, sample.auth)
+        if state != self._users_state:
+            self._change_users(state, since, self._now())
 
-    def _observer(self, sample: Sample) -> Callable[[], None]:
-        """Return a function that keeps the cluster observed while many users are read. Its samples
-        don't advance the head, because the users may have changed again."""
-        observed = clock.monotonic()
+    def _change_users(self, state: UsersState, since: Point, until: Point) -> None:
+        self._users_state = state
+        self._unstored_users.append((UsersFile(self._users_added, state, since, until), Users({})))
+        self._users_added += 1
+        if state.version == NO_USERS:
+            self._copy_users(state.interruptions, Users.of(NO_USERS, (), ()))
 
-        def observe() -> None:
-            nonlocal sample, observed
-            if clock.monotonic() - observed >= self._policy.upload_seconds / 2:
-                sample = source.read_sample(self._client, sample.compact_revision)
-                self._recording.observe(sample)
-                observed = clock.monotonic()
+    def _copy_users(self, interruptions: int, users: Users) -> None:
+        self._copied_state = state = UsersState(self._origin.series, interruptions, users.version)
+        self._unstored_users.append((UsersFile(self._users_added, state, is_copy=True), users))
+        self._users_added += 1
 
-        return observe
+    @property
+    def _has_users(self) -> bool:
+        return self._copied_state == self._users_state
 
-    def _change_users(self, users: Users, since: Point, until: Point) -> None:
-        """Record a possible change of users, which has happened between two points."""
-        if users.version != self._users.version or not (users.is_empty and self._users.is_empty):
-            self._add_users(users.after(self._users), since, until)
-
-    def _add_users(self, users: Users, *window: Point) -> None:
-        """Without a `window`, these are a better copy of the current users."""
-        file = self._users_file
-        since, until = window or (file.since, file.until)
-        self._users, self._users_file = users, UsersFile(file.series, file.index + 1, since, until)
-        self._unstored_users.append((self._users_file, users))
+    def _store_users(self) -> None:
+        with self._storing_users:
+            while self._unstored_users:
+                format.write_users(self._target, *self._unstored_users[0])
+                self._users_files = self._unstored_users.popleft()[0].index + 1
 
     # Snapshots
 
@@ -365,7 +353,7 @@ class SeriesWriter:
             with self._progress.retried("snapshot", ended):
                 if started >= due:
                     due = started + min(self._snapshot_if_due(), CHECK_SECONDS)
-                elif not self._users.is_complete:
+                elif not self._has_users:
                     self._snapshot(index=None)
                     ended.wait(min(3 * (clock.monotonic() - started), CHECK_SECONDS))
                 pause, pauses = min(self._policy.upload_seconds / 10, RETRY_SECONDS), backoff()
@@ -392,19 +380,25 @@ class SeriesWriter:
 
     def _is_restorable(self, period: Period) -> bool:
         try:
-            period.at_revision(period.last_revision).users_file()
+            period.at_revision(period.last_revision).users_files()
         except Damaged as error:
             log.warning("taking a snapshot, because %s", error)
+            self._interruptions += 1  # records the users again
             return False
         return True
 
     def _snapshot(self, index: int | None) -> None:
         """Take a snapshot and record its users. With an `index`, also store it."""
         series, revision, ended = self._origin.series, self._sample(), self._recording.ended
-        before = self._users
-        with source.download(
-            self._client, series, index or 0, revision, ended, self._recording.note_data
-        ) as (snapshot, file):
+        interruptions = self._users_state.interruptions
+        at_first_data: list[int] = []
+
+        def note_data(now: float) -> None:
+            at_first_data[:] = at_first_data or [self._interruptions]
+            self._recording.note_data(now)
+
+        download = source.download(self._client, series, index or 0, revision, ended, note_data)
+        with download as (snapshot, file):
             users = users_in(SnapshotFile("", file.fileno()).image)
             while not ended.is_set():  # a slow link may still be congested
                 with suppress(CallFailed):
@@ -412,14 +406,9 @@ class SeriesWriter:
                     break
                 ended.wait(RETRY_SECONDS)
             with self._sampling:
-                users = replace(users, unchanged_since=before.unchanged_since)
-                if self._users is not before or users.version != before.version:
-                    is_newer = users.version.revision >= before.version.revision
-                    if is_newer and not (self._users.is_complete or ended.is_set()):
-                        users = self._users.with_passwords_of(users)
-                    else:
-                        users = self._users
-                self._add_users(users)
+                if at_first_data == [interruptions] and not ended.is_set():
+                    self._copy_users(interruptions, users)
+            self._store_users()
             if index is not None and self._wait_for_changes(snapshot):
                 self._target.write(snapshot.name, file)
                 self._has_snapshot, self._progress.snapshot_time = True, snapshot.time
@@ -455,7 +444,14 @@ class SeriesWriter:
         """Store all changes that were made before the stop, as long as the watch makes progress."""
         recording, last = self._recording, 0
         with suppress(CallFailed):
+            last, deadline = self._sample(), clock.monotonic() + STOP_SECONDS
+            while (
+                not (self._has_users or recording.ended.is_set()) and clock.monotonic() < deadline
+            ):
+                recording.ended.wait(self._policy.upload_seconds / 10)
             last = self._sample()
+        if not self._has_users:
+            log.warning("the backup ends before a snapshot has the current users and passwords")
         while True:
             before = recording.head().revision
             recording.wait_for(last, STOP_SECONDS)
@@ -507,9 +503,7 @@ class SeriesWriter:
 
     def _write_head(self) -> None:
         head = self._recording.head()  # first, so that it is no newer than the users
-        while self._unstored_users:
-            format.write_users(self._target, *self._unstored_users[0])
-            self._users_files = self._unstored_users.popleft()[0].index + 1
+        self._store_users()
         while self._unstored_compactions:
             format.write_compaction(self._target, self._unstored_compactions[0])
             self._unstored_compactions.popleft()

@@ -11,8 +11,7 @@ from dataclasses import replace
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Moment, Period
 from kvserver.backup.errors import Damaged
-from kvserver.backup.format import Point
-from kvserver.backup.restore import Restored, read_records, snapshot_file
+from kvserver.backup.restore import Restored, copies_around, read_records, snapshot_file
 from kvserver.backup.target import temporary_space
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.restore import NewCluster, restore
@@ -26,7 +25,7 @@ CLUSTER = NewCluster("default", {"default": ("http://localhost:2380",)}, "verify
 def verify(moment: Moment) -> Restored:
     """Restore a moment to a temporary data directory. The result has the size of its database.
     Raises `BackupError`, also for damage that a restore would work around."""
-    if file := moment.users_file():
+    for file in copies_around(*moment.users_files()):
         format.read_users(moment.target, file)
     with (
         snapshot_file(moment) as (path, restored),
@@ -47,7 +46,8 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
     for series in catalog.series.values():
         files = format.list_users(catalog.target, series.name)
         indexes = {file.index for file in files}
-        if not indexes >= set(range(min(indexes, default=0), series.head.users_files)):
+        first = min(indexes, default=0) if series.snapshots else 0  # retention deletes the oldest
+        if not indexes >= set(range(first, series.head.users_files)):
             yield f"a file is missing in {catalog.target.url}/users/{series.name}"
         for file in files:
             try:
@@ -58,13 +58,12 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
 
 
 def _problems(period: Period) -> Iterator[str]:
-    first = period.snapshots[0]
-    starts = [Point.at(first.revision, first.time), *(one.end for one in period.series[:-1])]
-    for series, start in zip(period.series, starts, strict=True):
-        try:
-            Moment(period, first, start.revision, start.time, (), series, start).users_file()
-        except Damaged as error:
-            yield str(error)
+    try:
+        first, series = period.snapshots[0], period.series[0]
+        start = format.Point.at(first.revision, first.time)
+        Moment(period, first, first.revision, first.time, (), series, start).users_files()
+    except Damaged as error:
+        yield str(error)
     for snapshot, later in zip(period.snapshots, [*period.snapshots[1:], None], strict=True):
         end = min(
             later.revision if later else period.last_revision, period.series[-1].head.revision

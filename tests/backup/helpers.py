@@ -35,15 +35,13 @@ def client_of(*servers: ServerProcess, **options: Any) -> Client:
 def backing_up(client: Client, target: Target, **changes: Any) -> Iterator[Runner]:
     """Run a backup until the block ends. The block begins when the present can be restored."""
 
-    def has_passwords() -> bool:
-        users = getattr(runner._writer, "_users", None)
-        return users is not None and users.is_complete
-
     runner = Runner(client, target, replace(QUICK, **changes))
     runner.start()
     try:
         wait_until(lambda: runner.progress.has_begun, SECONDS_MAX, "the first snapshot")
-        wait_until(has_passwords, SECONDS_MAX, "the passwords")
+        wait_until(
+            lambda: getattr(runner._writer, "_has_users", False), SECONDS_MAX, "the passwords"
+        )
         wait_restorable(runner)
         yield runner
     finally:

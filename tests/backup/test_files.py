@@ -120,6 +120,14 @@ def test_backup_of_format_1_is_read() -> None:
     assert (verify(moment).notes, list(find_problems(catalog))) == ([], [])
 
 
+def write_change_of_users(target: Target, series: str, index: int, point=format.BEGINNING):
+    file = format.UsersFile(
+        index, format.UsersState(series, 0, AuthVersion(index, False)), point, point
+    )
+    format.write_users(target, file, Users({}))
+    return file
+
+
 def test_newer_format_is_named(target: Target, tmp_path: Path) -> None:
     path = changes_file(tmp_path, 23)
     path.write_bytes(path.read_bytes().replace(b"backup 1", b"backup 2"))
@@ -196,7 +204,7 @@ def test_changes_are_restorable_without_the_head(target, tmp_path: Path, damage)
 def test_missing_head_of_a_continued_series_is_a_problem(target, tmp_path, number: int, last: int):
     for start, revisions in (T + 250, range(24, last + 1)), (T + 300, range(last, 29)):
         series = write_series(target, start, revisions, snapshots=[], continues=True)
-        target.write(format.UsersFile(series, 0, *[format.BEGINNING] * 2).name, io.BytesIO())
+        write_change_of_users(target, series, 0)
     next(tmp_path.glob(f"heads/{number:08}-*")).unlink()
     catalog = read_catalog(target)
     assert any("or the head that it needs" in problem for problem in find_problems(catalog))
@@ -208,7 +216,7 @@ def test_missing_head_after_a_change_of_users_is_a_problem(target, tmp_path, con
     snapshots = [] if continues else [24]
     series = write_series(target, T + 250, range(24, 25), snapshots, continues=continues)
     for index in range(2):
-        target.write(format.UsersFile(series, index, *[format.BEGINNING] * 2).name, io.BytesIO())
+        write_change_of_users(target, series, index)
     max(tmp_path.glob("heads/*")).unlink()
     catalog = read_catalog(target)
     assert any(f"heads/{series} is missing" in problem for problem in find_problems(catalog))
@@ -231,14 +239,12 @@ def test_series_whose_snapshot_is_missing_is_a_problem(target: Target, tmp_path:
 def test_users_belong_to_the_time_of_a_revision_and_are_verified_from_the_start(target, tmp_path):
     [_, series] = read_catalog(target).series.values()
     points = [format.BEGINNING, format.Point.at(22, T + 225)]
-    files = [format.UsersFile(series.name, n, point, point) for n, point in enumerate(points)]
-    for file in files:
-        format.write_users(target, file, Users(AuthVersion(False, file.index), {}, True))
+    files = [write_change_of_users(target, series.name, *one) for one in enumerate(points)]
     format.write_head(target, series.origin, replace(series.head, users_files=2))
     catalog = read_catalog(target)
     for revision, file in (20, files[0]), (22, files[0]), (23, files[1]), (24, files[1]):
         moment = catalog.find(revision=revision)
-        assert moment.users_file() == catalog.find(time=moment.time).users_file() == file
+        assert moment.users_files()[0] == catalog.find(time=moment.time).users_files()[0] == [file]
     target.delete(files[0].name)
     assert list(find_problems(catalog)) == [f"a file is missing in {tmp_path}/users/{series.name}"]
 

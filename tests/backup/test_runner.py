@@ -38,7 +38,7 @@ from kvserver.backup import (
 from kvserver.backup import runner as runner_module
 from kvserver.backup.leases import LeaseReader
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
-from kvserver.backup.users import read_users, read_version, users_in
+from kvserver.backup.users import users_in
 from kvserver.client import CallFailed, Client, Delete, Denied, Put
 from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError, Code
@@ -211,45 +211,7 @@ def test_restarted_runner_downloads_only_the_passwords(kind: str, target, tmp_pa
             client.compact(compacted, physical=True)
             client.put("k", "unseen")
     assert all(series for _, series, *_ in downloads) and len(read_catalog(target).snapshots) == 1
-    assert "in full" not in restored_users(read_catalog(target).find())[2]
-
-
-def test_series_outlasts_a_slow_first_read_of_the_users(client, target, monkeypatch) -> None:
-    delays, read_users = [], series_writer.read_users
-    for name, now in ("wall", time.time), ("monotonic", time.monotonic):
-        monkeypatch.setattr(type(source.clock), name, lambda _, now=now: now() + sum(delays))
-    monkeypatch.setattr(
-        series_writer, "read_users", lambda *a: delays.append(2 * SECONDS_MAX) or read_users(*a)
-    )
-    runner = Runner(client, target, QUICK)
-    runner.start()
-    wait_until(lambda: runner.progress.has_begun or delays[1:], SECONDS_MAX, "a snapshot")
-    runner.stop()
-    assert len(delays) == 1
-
-
-def test_series_outlasts_a_slow_read_of_changed_users(target, tmp_path, monkeypatch) -> None:
-    def slowly(client: Client, version, meanwhile=lambda: None):
-        for _ in range(6):
-            delays.append(SECONDS_MAX)
-            meanwhile()
-        return read_users(client, version, meanwhile)
-
-    delays: list[float] = []
-    for name, now in ("wall", time.time), ("monotonic", time.monotonic):
-        monkeypatch.setattr(type(source.clock), name, lambda _, now=now: now() + sum(delays))
-    with (
-        running_cluster(KEYDECK, tmp_path) as [member],
-        client_of(member) as client,
-        backing_up(client, target, unobserved_seconds_max=5 * SECONDS_MAX) as runner,
-    ):
-        writer = runner._writer
-        with writer._sampling, monkeypatch.context() as patch:
-            patch.setattr(series_writer, "read_users", slowly)
-            client.add_role("new")
-            writer._sample()
-            writer._sample()
-        assert delays and not writer._recording.end_reason
+    assert "Users" not in restored_users(read_catalog(target).find())[2]
 
 
 def test_snapshot_has_its_own_connection(client: Client, target, monkeypatch) -> None:
@@ -707,6 +669,15 @@ def test_restored_cluster_with_equal_keys_gets_its_own_passwords(target, tmp_pat
         client.change_password("alice", "new")
         for _ in range(5):  # its Raft log passes the old one
             client.grant_lease(3000)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(series_writer.SeriesWriter, "_snapshot", lambda *_, **__: None)
+            patch.setattr(series_writer, "STOP_SECONDS", 0.5)
+            (runner := Runner(client, target, QUICK)).start()
+            try:
+                wait_restorable(runner)
+            finally:
+                runner.stop()
+        assert not restored_users(read_catalog(target).find())[1]["alice"].password
         with backing_up(client, target):
             pass
     assert password_matches("new", restored_users(read_catalog(target).find())[1]["alice"].password)
@@ -756,7 +727,6 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             client_of(member, user="root", password="password") as client,
             backing_up(client, target) as runner,
         ):
-            users = runner._writer._users_file
             member.kill()
             wait_until(
                 lambda: "can't read the cluster" in runner.progress.error, SECONDS_MAX, "an error"
@@ -765,7 +735,7 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
             wait_restorable(runner)
             writer = runner._writer
-            wait_until(lambda: writer._users_file.since > users.since, SECONDS_MAX, "new users")
+            wait_until(lambda: writer._copied_state.interruptions, SECONDS_MAX, "new users")
             assert runner.progress.gaps == 0
             assert_equal(client, read_catalog(target).find())
 
@@ -778,9 +748,7 @@ def restored_users(moment: Moment) -> tuple[bool, dict[str, auth_pb2.User], str]
 
 
 @pytest.mark.parametrize("kind", kinds("3.5"))
-def test_moment_has_its_users_also_before_their_snapshot_is_taken(
-    kind, target, tmp_path, monkeypatch
-):
+def test_moment_denies_access_until_a_snapshot_has_its_users(kind, target, tmp_path, monkeypatch):
     def newest() -> tuple[bool, dict[str, auth_pb2.User], str]:
         return restored_users(read_catalog(target).find())
 
@@ -801,47 +769,15 @@ def test_moment_has_its_users_also_before_their_snapshot_is_taken(
                 client.enable_auth()
                 wait_restorable(runner)
                 is_enabled, users, notes = newest()
-                assert (is_enabled, list(users)) == (True, ["root"])
+                assert is_enabled and not users["leaver"].password and "have lost" in notes
                 assert password_matches(notes.split()[-1], users["root"].password)
-            wait_until(lambda: "in full" not in newest()[2], SECONDS_MAX, "the passwords", 0.2)
+            wait_until(lambda: not newest()[2], SECONDS_MAX, "the passwords", 0.2)
     assert password_matches("secret", newest()[1]["root"].password)
     is_enabled, users, _ = restored_users(read_catalog(target).find(time=before))
     assert not is_enabled and password_matches("old", users["leaver"].password)
     for path in Path(target.url).glob("users/*/*"):
         path.write_bytes(b"")
     assert newest()[0] and "is damaged" in newest()[2] and not newest()[1]["leaver"].password
-
-
-def test_passwords_are_restored_only_if_none_can_have_changed(target, tmp_path, monkeypatch):
-    def password(at: float | None = None) -> bytes:
-        return restored_users(read_catalog(target).find(time=at))[1]["alice"].password
-
-    with (
-        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
-        client_of(member) as client,
-    ):
-        client.add_user("alice", "old")
-        with backing_up(client, target):
-            pass
-        with monkeypatch.context() as patch:
-            patch.setattr(series_writer.SeriesWriter, "_snapshot", lambda *_, **__: None)
-            client.add_role("reader")
-            client.grant_role("alice", "reader")
-            (runner := Runner(client, target, QUICK)).start()
-            try:
-                wait_restorable(runner)
-                assert password_matches("old", password())
-                client.change_password("alice", "new")
-                wait_restorable(runner)
-                changed = wait_restorable(runner)
-                client.add_role("writer")
-                wait_restorable(runner)
-                assert password(changed) == password() == b""
-                patch.undo()
-                wait_until(password, SECONDS_MAX, "the passwords", 0.2)
-            finally:
-                runner.stop()
-    assert password_matches("new", password(changed))
 
 
 def test_password_is_recorded_although_roles_change_during_every_snapshot(
@@ -852,18 +788,24 @@ def test_password_is_recorded_although_roles_change_during_every_snapshot(
         downloads.append(arguments)
         return describe(*arguments)
 
+    def wait_for_snapshots() -> None:
+        count = len(downloads) + 3
+        wait_until(lambda: len(downloads) >= count, SECONDS_MAX, "the snapshots")
+
     downloads, describe = [], source.describe
     with (
         running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
         client_of(member) as client,
     ):
         client.add_user("alice", "old")
-        with backing_up(client, target):
-            monkeypatch.setattr(source, "describe", describe_late)
+        with backing_up(client, target) as runner, monkeypatch.context() as patch:
+            patch.setattr(source, "describe", describe_late)
             client.change_password("alice", "new")
-            count = len(downloads) + 3
-            wait_until(lambda: len(downloads) >= count, SECONDS_MAX, "the snapshots")
-    assert password_matches("new", restored_users(read_catalog(target).find())[1]["alice"].password)
+            wait_for_snapshots()
+            during = wait_restorable(runner)
+            wait_for_snapshots()
+    users = restored_users(read_catalog(target).find(time=during))[1]
+    assert password_matches("new", users["alice"].password)
 
 
 def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp_path, monkeypatch):
@@ -895,7 +837,7 @@ def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp
         with backing_up(client, target):
             pass
     is_enabled, users, notes = restored_users(read_catalog(target).find(revision=between))
-    assert is_enabled and "may have changed" in notes and "until you set one: 'alice'." in notes
+    assert is_enabled and "have changed" in notes and "until you set one: 'alice'." in notes
     assert list(users) == ["alice", "root"] and password_matches("secret", users["root"].password)
 
 
@@ -952,23 +894,6 @@ def test_history_with_unusable_last_changes_is_not_continued(client: Client, tar
     target.delete(format.list_origins(target)[1].name)
     with backing_up(client, target):
         assert read_catalog(target).newest().history != 1
-
-
-@pytest.mark.parametrize("kind", kinds("3.5")[:1])
-def test_names_that_are_not_utf_8_are_recorded(kind: str, target, tmp_path: Path) -> None:
-    name = b"m\xfcller"
-    with running_cluster(kind, tmp_path) as [one], client_of(one) as client:
-        with backing_up(client, target):
-            for method, request in (
-                ("UserAdd", b"\x0a\x06" + name + b"\x12\x01p"),
-                ("RoleAdd", b"\x0a\x06" + name),
-                ("UserGrantRole", b"\x0a\x06" + name + b"\x12\x06" + name),
-            ):
-                path = f"/etcdserverpb.Auth/{method}"
-                client.write(lambda stubs, path=path: stubs.channel.unary_unary(path), request)
-            tables = read_users(client, read_version(client)).tables
-        assert auth_pb2.User.FromString(tables["authUsers"][name]).roles == [name]
-        assert list(tables["authRoles"]) == [name]
 
 
 @pytest.mark.parametrize("kind", kinds("3.4")[:1])

@@ -1,92 +1,69 @@
-"""What two states of the users prove about the time between them."""
+"""A restore never has a password that the cluster didn't have at that moment."""
 
 from __future__ import annotations
 
 import random
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
-from kvserver.backup.users import AuthVersion, Users
-from kvserver.proto import auth_pb2
-from kvserver.storage.backend.tables import AUTH, AUTH_ROLES, AUTH_USERS
+from kvserver.backup import format, open_target, read_catalog, snapshot_file
+from kvserver.backup.format import Point, UsersFile, UsersState
+from kvserver.backup.users import AuthVersion, Users, users_in
+from kvserver.proto.auth_pb2 import Permission, Role, User
+from kvserver.storage.bbolt.digest import open_snapshot_file
+from tests.backup.helpers import write_series
+
+T = 1_800_000_000
 
 
-def state(revision: int, users: str, roles: str) -> Users:
+def state(users: str, roles: str) -> Users:
     """Each word is a user and its roles, or a role and its keys, with one letter for each."""
-    user_rows, role_rows = {}, {}
-    for name, *granted in (map(str.encode, word) for word in users.split()):
-        user_rows[name] = auth_pb2.User(name=name, roles=granted).SerializeToString()
-    for name, *keys in (map(str.encode, word) for word in roles.split()):
-        permissions = [auth_pb2.Permission(key=key) for key in keys]
-        role_rows[name] = auth_pb2.Role(name=name, keyPermission=permissions).SerializeToString()
-    tables = {AUTH: {}, AUTH_USERS: user_rows, AUTH_ROLES: role_rows}
-    return Users(AuthVersion(False, revision), tables, False)
-
-
-@pytest.mark.parametrize(
-    ("calls", "users", "roles"),
-    [
-        (0, "ar br", "r12"),
-        (2, "ar br cr", "r12"),
-        (1, "ar", "r12"),
-        (1, "a br", "r12"),
-        (1, "ar br", "r1"),
-        (1, "a b", ""),
-    ],
-)
-def test_one_more_revision_than_the_visible_calls_may_be_a_password(calls: int, users, roles):
-    before = state(10, "ar br", "r12")
-    assert state(10 + calls, users, roles).after(before).unchanged_since[b"a"] == 10
-    assert not state(11 + calls, users, roles).after(before).unchanged_since
-
-
-def test_change_that_was_read_before_its_revision_is_no_password() -> None:
-    early = state(11, "a b c", "").after(state(10, "a", ""))
-    assert state(12, "a b c", "").after(early).unchanged_since[b"a"] == 10
-    assert not state(13, "a b c", "").after(early).unchanged_since
+    user_words, role_words = ([[*map(str.encode, w)] for w in t.split()] for t in (users, roles))
+    return Users.of(
+        AuthVersion(2, False),
+        [User(name=name, roles=granted) for name, *granted in user_words],
+        [Role(name=n, keyPermission=[Permission(key=k) for k in keys]) for n, *keys in role_words],
+    )
 
 
 def test_common_access_has_nothing_that_was_granted_or_revoked() -> None:
-    common = state(20, "art br d", "r13 t1 u1").common_with(state(10, "ars bt c", "r12 s1 t"))
-    assert common.tables == state(20, "ar b", "r1 t").tables
+    common = state("art br d", "r13 t1 u1").common_with(state("ars bt c", "r12 s1 t"))
+    assert common == state("ar b", "r1 t")
 
 
-def test_permission_that_the_api_reports_for_the_role_root_is_no_change() -> None:
-    def with_root(revision: int, *permissions: auth_pb2.Permission) -> Users:
-        users = state(revision, "a", "")
-        row = auth_pb2.Role(name=b"root", keyPermission=permissions).SerializeToString()
-        return replace(users, tables={**users.tables, AUTH_ROLES: {b"root": row}})
-
-    reported = auth_pb2.Permission(range_end=b"\0")
-    assert not with_root(11, reported).after(with_root(10)).unchanged_since
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_restored_password_is_that_of_its_revision_or_none(seed: int) -> None:
-    """Users come and go, samples miss revisions, and snapshots arrive late."""
-    rng, passwords, snapshots = random.Random(seed), {}, {}
-    recorded = [state(0, "", "")]
-    for revision in range(1, 150):
-        name = rng.choice([b"a", b"b", b"c"])
-        if name in passwords and rng.random() < 0.7:
-            del passwords[name]
-        else:
-            passwords[name] = b"%d" % revision
-        seen = state(revision, b" ".join(passwords).decode(), "")
-        rows = {n: auth_pb2.User(name=n, password=p) for n, p in passwords.items()}
-        tables = {**seen.tables, AUTH_USERS: {n: u.SerializeToString() for n, u in rows.items()}}
-        snapshots[revision] = replace(seen, tables=tables, hashes_revision=revision)
-        if rng.random() < 0.8:
-            recorded.append(seen.after(recorded[-1]))
-            if rng.random() < 0.3:
-                taken = max(revision - rng.randrange(4), recorded[-1].hashes_revision, 1)
-                recorded.append(recorded[-1].with_passwords_of(snapshots[taken]))
-    restored = [
-        (users.version.revision, user)
-        for index, users in enumerate(recorded)
-        for user in users.with_certain_passwords(recorded[index : index + 9]).users
-        if user.password
-    ]
-    assert len(restored) > 50
-    assert all(user in snapshots[revision].users for revision, user in restored)
+@pytest.mark.parametrize("seed", range(3))
+def test_restored_password_is_that_of_its_moment_or_none(seed: int, tmp_path: Path) -> None:
+    """A password changes every second, samples and snapshots miss changes, and the cluster is
+    restored so that a version repeats."""
+    rng, target = random.Random(seed), open_target(str(tmp_path))
+    name = write_series(target, T, range(2, 3), snapshots=[2])
+    passwords, truth, files = dict.fromkeys([b"a", b"b", b"c"], b"first"), [], []
+    count, revision, since = 0, 2, Point(0, 0)
+    for second in range(30):
+        is_restored = rng.random() < 0.2
+        count, revision = count + is_restored, revision + (not is_restored)
+        passwords = passwords | {rng.choice(list(passwords)): b"%d" % second}
+        truth.append(passwords)
+        now = UsersState(name, count, AuthVersion(revision, False))
+        users = Users.of(now.version, [User(name=n, password=p) for n, p in passwords.items()], [])
+        if second in (0, 29) or rng.random() < 0.7:
+            files.append((UsersFile(len(files), now, since, Point.at(2, T + second)), users))
+            since = Point.at(2, T + second + 0.6)
+        if second < 28 and rng.random() < 0.5:
+            files.append((UsersFile(len(files), now, is_copy=True), users))
+    for file, users in files:
+        format.write_users(target, file, users)
+    [series] = read_catalog(target).series.values()
+    head = replace(series.head, time=T + 30, users_files=len(files))
+    format.write_head(target, series.origin, head)
+    kept = []
+    for second, passwords in enumerate(truth):
+        moment = read_catalog(target).find(time=T + second + 0.5)
+        with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as opened:
+            found = {n: u.password for n, u in users_in(opened.image).users.items() if u.password}
+        assert found.items() <= passwords.items()
+        assert found == passwords or restored.notes
+        kept.append(len(found))
+    assert 3 in kept and kept[-1] == 0

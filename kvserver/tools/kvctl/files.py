@@ -102,9 +102,7 @@ class Folder:
     arguments="<prefix>",
     help="Write the keys with a prefix as text, which `kvctl import` and the console read.",
 )
-@click.option(
-    "--format", "kind", type=click.Choice(FORMATS), default="ndjson", help="default ndjson"
-)
+@click.option("--format", "kind", type=click.Choice(FORMATS), help="default: by the file's name")
 @click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
 @backup_options
 @click.option("--output", "-o", default="-", help="a file instead of standard output")
@@ -121,6 +119,7 @@ def export(
     expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
     check_backup_options(backup_url, at, history)
+    kind = kind or _kind_of(output)
     kvs: Iterable[kv_pb2.KeyValue]
     if backup_url:
         kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev, history)
@@ -135,6 +134,10 @@ def export(
     except OSError as error:
         raise CommandFailed(f"{output}: {os_reason(error)}") from None
     print(f"{count} {'key' if count == 1 else 'keys'} written to {output}")
+
+
+def _kind_of(name: str) -> str:
+    return "yaml" if name.endswith((".yaml", ".yml")) else "ndjson"
 
 
 def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
@@ -169,7 +172,7 @@ def import_keys(
     if len(arguments) > 1:
         bad_arguments("import needs at most one file")
     name = arguments[0] if arguments else "-"
-    kind = kind or ("yaml" if name.endswith((".yaml", ".yml")) else "ndjson")
+    kind = kind or _kind_of(name)
     if name == "-" and not yes and not dry_run:
         bad_arguments("import from standard input needs --yes or --dry-run")
     connection = Connection(settings)

@@ -218,7 +218,7 @@ def test_exported_keys_can_be_imported(kvctl: Run, done: Done, tmp_path: Path, s
     done("put", f"{suffix}/binary", stdin=b"\xff\0")
     done("put", f"{suffix}/same", "same")
     path = str(tmp_path / f"keys.{suffix}")
-    exported = done("export", f"{suffix}/", "-o", path, f"--format={suffix}")
+    exported = done("export", f"{suffix}/", "-o", path)
     assert exported == f"3 keys written to {path}\n"
     done("put", f"{suffix}/text", "changed")
     done("del", f"{suffix}/binary")
