@@ -4,7 +4,7 @@ monitors the other members' versions while it leads, and transfers its leadershi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
@@ -41,7 +41,12 @@ class ClusterMember:
     over the leadership at shutdown. Used only on the event loop."""
 
     def __init__(
-        self, runtime: Runtime, member: MemberLoop, network: PeerNetwork, record: MemberRecord
+        self,
+        runtime: Runtime,
+        member: MemberLoop,
+        network: PeerNetwork,
+        record: MemberRecord,
+        save_record: Callable[[MemberRecord], None],
     ) -> None:
         self.published: asyncio.Future[None] = runtime.loop.create_future()
         """A future that completes when the cluster knows this member's name and client URLs."""
@@ -53,6 +58,7 @@ class ClusterMember:
         self._forms = member.proposals.forms
         self._network = network
         self._record = record
+        self._save_record = save_record
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_confirming = False
         self._versions = VersionMonitor(
@@ -204,7 +210,7 @@ class ClusterMember:
             await member.leader_known()
             try:
                 await member.reads.readable()
-                check_repaired(member, self._record)
+                check_repaired(member, self._record, self._save_record)
                 self._check_v2_keys()
                 await self._learn_versions()
                 await self._propose_attributes()

@@ -117,7 +117,7 @@ class Core:
         self.member = member
         if interrupted_compaction is not None:
             member.compactions.add(interrupted_compaction)
-        self.cluster = ClusterMember(runtime, member, network, recovered.record)
+        self.cluster = ClusterMember(runtime, member, network, recovered.record, deps.save_record)
         self.periodic = PeriodicTasks(runtime, member, storage, deps.lag_probe_seconds)
         self._save_record = deps.save_record
         self.cluster.published.add_done_callback(lambda _: self._record_members())

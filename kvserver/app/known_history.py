@@ -42,6 +42,8 @@ from kvserver.storage.wal.reader import LogReader
 from kvserver.wire.key_value import key_of
 
 HASH_SECONDS = 600.0
+UNREACHABLE_INDEX = 2**64
+"""Makes a refusal final. Otherwise it would end when the other history has grown long enough."""
 ReadTable = Callable[[str, str], Iterator[Pair | None]]
 """Works like `storage.backend.intact_rows.scan_table`."""
 
@@ -61,7 +63,9 @@ def history_id(member: MemberLoop) -> int:
     return extend_crc(0, first.data) if first and first.index <= member.applied_index else 0
 
 
-def check_repaired(member: MemberLoop, record: MemberRecord) -> None:
+def check_repaired(
+    member: MemberLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
+) -> None:
     """Raise `FatalError` if a repair has brought another history than the one that it set aside.
     Call after a linearizable read: the others may have been replaced since they were compared."""
     if not record.lost_index:
@@ -70,6 +74,7 @@ def check_repaired(member: MemberLoop, record: MemberRecord) -> None:
     if member.applied_index < record.lost_index or (
         history and record.history_id not in (0, history)
     ):
+        save(record._replace(lost_index=UNREACHABLE_INDEX))
         raise FatalError(
             "the other members have lost this member's history during its repair. Its data is in "
             "the files named *.damaged: keep them. If the others have started with empty or old "

@@ -355,6 +355,8 @@ def test_repair_that_brings_another_history_ends_before_clients_are_served(field
         with pytest.raises(Violation, match="have lost this member's history"):
             scripted.run(10.0)
         assert machine.is_damaged
+        record = read_record(fs, directory)
+        assert record and record.lost_index >= 2**64, "no later start may accept this history"
 
 
 def test_damaged_member_that_was_removed_stops(scripted: Scripted) -> None:
