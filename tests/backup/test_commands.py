@@ -114,6 +114,7 @@ def test_get_diff_and_export_read_compacted_revisions(client: Client, tmp_path: 
     assert "compacted" in refusal(call(*commands[0].split()))
     assert [done(*command.split(), backup) for command in commands] == expected
     assert done("get", "app/a", at, backup, "--endpoints=127.0.0.1:1") == "app/a\n4\n"
+    assert done("get", "app/b", "--at=now", backup) == done("get", "app/b", backup)
     assert done("diff", "app/", at, backup) == expected[-2]
     assert '"Count" : 3' in done("get", "app/", "--prefix", "--count-only", "-w=fields", backup)
 

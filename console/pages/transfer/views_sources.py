@@ -12,6 +12,7 @@ from typing import Any
 from django import forms
 from django.http import HttpResponse
 from django.shortcuts import render
+from django.utils.timezone import now
 
 from console.audit_log import note
 from console.cluster_api import ClusterError, Compacted, Reader, continuous_backup, snapshots
@@ -178,8 +179,9 @@ def _copy(
     else:
         if not revision:
             raise forms.ValidationError(NO_REVISION)
-        time = time_of(revision)
-        moment = continuous_backup.find(origin, time, 0 if time else number_of(revision))
+        time = time_of(revision, asked := now())
+        number = 0 if time else number_of(revision)
+        moment = continuous_backup.find(origin, None if time == asked else time, number)
         keys, facts.notes = continuous_backup.keys_at(moment, prefix), list(moment.notes)
         text = f"from the backup of {time_text(moment.time)} (revision {moment.revision})"
     destination = "" if is_restore else f"to {show(target) or request.cluster.name}"

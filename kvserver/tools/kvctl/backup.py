@@ -89,16 +89,18 @@ def moment_options(command: F) -> F:
 
 
 def find_moment(url: str, at: str, revision: int, history: int) -> Moment:
-    """Return the moment of a backup at the time `at` or at `revision`; by default, the newest.
-    A `history` of 0 stands for all."""
+    """Return the moment of a backup at the time `at` or at `revision`; by default and for
+    "now", the newest. A `history` of 0 stands for all."""
     from kvserver.backup import open_target, read_catalog
 
     if at and revision:
         bad_arguments("choose a time or a revision, not both")
+    now = datetime.now(UTC)
     try:
-        time = parse_time(at, datetime.now(UTC), None).timestamp() if at else None
+        asked = parse_time(at, now, None) if at else now
     except BadTime as error:
         bad_arguments(str(error))
+    time = None if asked == now else asked.timestamp()
     catalog = read_catalog(open_target(url))
     return (catalog.of_history(history) if history else catalog).find(time=time, revision=revision)
 
