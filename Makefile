@@ -181,7 +181,7 @@ static/vendor/codemirror.js: static/vendor/codemirror.exports.js Makefile
 # Needs buildah or docker. IMAGE=registry/keydeck:1 names the image.
 BUILDER := $(shell command -v buildah || command -v docker)
 image: ## Build the container image
-	$(BUILDER) build $(if $(findstring buildah,$(BUILDER)),--format docker --ignorefile deploy/image/Dockerfile.dockerignore) \
+	$(or $(BUILDER),$(error Install buildah or docker)) build $(if $(findstring buildah,$(BUILDER)),--format docker --ignorefile deploy/image/Dockerfile.dockerignore) \
 	  $(ARGS) --file deploy/image/Dockerfile --tag $(or $(IMAGE),keydeck:$(VERSION)) .
 
 # See docs/releasing.md. QUICK=1 compiles without optimization, for tests; ARGS goes to buildah.
