@@ -172,9 +172,10 @@ def reject_old_format(fs: FileSystem, layout: DataDir) -> None:
 def reject_old_database(fs: FileSystem, path: str) -> None:
     """Call `reject_old_format` if `path` is the database in a data directory. Otherwise its missing
     checksums would be reported as damage."""
-    layout = DataDir.at(os.path.abspath(os.path.join(path, "../../..")))
-    if layout.database == os.path.abspath(path):
-        reject_old_format(fs, layout)
+    for place in os.path.abspath(path), os.path.realpath(path):
+        layout = DataDir.at(os.path.abspath(os.path.join(place, "../../..")))
+        if layout.database == place:
+            reject_old_format(fs, layout)
 
 
 def _format_text(fs: FileSystem, layout: DataDir) -> str:
