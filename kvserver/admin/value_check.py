@@ -41,7 +41,7 @@ def check(format: str, text: str) -> Problem | None:
     """Return the syntax error in a text of the given format, or None."""
     check = CHECKS.get(format.encode())
     try:
-        return check(text) if check and text.strip() else None
+        return check(text) if check else None
     except RecursionError:
         return Problem(format.upper(), "Nested too deeply", 1, 1)
     except (ValueError, OverflowError):  # from `int` or `chr` in a parser

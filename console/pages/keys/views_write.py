@@ -56,7 +56,7 @@ def check_value(request: ConsoleRequest) -> HttpResponse:
     """Return the error in the editor's value as JSON, or an empty object if it is valid."""
     form = CheckForm.posted(request)
     data = form.cleaned_data if form.is_valid() else None
-    problem = check(data["format"], data["value"]) if data else None
+    problem = check(data["format"], data["value"]) if data and data["value"] else None
     return JsonResponse(asdict(problem) if problem else {})
 
 

@@ -34,7 +34,7 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings)
     found = connection.client.get(key)
     before, revision = (found.value, found.mod_revision) if found else (b"", 0)
-    kind = kind_of(key, before)
+    kind = format_of(key, before)
     with draft(before, kind) as path, call_errors():
         after = edited(path, before, kind)
         if after == before and found:
@@ -89,20 +89,15 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
         if code:
             raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
         after = Path(path).read_bytes()
-        if not before.endswith(b"\n"):
-            after = after.removesuffix(b"\n")  # editors add a final newline
+        if not before.endswith(b"\n"):  # editors add a final line ending
+            is_crlf = b"\r\n" in before and after.endswith(b"\r\n") and not before.endswith(b"\r")
+            after = after.removesuffix(b"\r\n" if is_crlf else b"\n")
         reason = problem(after, kind)
-        if not reason:
+        if not reason or (before and problem(before, kind)):  # the edit didn't break it
             return after
         text = f"this is no valid {kind.upper()}: {reason}"
         if not os.isatty(0) or not click.confirm(f"{escaped(text)}\nEdit again?", default=True):
             raise CommandFailed(f"{text}. Nothing was stored")
-
-
-def kind_of(key: bytes, value: bytes) -> str:
-    """Guess a value's format from its key or its content: `json`, `yaml`, `toml` or ""."""
-    is_mapping = b": " in value and b"\n" in value.strip() and not problem(value, "yaml")
-    return format_of(key, value) or ("yaml" if is_mapping else "")
 
 
 def problem(value: bytes, kind: str) -> str:

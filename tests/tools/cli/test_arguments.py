@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvserver.admin.value_check import format_of
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.printing import aligned, quoted, unquoted
-from kvserver.tools.kvctl.edit import kind_of, problem
+from kvserver.tools.kvctl.edit import problem
 from kvserver.tools.kvctl.keys import parse_comparison, split_words
 from kvserver.tools.kvctl.main import kvctl
 from tests.tools.cli.calling import call
@@ -116,12 +117,12 @@ def test_table_for_a_terminal_has_aligned_columns() -> None:
         ("/a.YML", b"x", "yaml"),
         ("/a", b'{"a": 1}', "json"),
         ("/a", b"{not json", ""),
-        ("/a", b"a: 1\nb: 2\n", "yaml"),
+        ("/a", b"Subject: a\nNote: b\n", ""),
         ("/a", b"just text", ""),
     ],
 )
 def test_edit_command_detects_the_format_of_a_value(name: str, value: bytes, kind: str) -> None:
-    assert kind_of(name.encode(), value) == kind
+    assert format_of(name.encode(), value) == kind
 
 
 def test_edit_command_reports_syntax_errors_of_a_value() -> None:

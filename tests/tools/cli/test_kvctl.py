@@ -14,6 +14,7 @@ import pytest
 
 from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
+from kvserver.tools.kvctl.edit import edited
 from tests.support.servers import PROGRAMS
 from tests.tools.cli.calling import Result
 
@@ -51,6 +52,23 @@ def test_edit_command_stores_the_new_value_and_keeps_the_lease_of_the_key(
     assert done("edit", "edit/a", VISUAL=editor("true")) == "not changed\n"
 
 
+@pytest.mark.parametrize(
+    ("before", "saved", "stored"),
+    [
+        (b"a\r\nb", b"a\r\nc\r\n", b"a\r\nc"),
+        (b"a\r\nb\r", b"a\r\nc\r\n", b"a\r\nc\r"),
+        (b"a\n", b"b\n", b"b\n"),
+        (b"a", b"a\n\n", b"a\n"),
+    ],
+)
+def test_edit_drops_only_the_line_ending_that_editors_add(
+    editor, tmp_path: Path, monkeypatch, before: bytes, saved: bytes, stored: bytes
+) -> None:
+    monkeypatch.setenv("VISUAL", editor("true"))
+    (path := tmp_path / "value").write_bytes(saved)
+    assert edited(str(path), before, "") == stored
+
+
 def test_edit_command_creates_a_missing_key(done: Done, editor: Callable[[str], str]) -> None:
     done("edit", "edit/new", VISUAL=editor("printf hello > $1"))
     assert done("get", "edit/new") == "edit/new\nhello\n"
@@ -65,6 +83,8 @@ def test_edit_does_not_store_invalid_json(
     assert "this is no valid JSON" in result.err
     assert Path(result.err.split()[-1]).read_text() == "{"
     assert done("get", "edit/b") == 'edit/b\n{"n": 1}\n'
+    done("put", "edit/b", '{"n": 1, "n": 1}')  # a value that was invalid before can be edited
+    done("edit", "edit/b", VISUAL=editor("sed -i s/1/2/ $1"))
 
 
 def test_edit_does_not_overwrite_a_concurrent_change(
