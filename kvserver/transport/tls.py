@@ -15,6 +15,8 @@ from kvserver.transport.turns import Turns
 RECORD_BYTES = 16 * 1024
 SESSION_BYTES = 20 * 1024
 """The memory of an established TLS session whose buffers are empty."""
+CONTEXT_BYTES = 16 * 1024
+"""The memory of a context without certificates."""
 HANDSHAKE_BYTES = 48 * 1024
 """The memory that OpenSSL needs in addition during a handshake."""
 LINGER_SECONDS = 30.0
@@ -64,7 +66,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._input: PacedInput | None = None
         self._is_paused = False
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        first = context if context.verify_mode == ssl.CERT_NONE else _with_own_cache(context)
+        self.session = first.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self.session.context = context
+        self._session_bytes = SESSION_BYTES + (first is not context) * CONTEXT_BYTES
         self._protocol: Any = None
         self._linger: asyncio.TimerHandle | None = None
         self._is_established = False
@@ -75,7 +80,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     @property
     def memory_bytes(self) -> int:
         """An estimate: a session keeps the client's certificates; a `MemoryBIO` never shrinks."""
-        size = SESSION_BYTES + 2 * self._handshake_bytes + len(self._early)
+        size = self._session_bytes + 2 * self._handshake_bytes + len(self._early)
         size += self._input.held_bytes if self._input else 0
         size += (self._largest_input + self._largest_output) * 4 // 3
         return size if self._is_established else size + HANDSHAKE_BYTES
@@ -128,7 +133,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError:
             self.abort()
             return
-        if self._outgoing.pending > RECORD_BYTES:  # alerts that refuse renegotiations
+        # A renegotiation is refused, but its alerts pile up, and its first message gets a buffer of
+        # the size that it announces. There is no version while that message is incomplete.
+        if self._outgoing.pending > RECORD_BYTES or self.session.version() is None:
             self.abort()
             return
         if self._linger is None and (plain := b"".join(parts)):
@@ -173,14 +180,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self.is_closing():
             return
         self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, self.abort)
-        if self.session.version() == "TLSv1.2" and self.session.getpeercert(binary_form=True):
-            # After close_notify, OpenSSL would cache the session with its certificates, and resume
-            # it after they have expired. Python can't turn that cache off.
-            self._socket.write_eof()
-        else:
-            with suppress(ssl.SSLError):
-                self.session.unwrap()
-            self._socket.write(self._outgoing.read())
+        with suppress(ssl.SSLError):
+            self.session.unwrap()
+        self._socket.write(self._outgoing.read())
         self.resume_reading()
 
     def abort(self) -> None:
@@ -209,6 +211,19 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self.session if name == "ssl_object" else default
+
+
+def _with_own_cache(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Return a context for one connection, with the settings that a session copies at its start.
+
+    OpenSSL caches a session, with the client's certificates, in the context that created it, and
+    resumes it even after they have expired. Python can't turn that cache off. Certificates,
+    authorities, ciphers and ALPN come from the context that the session is given afterwards."""
+    own = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    own.minimum_version, own.maximum_version = context.minimum_version, context.maximum_version
+    own.verify_mode, own.verify_flags = context.verify_mode, context.verify_flags
+    own.options, own.num_tickets = context.options, context.num_tickets
+    return own
 
 
 def server_name_of(hello: bytes) -> str:

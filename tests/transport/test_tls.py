@@ -546,7 +546,7 @@ async def test_tls_input_is_decrypted_one_record_in_a_turn(
     assert max(sum(pieces[a:b]) for a, b in pairwise([0, *sorted(turns)])) <= 2 * RECORD_BYTES
 
 
-async def test_closed_session_with_a_client_certificate_is_not_cached(
+async def test_session_with_a_client_certificate_is_never_cached(
     certificates: Certificates,
 ) -> None:
     """It would take memory, and could be resumed after the certificate has expired."""
@@ -554,10 +554,10 @@ async def test_closed_session_with_a_client_certificate_is_not_cached(
     def request(port: int, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool]:
         plain = socket.create_connection(("127.0.0.1", port), WAIT_SECONDS)
         with client.wrap_socket(plain, session=session) as tls:
-            found = tls.session, bool(tls.session_reused)
-            tls.sendall(b"GET /health HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n")
-            assert b"200 OK" in tls.makefile("rb").read()
-            return found
+            tls.sendall(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n")
+            assert b"200 OK" in tls.recv(1000)
+            assert not server.session_stats()["number"]
+            return tls.session, bool(tls.session_reused)
 
     server = server_context(certificates, client_auth=True)
     server.options |= ssl.OP_NO_TICKET
@@ -565,5 +565,4 @@ async def test_closed_session_with_a_client_certificate_is_not_cached(
     client.maximum_version = ssl.TLSVersion.TLSv1_2
     async with running(ssl=server) as run:
         session, _ = await asyncio.to_thread(request, run.port, None)
-        await run.until(lambda: not server.session_stats()["number"])
         assert not (await asyncio.to_thread(request, run.port, session))[1]
