@@ -99,6 +99,9 @@ class Cluster(models.Model):
     endpoints = models.TextField(help_text="Enter one http:// or https:// address per line.")
     started_with = models.TextField(default="", editable=False)
     """The endpoints that `serve` was last started with, if it created this connection."""
+    etcd_cluster_id = models.CharField(max_length=16, default="", editable=False)
+    """The hexadecimal ID of the cluster that responded first. Endpoints that report another ID
+    aren't used until an admin clears it."""
     is_read_only = models.BooleanField(default=False)
     tls_ca = models.TextField(blank=True, default="")
     tls_certificate = models.TextField(blank=True, default="")

@@ -186,6 +186,6 @@ def _change(writer: Writer, call: Callable[[Client], object]) -> None:
 def try_sign_in(cluster: Cluster) -> None:
     """Test the connection's etcd credentials by logging in and reading a member's status. Raises
     `ClusterError` on failure. Any credentials pass while authentication is off."""
-    client, _ = clients.connect(cluster)
-    with client, cluster_errors():
-        client.with_options(timeout_seconds=READ_SECONDS).status()
+    connection = clients.connect(cluster)
+    with connection.client, cluster_errors():
+        connection.checked().with_options(timeout_seconds=READ_SECONDS).status()

@@ -9,52 +9,81 @@ from datetime import datetime
 
 from django.conf import settings
 
+from console.cluster_api.errors import OtherCluster
 from console.cluster_api.personal_credentials import password_of
 from console.encryption import decrypt
 from console.models import Cluster, PersonalCredentials
-from kvserver.admin.observer import FailoverObserver
+from kvserver.admin.endpoint_guard import EndpointGuard
+from kvserver.admin.observer import Observer
 from kvserver.client import Client, ClientConfig, Endpoint
+
+CHECK_SECONDS = 2.0
 
 
 @dataclass(slots=True)
-class _Entry:
+class Connection:
+    """A client, which its guard keeps away from other clusters, and the observer that uses it."""
+
     client: Client
-    observer: FailoverObserver
-    used_at: float
+    guard: EndpointGuard
+    observer: Observer
+    used_at: float = 0.0
+
+    def checked(self) -> Client:
+        """Return the client for a call that is made now. Raises `OtherCluster`."""
+        self.guard.check(CHECK_SECONDS)
+        if self.guard.foreign and not self.guard.is_confirmed:
+            endpoints = ", ".join(sorted(map(str, self.guard.foreign)))
+            raise OtherCluster("UNAVAILABLE", f"another cluster responds at {endpoints}", endpoints)
+        return self.client
 
 
 class ClientPool:
     """A cache with one etcd `Client` per cluster connection. Changed settings get a new client;
     jobs and calls that began earlier finish with the old one. People who sign in with their own
-    etcd credentials each get a separate client until they sign out. Health polls add the other
-    members to a client's endpoints."""
+    etcd credentials each get a separate client until they sign out."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._clients: dict[tuple[int, PersonalCredentials | None, datetime], _Entry] = {}
-        self._last_observers: dict[int, FailoverObserver] = {}
+        self._clients: dict[tuple[int, PersonalCredentials | None, datetime], Connection] = {}
 
     def of(self, cluster: Cluster) -> Client:
-        return self._entry(cluster).client
+        """Return the client for a call that is made now. Raises `OtherCluster`."""
+        return self.connection(cluster).checked()
 
-    def observer_of(self, cluster: Cluster) -> FailoverObserver:
-        observer = self._last_observers[cluster.pk] = self._entry(cluster).observer
-        return observer
-
-    def connect(self, cluster: Cluster) -> tuple[Client, FailoverObserver]:
-        """Create a client outside the pool, with the members that the last poll has found."""
-        client = Client(client_config(cluster))
-        return client, FailoverObserver(client, self._last_observers.get(cluster.pk))
-
-    def _entry(self, cluster: Cluster) -> _Entry:
+    def connection(self, cluster: Cluster) -> Connection:
         now, key = time.monotonic(), (cluster.pk, cluster.credentials, cluster.changed_at)
         with self._lock:
             entry = self._clients.get(key)
             if entry is None:
+                entry = self.connect(cluster)
                 self._drop_unused(cluster, now)
-                entry = self._clients[key] = _Entry(*self.connect(cluster), now)
+                self._clients[key] = entry
+            entry.guard.cluster_id = self._id_of(cluster) or entry.guard.cluster_id
             entry.used_at = now
             return entry
+
+    def connect(self, cluster: Cluster) -> Connection:
+        """Create a connection outside the pool."""
+        client = Client(client_config(cluster))
+        guard = EndpointGuard(client, self._id_of(cluster))
+        return Connection(client, guard, Observer(client, guard=guard))
+
+    def store_id(self, cluster: Cluster) -> None:
+        """Store the ID that the cluster has reported, if the connection has none yet. This is a
+        separate step, because the threads that poll clusters don't use the database."""
+        if not cluster.etcd_cluster_id and (found := self._id_of(cluster)):
+            unchanged = Cluster.objects.filter(pk=cluster.pk, changed_at=cluster.changed_at)
+            unchanged.filter(etcd_cluster_id="").update(etcd_cluster_id=f"{found:x}")
+
+    def _id_of(self, cluster: Cluster) -> int:
+        """The stored ID, or else the one that a client with these settings has found, or 0."""
+        if cluster.etcd_cluster_id:
+            return int(cluster.etcd_cluster_id, 16)
+        for (pk, _, changed_at), entry in self._clients.copy().items():
+            if (pk, changed_at) == (cluster.pk, cluster.changed_at) and entry.guard.cluster_id:
+                return entry.guard.cluster_id
+        return 0
 
     def forget(self, cluster: Cluster) -> None:
         """Drop the client that uses `cluster.credentials`. A call in progress can finish."""
@@ -74,7 +103,6 @@ class ClientPool:
             for entry in self._clients.values():
                 entry.client.close()
             self._clients.clear()
-            self._last_observers.clear()
 
 
 clients = ClientPool()

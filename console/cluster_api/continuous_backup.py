@@ -1,12 +1,13 @@
 """Records and reads a connection's continuous backup with `kvserver.backup`.
 
-A connection can lead to another cluster later, for example to a restored one. Each gets the next
+An admin can let a connection lead to another cluster, such as a restored one. Each gets the next
 target, `<connection's directory>/continuous/<number>`. Functions that read raise `BackupError` or
 `OSError`.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from django.conf import settings
 
 from console.cluster_api import conversion
 from console.cluster_api.client_pool import clients
+from console.cluster_api.errors import OtherCluster
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.records import Key
 from console.models import Cluster
@@ -40,7 +42,13 @@ class ConnectionRunner(backup.Runner):
         self._directory = directory_of(cluster)
         policy = backup.Policy(retention=backup.Retention(seconds=keep_days * 86400.0))
         target = _target(self._directory, max(_numbers(self._directory), default=1))
-        super().__init__(clients.of(with_stored_user(cluster)), target, policy)
+        self._connection = clients.connection(with_stored_user(cluster))
+        super().__init__(self._connection.client, target, policy)
+
+    def _record(self) -> None:
+        with suppress(OtherCluster):  # the client's calls then fail, and are reported
+            self._connection.checked()
+        super()._record()
 
     def next_target(self, refusal: backup.ForeignBackup) -> backup.Target:
         return _target(self._directory, max(_numbers(self._directory)) + 1)

@@ -31,6 +31,10 @@ class NoLeader(Unreachable):
     """Members respond, but none has a leader, so requests that need a quorum would block."""
 
 
+class OtherCluster(Unreachable):
+    """The endpoints that respond belong to another cluster than the connection's."""
+
+
 class Compacted(ClusterError):
     """The requested revision has been compacted."""
 

@@ -27,7 +27,7 @@ from kvserver.admin.diagnosis import Health, diagnose
 from kvserver.admin.locks import HeldLock, find_locks
 from kvserver.admin.metrics import LATENCIES, QUOTA, Metrics, read_metrics
 from kvserver.admin.observation import Member
-from kvserver.client import Client, Endpoint
+from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import rpc_pb2
 
@@ -53,6 +53,10 @@ class Reader:
     @property
     def _client(self) -> Client:
         return clients.of(self.cluster)
+
+    @property
+    def _config(self) -> ClientConfig:
+        return clients.connection(self.cluster).client.config
 
     def keys(self, page: Page) -> Listing:
         """Read a page of keys. Values are left out if they don't fit in one message."""
@@ -212,15 +216,15 @@ class Reader:
 
     def health(self) -> Health:
         """Poll all members and return a diagnosis of the cluster's health."""
-        observation = clients.observer_of(self.cluster).observe(STATUS_SECONDS)
+        observation = clients.connection(self.cluster).observer.observe(STATUS_SECONDS)
         ends = certificates.ends(observation.members)
-        members = tuple(member_facts.added_to(m, self._client.config) for m in observation.members)
+        members = tuple(member_facts.added_to(m, self._config) for m in observation.members)
         return diagnose(replace(observation, members=members, certificate_ends=ends))
 
     def latency_metrics(self, member: Member) -> Metrics:
         """The latency histograms of a member that has responded. Raises OSError."""
         endpoint = Endpoint.parse(member.reached_at)
-        return read_metrics(self._client.config, endpoint, STATUS_SECONDS, *LATENCIES.values())
+        return read_metrics(self._config, endpoint, STATUS_SECONDS, *LATENCIES.values())
 
     def quota_bytes(self, member: Member) -> int:
         """The quota of a member that has responded; 0 if it has none or it is unknown. Before 3.6,
@@ -229,7 +233,7 @@ class Reader:
             return max(0, member.status.db_quota_bytes)
         try:
             endpoint = Endpoint.parse(member.reached_at)
-            metrics = read_metrics(self._client.config, endpoint, STATUS_SECONDS, QUOTA)
+            metrics = read_metrics(self._config, endpoint, STATUS_SECONDS, QUOTA)
         except (OSError, ValueError):
             return 0
         return max(0, int(metrics.total(QUOTA)))

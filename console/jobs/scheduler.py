@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 
 from django.utils.timezone import now
 
+from console.cluster_api import clients
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.backups import backup_index, uploads
 from console.jobs import runner, worker
@@ -40,6 +41,8 @@ def scheduler() -> Ticker:
         start_due_snapshots()
         remove_expired_uploads()
         remove_old_plans()
+        for cluster in Cluster.objects.filter(etcd_cluster_id=""):
+            clients.store_id(cluster)
 
     return exclusive("scheduler", lambda: TICK_SECONDS, run_tasks)
 

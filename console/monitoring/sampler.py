@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
-from console.cluster_api import NoLeader, Reader, check_endpoint, clients
+from console.cluster_api import NoLeader, Reader, check_endpoint
 from console.models import Cluster
 from kvserver.admin.diagnosis import Finding, Health, Severity, State
 from kvserver.admin.observation import Member
@@ -37,8 +37,8 @@ class Poll:
     taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
     is_tunnel: bool = False
     """Whether the connection leads to only some of the running members, and always has."""
-    substitutes: Sequence[str] = ()
-    """The addresses that the console uses because no configured endpoint responds."""
+    endpoints_to_add: Sequence[str] = ()
+    """The addresses of the other voters, if the connection depends on one member."""
 
 
 @dataclass(slots=True)
@@ -145,11 +145,14 @@ class Sampler:
         )
         health = _through_tunnel(health) if is_tunnel else health
         reached = [member.reached_at for member in members if member.status]
-        used = [e for e in map(str, clients.of(cluster).config.endpoints) if e in reached]
+        used = set(reached) & set(map(check_endpoint, cluster.endpoint_list))
         if reached and not used:
             health = replace(health, findings=(_endpoints_down(reached), *health.findings))
-        substitutes = [] if set(used) & set(map(check_endpoint, cluster.endpoint_list)) else used
-        return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, substitutes=substitutes)
+        voters = [m for m in members if m.status and not m.is_learner]
+        is_direct = any(used.intersection(member.endpoints) for member in voters)
+        others = [m.reached_at for m in voters if m.reached_at not in used]
+        to_add = others if is_direct and len(used) == 1 else []
+        return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
 
 
 def _endpoints_down(reached: Sequence[str]) -> Finding:

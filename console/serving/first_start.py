@@ -137,5 +137,6 @@ def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
     )
     if cluster.started_with != text:
         cluster.endpoints = cluster.started_with = text
+        cluster.etcd_cluster_id = ""
         cluster.save()
     return cluster

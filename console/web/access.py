@@ -25,7 +25,7 @@ from django.urls import reverse
 from django_htmx.middleware import HtmxDetails
 
 from console.audit_log import reveal
-from console.cluster_api import Reader, Writer
+from console.cluster_api import Reader, Writer, clients
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
@@ -155,6 +155,7 @@ def enter_cluster(
         raise Http404("This cluster doesn't exist, or you don't have access to it.")
     request.cluster, request.role = cluster, role  # type: ignore[attr-defined]
     request.reader = Reader(cluster)  # type: ignore[attr-defined]
+    clients.store_id(cluster)
     if request.session.get("cluster") != slug:
         request.session["cluster"] = slug
     if role < rule.who:

@@ -17,6 +17,7 @@ from console.cluster_api import (
     Compacted,
     Denied,
     NoLeader,
+    OtherCluster,
     OutcomeUnknown,
     SignInRejected,
     TooLarge,
@@ -33,6 +34,12 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "The cluster isn't responding",
         503,
         "No endpoint could be reached in time. See the overview for details.",
+    ),
+    OtherCluster: (
+        "Another cluster responds",
+        503,
+        "The request wasn't sent. If the cluster was restored or replaced, an admin can confirm"
+        " that in the connection's settings.",
     ),
     NoLeader: (
         "The cluster has no leader",
@@ -151,7 +158,8 @@ def cluster_error(
             "retry": request.get_full_path() if request.method in {"GET", "HEAD"} else None,
             "is_revision_absent": isinstance(error, Compacted) or status == 404,
             "is_denied": isinstance(error, Denied | SignInRejected),
-            "is_without_quorum": isinstance(error, NoLeader | Unreachable),
+            "is_other_cluster": isinstance(error, OtherCluster),
+            "is_without_quorum": type(error) in (NoLeader, Unreachable),
             "stale_url": _stale_url(request) if isinstance(error, NoLeader) else "",
             **context,
         },

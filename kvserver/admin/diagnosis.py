@@ -207,6 +207,7 @@ def diagnose(observation: Observation) -> Health:
     has_list = all(member.peer_urls for member in members)
     quorum_finding = _check_quorum(observation, voters, spare, has_list)
     findings = [
+        *_check_endpoints(observation),
         quorum_finding,
         *_check_alarms(alarms, statuses),
         *_check_silent_members(observation, rows),
@@ -497,6 +498,20 @@ def _check_silent_members(
         summary = f"The member list could not be read ({observation.list_failure})."
         advice = "Use the endpoint of a voting member."
         yield Finding("member-list-failed", Severity.WARN, "No member list", summary, advice)
+
+
+def _check_endpoints(observation: Observation) -> Iterator[Finding]:
+    if observation.foreign_endpoints:
+        is_needed = not any(_reports_no_leader(m) or m.status for m in observation.members)
+        yield Finding(
+            "other-cluster",
+            Severity.DANGER if is_needed else Severity.WARN,
+            "Another cluster responds",
+            f"Another cluster than {observation.cluster_id:x} responds at "
+            f"{', '.join(observation.foreign_endpoints)}.",
+            "Applications that use this address reach the wrong data. Stop that server, or remove "
+            "the address from their endpoints.",
+        )
 
 
 def _check_certificates(observation: Observation) -> Iterator[Finding]:

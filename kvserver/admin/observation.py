@@ -106,6 +106,8 @@ class Observation:
     list_failure: str | None = None
     """Why the member list couldn't be read. `members` is then an earlier list or the endpoints."""
     cluster_id: int = 0
+    foreign_endpoints: tuple[str, ...] = ()
+    """The configured endpoints that belong to another cluster."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
     """The expiry time of each endpoint's certificate, in Unix seconds."""
     wall_seconds: float = 0.0

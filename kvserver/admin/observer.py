@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 from cryptography import x509
 
+from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, Timer
 from kvserver.admin.metrics import read_metrics
 from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
@@ -65,9 +66,12 @@ class Observer:
         client: Client,
         members: Sequence[Member] = (),
         locate: Callable[[Member], list[Endpoint]] | None = None,
+        guard: EndpointGuard | None = None,
     ) -> None:
         """Create an observer. `members` is used until the member list has been read. `locate`
-        returns a member's endpoints, if they aren't the advertised ones."""
+        returns a member's endpoints, if they aren't the advertised ones. With the client's `guard`,
+        only its cluster is observed; without one, any that the client's endpoints lead to."""
+        self._guard = guard
         self._transport = client.transport
         self._configured = client.config.endpoints
         self._members = members or [
@@ -81,6 +85,9 @@ class Observer:
 
     def observe(self, seconds: float) -> Observation:
         """Query all members and return an observation. `seconds` is the timeout of each request."""
+        if self._guard:
+            self._guard.check(seconds)
+            self._cluster_id = self._guard.cluster_id or self._cluster_id
         endpoints = self._endpoints()
         observation = self._observe(endpoints, seconds)
         if not set(self._endpoints()) <= set(endpoints):  # the member list has new ones
@@ -101,6 +108,7 @@ class Observer:
             for result in results
             if self._is_member(result)
             or (result.endpoint in self._transport.config.endpoints and _is_from_server(result))
+            if not (self._guard and self._is_foreign(result))
         ]
         confirmer, leaderless = self._test_quorum(responding, seconds)
         has_token = bool(self._transport.metadata(signs_in=False))
@@ -116,15 +124,20 @@ class Observer:
             peers=self._read_peers(responding, seconds) if needs_peers else {},
             list_failure=list_failure,
             cluster_id=self._cluster_id,
+            foreign_endpoints=tuple(sorted(map(str, self._foreign))),
             wall_seconds=SystemClock().wall(),
         )
 
+    @property
+    def _foreign(self) -> frozenset[Endpoint]:
+        return self._guard.foreign if self._guard else frozenset()
+
     def _endpoints(self) -> list[Endpoint]:
         located = [endpoint for member in self._members for endpoint in self._locate(member)]
-        return list(dict.fromkeys([*self._transport.config.endpoints, *located]))
+        return [e for e in dict.fromkeys([*self._configured, *located]) if e not in self._foreign]
 
     def _advertised_endpoints(self, member: Member) -> list[Endpoint]:
-        configured = self._transport.config.endpoints
+        configured = self._configured
         found = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
         for url in member.endpoints:
             with suppress(ValueError):
@@ -136,6 +149,9 @@ class Observer:
 
     def _is_member(self, result: EndpointResult) -> bool:
         return result.response is not None and result.response.header.cluster_id == self._cluster_id
+
+    def _is_foreign(self, result: EndpointResult) -> bool:
+        return bool(self._cluster_id and result.response) and not self._is_member(result)
 
     def _request_statuses(
         self, endpoints: Iterable[Endpoint], seconds: float
@@ -169,9 +185,11 @@ class Observer:
         return results
 
     def _record_outcome(self, endpoint: Endpoint, call: Any) -> None:
-        if code_of(call) is Code.DEADLINE_EXCEEDED:
+        code = code_of(call)
+        is_unavailable = code is Code.UNAVAILABLE
+        if code is Code.DEADLINE_EXCEEDED or (is_unavailable and "timed out" in call.details()):
             self._unresponsive.add(endpoint)
-        elif code_of(call) is not Code.UNAVAILABLE:
+        elif not is_unavailable:
             self._unresponsive.discard(endpoint)
 
     def _test_quorum(
@@ -265,6 +283,9 @@ class Observer:
                 return repairing
         if failures:
             return replace(member, failure=failure_reason(failures[0]), cause=cause_of(failures[0]))
+        foreign = self._foreign.union(r.endpoint for r in results if self._is_foreign(r))
+        if foreign.intersection(endpoints):
+            return replace(member, failure="another cluster responds at its address")
         return replace(member, failure="no usable client URL")
 
     def _in_repair(self, member: Member, result: EndpointResult) -> Member | None:
@@ -302,54 +323,6 @@ class Observer:
                     peer_id = int(sample.labels.get("Remote") or sample.labels["server_id"], 16)
                     peers[peer_id] = peers.get(peer_id, False) or sample.value > 0
         return peers
-
-
-class FailoverObserver(Observer):
-    """Also adds the voters that it has reached to the endpoints of its client.
-
-    An advertised URL is added once its member has responded there with the cluster's ID. Clusters
-    that were set up alike have the same IDs, so the configured endpoint must be an advertised URL
-    too: behind a tunnel or a load balancer, those URLs belong to another network."""
-
-    def __init__(self, client: Client, other: FailoverObserver | None = None) -> None:
-        """`other` passes on what it has found, if it has the same configured endpoints."""
-        super().__init__(client)
-        self._is_direct = False
-        self._added: dict[Endpoint, int] = {}
-        if other and other._added and other._configured == self._configured:
-            self._members, self._cluster_id = other._members, other._cluster_id
-            self._is_direct = other._is_direct
-            self._use(other._added)
-
-    def _request_statuses(
-        self, endpoints: Iterable[Endpoint], seconds: float
-    ) -> list[EndpointResult]:
-        results = super()._request_statuses(endpoints, seconds)
-        foreign = {r.endpoint for r in results if r.response and not self._is_member(r)}
-        if foreign.intersection(self._configured):
-            self._is_direct = False
-            foreign.update(self._added)
-        self._use({e: member for e, member in self._added.items() if e not in foreign})
-        return results
-
-    def _observe(self, endpoints: Sequence[Endpoint], seconds: float) -> Observation:
-        observation = super()._observe(endpoints, seconds)
-        voters = {member.id: member for member in observation.members if not member.is_learner}
-        reached = {Endpoint.parse(m.reached_at): m for m in voters.values() if m.status}
-        if configured := [(e, member) for e, member in reached.items() if e in self._configured]:
-            self._is_direct = any(_is_advertised(e, member) for e, member in configured)
-        added = self._added | {e: m.id for e, m in reached.items() if e not in self._configured}
-        self._use({e: m for e, m in added.items() if m in voters} if self._is_direct else {})
-        return observation
-
-    def _use(self, added: dict[Endpoint, int]) -> None:
-        self._added = added
-        self._transport.use_endpoints((*self._configured, *added))
-
-
-def _is_advertised(endpoint: Endpoint, member: Member) -> bool:
-    urls = {url.replace("//localhost:", "//127.0.0.1:") for url in member.endpoints}
-    return str(endpoint).replace("//localhost:", "//127.0.0.1:") in urls
 
 
 def status_of(response: rpc_pb2.StatusResponse) -> MemberStatus:

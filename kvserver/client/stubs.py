@@ -181,7 +181,7 @@ def renewal(stubs: Stubs) -> Any:
 
 
 def renewal_at_proxy(stubs: Stubs) -> Any:
-    return _FirstResponse(stubs.lease.LeaseKeepAlive)
+    return FirstResponse(stubs.lease.LeaseKeepAlive)
 
 
 def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:
@@ -202,7 +202,7 @@ MethodSelector = Callable[[Stubs], Any]
 """A function that selects a gRPC method: `lambda stubs: stubs.kv.Range`."""
 
 
-class _FirstResponse:
+class FirstResponse:
     """Makes a bidirectional method look like a unary one. The requests stay open, because etcd's
     proxy doesn't answer after their end."""
 

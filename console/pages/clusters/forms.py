@@ -28,6 +28,7 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
     etcd_password = PasswordField(required=False, label="Password")
     tls_key = forms.CharField(required=False, label="Client key (PEM)")
     forget_secrets = forms.BooleanField(required=False)
+    is_replaced = forms.BooleanField(required=False)
     test = forms.BooleanField(required=False)
 
     class Meta:
@@ -122,6 +123,9 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
         cluster = self.unsaved_cluster()
         if not cluster.slug:
             cluster.slug = free_slug(cluster.name)
+        is_moved = set(cluster.endpoint_list).isdisjoint(self._stored.endpoint_list)
+        if is_moved or self.cleaned_data["is_replaced"]:
+            cluster.etcd_cluster_id = ""
         cluster.save()
         return cluster
 

@@ -69,7 +69,7 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
         "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": poll.taken_at,
         "is_tunnel": poll.is_tunnel,
-        "endpoints_to_add": poll.substitutes,
+        "endpoints_to_add": poll.endpoints_to_add,
     }
 
 

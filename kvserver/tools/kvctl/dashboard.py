@@ -17,6 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from kvserver.admin.clients_service import busy_keys, list_clients, traffic_bytes
+from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.metrics import Metrics, read_metrics
 from kvserver.admin.observation import Member
 from kvserver.admin.observer import Observer
@@ -44,7 +45,7 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
     writes = WriteCounter(connection, max(depth, 1))
     threading.Thread(target=writes.run, daemon=True).start()
     interval = min(max(interval, 1), INTERVAL_SECONDS_MAX)
-    observer = Observer(connection.client)
+    observer = Observer(connection.client, guard=EndpointGuard(connection.client))
     before = sample(connection, observer)
     if not os.isatty(1):
         keys = count_keys(connection, interval)

@@ -66,10 +66,11 @@ def examine(client: Client, seconds: float) -> Health:
     """Diagnose the cluster, including metrics and certificates. First waits briefly for a running
     leader election to end."""
     # These take a while to import, which other commands shouldn't pay for.
+    from kvserver.admin.endpoint_guard import EndpointGuard
     from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, read_metrics
     from kvserver.admin.observer import Observer, certificate_end
 
-    observer = Observer(client)
+    observer = Observer(client, guard=EndpointGuard(client))
     observation = observer.observe(seconds)
     while diagnose(observation).has_finding("election"):
         threading.Event().wait(RETRY_SECONDS)

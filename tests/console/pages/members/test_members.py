@@ -10,7 +10,7 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import OutcomeUnknown, Reader
+from console.cluster_api import OutcomeUnknown
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster
@@ -125,32 +125,19 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
     return responses[-1]
 
 
-@pytest.mark.parametrize("is_direct", [True, False], ids=["direct", "tunnel"])
-def test_connection_with_one_endpoint_uses_other_members_unless_it_is_a_tunnel(
-    as_operator, cluster, kind: str, tmp_path: Path, is_direct: bool
+def test_connection_with_one_endpoint_names_the_others(
+    as_operator, cluster, kind: str, tmp_path: Path
 ) -> None:
     with running_cluster(kind, tmp_path, size=3) as servers:
-        unlisted = servers[0].client_url.replace("127.0.0.1", "[::ffff:127.0.0.1]")
-        cluster.endpoints = servers[0].client_url if is_direct else unlisted
+        cluster.endpoints = servers[0].client_url
         cluster.save()
 
-        def responding() -> int:
-            return sum(bool(row.member.status) for row in Reader(cluster).health().rows)
+        def shows(selector: str, text: str) -> bool:
+            return text in " ".join(texts(as_operator.get(page("overview_live")), selector))
 
-        def is_explained() -> bool:
-            live = as_operator.get(page("overview_live"))
-            if not is_direct:
-                return "Endpoints not responding" in live.text
-            hint = " ".join(texts(live, "#endpoints-to-add"))
-            return (
-                servers[1].client_url in hint and as_operator.get(page("keys")).status_code == 200
-            )
-
-        wait_until(lambda: responding() == 3, SECONDS_MAX, "the console reaches all members")
+        wait_until(lambda: shows("#endpoints-to-add", servers[1].client_url), SECONDS_MAX, "a hint")
         servers[0].kill()
-        wait_until(is_explained, SECONDS_MAX, "Overview explains the state")
-        cluster.save()  # a new client
-        assert len(clients.of(cluster).config.endpoints) == (3 if is_direct else 1)
+        wait_until(lambda: shows("#verdict", "Endpoints not responding"), SECONDS_MAX, "a banner")
         clients.close()
 
 

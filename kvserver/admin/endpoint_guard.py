@@ -1,0 +1,101 @@
+"""Keeps a client away from endpoints that belong to another cluster.
+
+An address can outlive its member: a machine returns with an empty disk and founds a cluster, or is
+given to another one. The check needs no quorum, and sends no password or token. It protects against
+accidents only, because a server can report any ID."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import Counter
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import suppress
+from functools import partial
+
+import grpc
+
+from kvserver.client import CallFailed, Client, Endpoint
+from kvserver.client.errors import FAILOVER_CODES, code_of
+from kvserver.client.stubs import FirstResponse, MethodSelector
+from kvserver.client.waiting import in_thread, monotonic
+from kvserver.proto import rpc_pb2
+
+FRESH_SECONDS = 1.0
+"""For how long a check is reused. Replacing a server takes longer."""
+OTHERS_SECONDS = 0.3
+"""How long a check waits for the other endpoints once one has been confirmed."""
+NOWHERE = Endpoint.of_flag("unix:///dev/null", prefers_tls=False)
+"""The endpoint of a client that has no usable one. Connecting to it fails."""
+
+
+class EndpointGuard:
+    """Limits a client to those of its endpoints that report `cluster_id`. If none does, the client
+    keeps the silent ones, so that calls fail with their real cause. Thread-safe.
+
+    If `cluster_id` is 0, it becomes the ID that most endpoints report first."""
+
+    def __init__(self, client: Client, cluster_id: int = 0) -> None:
+        self.cluster_id = cluster_id
+        self.configured = client.config.endpoints
+        self.foreign: frozenset[Endpoint] = frozenset()
+        """The endpoints whose last response came from another cluster."""
+        self.is_confirmed = False
+        """Whether an endpoint reported `cluster_id` in the last check."""
+        self._transport = client.transport
+        self._lock = threading.Lock()
+        self._checked_at = -math.inf
+        self._requests: dict[Endpoint, Future[int]] = {}
+        self._ids: dict[Endpoint, int] = {}
+
+    def check(self, seconds: float) -> None:
+        """Ask the endpoints for their cluster's ID, unless that has just been done, and update the
+        client's endpoints. Waits for at most `seconds` for the first confirmation."""
+        with self._lock:
+            if monotonic() - self._checked_at < FRESH_SECONDS:
+                return
+            ids = self._ask(seconds)
+            if ids and not self.cluster_id:
+                [(self.cluster_id, _)] = Counter(ids.values()).most_common(1)
+            self._ids |= ids
+            self.foreign = frozenset(e for e, id_ in self._ids.items() if id_ != self.cluster_id)
+            confirmed = [e for e in self.configured if ids.get(e) == self.cluster_id]
+            usable = confirmed or [e for e in self.configured if e not in self.foreign]
+            self._transport.use_endpoints(tuple(usable or [NOWHERE]))
+            self.is_confirmed, self._checked_at = bool(confirmed), monotonic()
+
+    def _ask(self, seconds: float) -> dict[Endpoint, int]:
+        """Return the IDs that arrive in time. An endpoint that was too slow in the last check
+        doesn't delay a confirmed one again."""
+        deadline = monotonic() + seconds
+        slow = {e for e in self._requests if e not in self._transport.config.endpoints}
+        for endpoint in self.configured:
+            if endpoint not in self._requests or self._requests[endpoint].done():
+                self._requests[endpoint] = in_thread(partial(self._identify, endpoint, seconds))
+        requests = self._requests.values()
+        while monotonic() < deadline and (pending := [r for r in requests if not r.done()]):
+            ids = {request.result() for request in requests if request not in pending} - {0}
+            if self.cluster_id in ids or (ids and not self.cluster_id):
+                others = [r for e, r in self._requests.items() if e not in slow]
+                wait(others, OTHERS_SECONDS if self.cluster_id else min(seconds, 2.0))
+                break
+            wait(pending, deadline - monotonic(), FIRST_COMPLETED)
+        return {e: r.result() for e, r in self._requests.items() if r.done() and r.result()}
+
+    def _identify(self, endpoint: Endpoint, seconds: float) -> int:
+        """Return the ID of the endpoint's cluster; 0 if it is unknown."""
+
+        def ask(select_method: MethodSelector, request: object) -> int:
+            call = self._transport.start_call(endpoint, select_method, request, seconds)
+            return int(call.result().header.cluster_id)
+
+        with suppress(grpc.RpcError, grpc.FutureCancelledError, CallFailed):
+            try:
+                return ask(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
+            except grpc.RpcError as error:
+                if code_of(error) in FAILOVER_CODES:
+                    return 0
+            # Status needs a user. A watch of an empty range is refused too, but with a header.
+            request = rpc_pb2.WatchRequest(create_request={"key": b"b", "range_end": b"a"})
+            return ask(lambda stubs: FirstResponse(stubs.watch.Watch), request)
+        return 0
