@@ -19,6 +19,8 @@ CONTEXT_BYTES = 16 * 1024
 """The memory of a context without certificates."""
 HANDSHAKE_BYTES = 48 * 1024
 """The memory that OpenSSL needs in addition during a handshake."""
+MESSAGE_BYTES = 176 * 1024
+"""The largest buffer that OpenSSL allocates for the size that a handshake message announces."""
 LINGER_SECONDS = 30.0
 """How long a client may take to read the last output of a closed connection, and to close it."""
 
@@ -75,7 +77,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._is_established = False
         self._early = b""
         """The input that followed the handshake, until `start`."""
-        self._handshake_bytes = self._largest_input = self._largest_output = 0
+        self._handshake_bytes = self._hello_bytes = self._largest_input = self._largest_output = 0
 
     @property
     def memory_bytes(self) -> int:
@@ -83,10 +85,17 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         size = self._session_bytes + 2 * self._handshake_bytes + len(self._early)
         size += self._input.held_bytes if self._input else 0
         size += (self._largest_input + self._largest_output) * 4 // 3
-        return size if self._is_established else size + HANDSHAKE_BYTES
+        if self._is_established:
+            return size
+        # Only at the end of the ClientHello is it certain that no message is incomplete.
+        return size + HANDSHAKE_BYTES + (self._handshake_bytes != self._hello_bytes) * MESSAGE_BYTES
 
     def shake_hands(self, data: bytes) -> bool:
         """Process input of the handshake. Return whether it is complete. Raises `ssl.SSLError`."""
+        header = data[:_RECORD_AND_MESSAGE_BYTES]
+        size = len(header) + int.from_bytes(header[6:])
+        if not self._handshake_bytes and size == 5 + int.from_bytes(header[3:5]):  # one record
+            self._hello_bytes = size
         for at in range(0, len(data), RECORD_BYTES):
             self._handshake_bytes += self._incoming.write(data[at : at + RECORD_BYTES])
             with suppress(ssl.SSLWantReadError):

@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import Mock
 
 import grpc
 import grpc.aio
@@ -335,10 +336,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
 
     context = server_context(certificates)
     context.sni_callback = slow_step
-    outgoing = ssl.MemoryBIO()
-    with suppress(ssl.SSLWantReadError):
-        client_context(certificates, []).wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
-    hello = outgoing.read()
+    hello = client_hello(client_context(certificates, []))
     turns = Turns(Scheduler(asyncio.get_running_loop(), time.monotonic))
     async with running(ssl=context, turns=turns) as run:
         clients = [socket.create_connection(("127.0.0.1", run.port)) for _ in range(30)]
@@ -489,12 +487,7 @@ async def test_connection_is_released_if_the_client_is_rejected_after_the_handsh
 async def test_server_name_of_a_client_hello_is_parsed(
     certificates: Certificates, name: str
 ) -> None:
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    context = client_context(certificates, ["h2"])
-    client = context.wrap_bio(incoming, outgoing, server_hostname=name or None)
-    with suppress(ssl.SSLWantReadError):
-        client.do_handshake()
-    hello = outgoing.read()
+    hello = client_hello(client_context(certificates, ["h2"]), name)
     assert server_name_of(hello) == name
     for end in range(len(hello)):
         assert server_name_of(hello[:end]) in (name, "")
@@ -566,3 +559,46 @@ async def test_session_with_a_client_certificate_is_never_cached(
     async with running(ssl=server) as run:
         session, _ = await asyncio.to_thread(request, run.port, None)
         assert not (await asyncio.to_thread(request, run.port, session))[1]
+
+
+def client_hello(context: ssl.SSLContext, name: str = "") -> bytes:
+    outgoing = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=name or None).do_handshake()
+    return outgoing.read()
+
+
+def unconnected_layer(context: ssl.SSLContext) -> TlsLayer:
+    return TlsLayer(Mock(), context, Mock(), Mock())
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_incomplete_handshake_message_counts_with_the_size_that_it_announces(
+    certificates: Certificates, is_first: bool
+) -> None:
+    client = client_context(certificates, ["h2"])
+    client.maximum_version = ssl.TLSVersion.TLSv1_2
+    layer = unconnected_layer(server_context(certificates, client_auth=True))
+    if not is_first:
+        layer.shake_hands(client_hello(client))
+        assert layer.memory_bytes < 100_000
+    message_type = b"\x01" if is_first else b"\x0b"  # ClientHello, Certificate
+    layer.shake_hands(b"\x16\x03\x03\x00\x04" + message_type + (100_000).to_bytes(3))
+    assert layer.memory_bytes > 200_000
+
+
+@pytest.mark.parametrize("setting", ["cipher", "version"])
+def test_listener_with_client_certificates_keeps_its_ciphers_and_versions(
+    certificates: Certificates, setting: str
+) -> None:
+    server = server_context(certificates, client_auth=True)
+    client = client_context(certificates, ["h2"])
+    client.maximum_version = ssl.TLSVersion.TLSv1_2
+    client.set_ciphers("ECDHE+AES128+AESGCM")
+    unconnected_layer(server).shake_hands(client_hello(client))
+    if setting == "cipher":
+        server.set_ciphers("ECDHE+CHACHA20")
+    else:
+        server.minimum_version = ssl.TLSVersion.TLSv1_3
+    with pytest.raises(ssl.SSLError, match=r"NO_SHARED_CIPHER|UNSUPPORTED_PROTOCOL"):
+        unconnected_layer(server).shake_hands(client_hello(client))
