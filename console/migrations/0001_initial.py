@@ -302,7 +302,6 @@ class Migration(migrations.Migration):
                 ("db_in_use_bytes", models.BigIntegerField(default=0)),
                 ("db_quota_bytes", models.BigIntegerField(default=0)),
                 ("revision", models.BigIntegerField(default=0)),
-                ("applied_index", models.BigIntegerField(default=0)),
                 ("applied_lag", models.BigIntegerField(default=0)),
                 ("round_trip_ms", models.FloatField(default=0)),
                 ("fsync_ms", models.FloatField(null=True)),

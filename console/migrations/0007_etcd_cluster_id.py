@@ -12,4 +12,9 @@ class Migration(migrations.Migration):
             name="etcd_cluster_id",
             field=models.CharField(default="", editable=False, max_length=16),
         ),
+        migrations.AddField(
+            model_name="sample",
+            name="applied_index",
+            field=models.BigIntegerField(default=0),
+        ),
     ]

@@ -12,6 +12,7 @@ import re
 import sqlite3
 import subprocess
 import sys
+import urllib.error
 import urllib.parse
 import urllib.request
 from contextlib import closing
@@ -100,7 +101,10 @@ def test_upgraded_console_keeps_its_accounts_connections_and_audit_log(
 
         def page(path: str, **form: str) -> str:
             body = urllib.parse.urlencode(form).encode() if form else None
-            text: str = browser.open(console.base + path, body).read().decode()
+            try:
+                text: str = browser.open(console.base + path, body).read().decode()
+            except urllib.error.HTTPError as error:
+                pytest.fail(f"{path}: {error}\n{console.output()}")
             return text
 
         def submit(path: str, **form: str) -> None:
