@@ -16,7 +16,7 @@ from console.cluster_api.own_access import count_keys
 from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
-from console.domain.users.directory import KINDS, Directory, EtcdRole, Permission
+from console.domain.users.directory import KINDS, ROOT, Directory, EtcdRole, Permission
 from console.domain.users.lint import unusual_range
 from console.domain.users.spans import SHAPES
 from console.pages.users import by_name, steps
@@ -97,7 +97,8 @@ def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
 @with_error_pages
 def role(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
-    etcd_role = auth.role(request.reader, name)
+    reader = request.reader
+    etcd_role = auth.roles(reader, [name])[0] if name == ROOT else auth.role(reader, name)
     shown = show(name.encode())
     context = users_context(request, "roles", shown) | {
         "etcd_role": etcd_role,

@@ -448,3 +448,7 @@ def test_users_with_empty_passwords_are_found(admin, auth_admin) -> None:
     assert "root-certificate-only" not in states(response)
     row = last_row()
     assert (row.action, row.detail) == ("try empty passwords", "open: wide")
+
+
+def test_root_role_has_a_page_although_it_was_never_added(admin: Browser) -> None:
+    assert "built-in role" in admin.get(url("etcd_role", name="root")).text
