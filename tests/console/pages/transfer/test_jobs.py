@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 
 import pytest
@@ -174,12 +175,13 @@ def test_running_job_does_not_block_another_change(as_editor, cluster, page) -> 
 def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
     as_editor, cluster: Cluster, page, monkeypatch
 ) -> None:
-    real = Transport._pool
+    real, job_thread = Transport._pool, threading.current_thread()
 
     def change_connection(client, *arguments):
         pool = real(client, *arguments)
-        cluster.save()
-        clients.of(cluster)  # as the next page does
+        if threading.current_thread() is job_thread:  # endpoints are checked in other threads
+            cluster.save()
+            clients.connection(cluster)  # as the next page does
         return pool
 
     monkeypatch.setattr(Transport, "_pool", change_connection)
