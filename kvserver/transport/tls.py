@@ -21,6 +21,10 @@ HANDSHAKE_BYTES = 48 * 1024
 """The memory that OpenSSL needs in addition during a handshake."""
 MESSAGE_BYTES = 176 * 1024
 """The largest buffer that OpenSSL allocates for the size that a handshake message announces."""
+PARSED_FACTOR = 28
+"""How much more memory than their bytes the parsed certificates of a client can need."""
+USUAL_CHAIN_BYTES = 6 * 1024
+"""The input that isn't multiplied for a client that has proved its identity."""
 LINGER_SECONDS = 30.0
 """How long a client may take to read the last output of a closed connection, and to close it."""
 
@@ -72,6 +76,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self.session = first.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.session.context = context
         self._session_bytes = SESSION_BYTES + (first is not context) * CONTEXT_BYTES
+        self._parsed_factor = (first is not context) * PARSED_FACTOR
         self._protocol: Any = None
         self._linger: asyncio.TimerHandle | None = None
         self._is_established = False
@@ -85,22 +90,27 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         size = self._session_bytes + 2 * self._handshake_bytes + len(self._early)
         size += self._input.held_bytes if self._input else 0
         size += (self._largest_input + self._largest_output) * 4 // 3
+        after_hello = self._handshake_bytes - self._hello_bytes
         if self._is_established:
-            return size
+            return size + max(after_hello - USUAL_CHAIN_BYTES, 0) * self._parsed_factor
+        size += HANDSHAKE_BYTES + max(after_hello, 0) * self._parsed_factor
         # Only at the end of the ClientHello is it certain that no message is incomplete.
-        return size + HANDSHAKE_BYTES + (self._handshake_bytes != self._hello_bytes) * MESSAGE_BYTES
+        return size + bool(after_hello) * MESSAGE_BYTES
 
     def shake_hands(self, data: bytes) -> bool:
         """Process input of the handshake. Return whether it is complete. Raises `ssl.SSLError`."""
         header = data[:_RECORD_AND_MESSAGE_BYTES]
-        size = len(header) + int.from_bytes(header[6:])
-        if not self._handshake_bytes and size == 5 + int.from_bytes(header[3:5]):  # one record
+        size = _RECORD_AND_MESSAGE_BYTES + int.from_bytes(header[6:])
+        is_first_header = not self._handshake_bytes and len(header) == _RECORD_AND_MESSAGE_BYTES
+        if is_first_header and size == 5 + int.from_bytes(header[3:5]):  # one record
             self._hello_bytes = size
         for at in range(0, len(data), RECORD_BYTES):
             self._handshake_bytes += self._incoming.write(data[at : at + RECORD_BYTES])
             with suppress(ssl.SSLWantReadError):
                 self.session.do_handshake()
                 self._is_established, self._early = True, data[at + RECORD_BYTES :]
+                self._largest_input = min(len(data), RECORD_BYTES)
+                self._handshake_bytes -= self._incoming.pending  # the first requests
                 break
         self._socket.write(self._outgoing.read())
         return self._is_established

@@ -587,6 +587,34 @@ def test_incomplete_handshake_message_counts_with_the_size_that_it_announces(
     assert layer.memory_bytes > 200_000
 
 
+def test_header_in_two_parts_doesnt_hide_an_incomplete_message(certificates: Certificates) -> None:
+    """Its first eight bytes look like a complete message of 511 bytes."""
+    layer = unconnected_layer(server_context(certificates))
+    layer.shake_hands(b"\x16\x03\x01\x02\x02\x01\x01\xff")
+    layer.shake_hands(bytes(511))
+    assert layer.memory_bytes > 200_000
+
+
+def test_long_certificate_chain_counts_with_its_parsed_size(
+    certificates: Certificates, tmp_path: Path
+) -> None:
+    chain = tmp_path / "chain.pem"
+    chain.write_text(certificates.client_cert.read_text() + certificates.ca.read_text() * 100)
+    sizes = []
+    for certificate in (certificates.client_cert, chain):
+        context = client_context(certificates, ["h2"])
+        context.load_cert_chain(certificate, certificates.client_key)
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = context.wrap_bio(incoming, outgoing)
+        server = server_context(certificates, client_auth=True)
+        layer = TlsLayer(Mock(write=incoming.write), server, Mock(), Mock())
+        while not layer.shake_hands(outgoing.read()):
+            with suppress(ssl.SSLWantReadError):
+                client.do_handshake()
+        sizes.append(layer.memory_bytes)
+    assert sizes[0] < 50_000 and sizes[1] > 1_000_000
+
+
 @pytest.mark.parametrize("setting", ["cipher", "version"])
 def test_listener_with_client_certificates_keeps_its_ciphers_and_versions(
     certificates: Certificates, setting: str
