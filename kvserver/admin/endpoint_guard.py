@@ -65,10 +65,11 @@ class EndpointGuard:
             self.is_confirmed, self._checked_at = bool(confirmed), monotonic()
 
     def _ask(self, seconds: float) -> dict[Endpoint, int]:
-        """Return the IDs that arrive in time. An endpoint that was too slow in the last check
+        """Return the IDs that arrive in time. An endpoint that hasn't answered the last check
         doesn't delay a confirmed one again."""
         deadline = monotonic() + seconds
-        slow = {e for e in self._requests if e not in self._transport.config.endpoints}
+        unused = self._requests.keys() - self._transport.config.endpoints
+        slow = {e for e in unused if not (self._requests[e].done() and self._requests[e].result())}
         for endpoint in self.configured:
             if endpoint not in self._requests or self._requests[endpoint].done():
                 self._requests[endpoint] = in_thread(partial(self._identify, endpoint, seconds))

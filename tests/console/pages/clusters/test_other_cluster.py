@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -11,10 +13,11 @@ from django.urls import reverse
 from console.cluster_api import Reader, Writer, clients
 from console.models import Cluster
 from kvserver.admin.endpoint_guard import EndpointGuard
+from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, kinds
+from tests.support.servers import KEYDECK, kinds, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -49,6 +52,34 @@ def test_endpoint_of_another_cluster_is_reported_and_used_only_after_a_confirmat
         as_admin.post(reverse("edit_cluster", args=[cluster.slug]), form)
         assert as_admin.get(keys).status_code == 200
         clients.close()
+
+
+def test_endpoint_that_missed_a_check_is_used_again(
+    server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is the more distant one, so it never answers before the other."""
+    near, far = server.client_endpoint, Endpoint.parse("http://127.0.0.1:1")
+    is_back = threading.Event()
+
+    def identify(_: object, endpoint: Endpoint, seconds: float) -> int:
+        if endpoint == far:
+            time.sleep(0.05)
+        return int(endpoint == near or is_back.is_set())
+
+    monkeypatch.setattr(EndpointGuard, "_identify", identify)
+    monkeypatch.setattr("kvserver.admin.endpoint_guard.FRESH_SECONDS", 0)
+    with Client(ClientConfig((near, far))) as client:
+        guard = EndpointGuard(client, 1)
+        guard.check(CALL_SECONDS_MAX)
+        assert client.transport.config.endpoints == (near,)
+        is_back.set()
+
+        def is_used() -> bool:
+            time.sleep(0.1)
+            guard.check(CALL_SECONDS_MAX)
+            return far in client.transport.config.endpoints
+
+        wait_until(is_used, 20, "the endpoint is used again")
 
 
 @pytest.mark.parametrize("kind", kinds(etcd=pytest.mark.integration))
