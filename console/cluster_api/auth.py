@@ -20,13 +20,14 @@ from console.cluster_api.reader import READ_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, Permission
 from console.models import Cluster
+from kvserver.admin.auth_status import auth_status
 from kvserver.client import Client
 from kvserver.proto import auth_pb2, rpc_pb2
 
 
 def is_enabled(reader: Reader) -> bool:
     try:
-        return reader._read(Client.auth_status).enabled
+        return reader._read(auth_status).enabled
     except (Denied, SignInRejected):
         return True  # only a cluster with authentication denies access
     except ClusterError as error:
@@ -45,7 +46,7 @@ def revision(reader: Reader) -> tuple[int | None, int]:
     """Return a value that changes whenever users or roles change: the cluster's auth revision (None
     before 3.5), and the number of changes made through this console."""
     try:
-        answer = reader._read(Client.auth_status)
+        answer = reader._read(auth_status)
     except ClusterError as error:
         if isinstance(error, Unreachable):
             raise

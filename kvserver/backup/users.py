@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kvserver.admin.auth_status import auth_status
 from kvserver.auth.passwords import COST_DEFAULT, hash_password
 from kvserver.auth.store import ENABLED, REVISION
 from kvserver.client import CallFailed, Client
@@ -116,12 +117,12 @@ def users_in(image: Image) -> Users:
 def read_version(client: Client) -> AuthVersion:
     """Raises `CallFailed`, or `BackupError` for etcd 3.4."""
     try:
-        status = client.auth_status()
+        status = auth_status(client)
     except CallFailed as error:
         if error.code is not Code.UNIMPLEMENTED:
             raise
         raise BackupError(
-            "a continuous backup needs etcd 3.5 or later, because 3.4 doesn't report changes of "
-            "passwords and permissions; save snapshots instead"
+            "a continuous backup needs etcd 3.5 or later on all members, because 3.4 doesn't "
+            "report changes of passwords and permissions; save snapshots instead"
         ) from None
     return AuthVersion(status.authRevision, status.enabled)

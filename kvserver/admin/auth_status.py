@@ -1,0 +1,31 @@
+"""Reads a cluster's authentication status without stopping old members.
+
+etcd sends AuthStatus through Raft, and a member with 3.4 panics on that entry. So during an upgrade
+from 3.4, it mustn't be sent to the members that have 3.5 already."""
+
+from __future__ import annotations
+
+from kvserver.client import CallFailed, Client
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+
+
+def auth_status(client: Client) -> rpc_pb2.AuthStatusResponse:
+    """Raises `CallFailed`; with UNIMPLEMENTED if any member may have etcd 3.4."""
+    version = client.status().version
+    if version.startswith("3.4.") or (version.startswith("3.5.") and _is_cluster_older(client)):
+        raise CallFailed(Code.UNIMPLEMENTED, "AuthStatus needs etcd 3.5", "", was_sent=False)
+    return client.auth_status()
+
+
+def _is_cluster_older(client: Client) -> bool:
+    """Whether the cluster's version is below 3.5. Only the validation of a downgrade, which changes
+    nothing, reveals that through gRPC (spec/maintenance.md W2)."""
+    request = rpc_pb2.DowngradeRequest(action=rpc_pb2.DowngradeRequest.VALIDATE, version="3.4")
+    try:
+        client.read(lambda stubs: stubs.maintenance.Downgrade, request)
+    except CallFailed as error:
+        if error.code not in (Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION):
+            raise
+        return True
+    return False
