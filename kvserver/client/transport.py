@@ -172,6 +172,12 @@ class Transport:
             request, seconds = rpc_pb2.StatusRequest(), self.config.connect_seconds
             self._start(endpoint, pool, stubs, _status, request, seconds, self._token_metadata())
 
+        if pool.current.has_failed and select_method is not _urgent_status:
+            # A second connection may be impossible, for example while DNS is down.
+            ordinary = self._pools.get((endpoint, loop, False), pool)
+            if not ordinary.current.has_failed:
+                check(pool.take())
+                pool = ordinary
         return pool, pool.take(check)
 
     @contextmanager

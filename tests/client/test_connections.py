@@ -12,7 +12,7 @@ from functools import partial
 import grpc
 import pytest
 
-from kvserver.client import AsyncClient, CallFailed, Code
+from kvserver.client import AsyncClient, CallFailed, Code, Endpoint
 from kvserver.client.errors import NO_CONNECTION
 from kvserver.client.stubs import Pool, Stubs
 from kvserver.errors import NoLeader
@@ -80,6 +80,16 @@ def test_sign_in_and_renewal_leave_a_bad_connection(
     if first_call == "get":
         assert etcd.get("k") is not None
     assert etcd.renew_lease(7).TTL == 600
+
+
+def test_renewal_uses_the_open_connection_while_no_other_can_be_opened(
+    member: Member, connect, monkeypatch
+) -> None:
+    """That is the case while DNS is down."""
+    etcd = connect(member.address, timeout_seconds=20)
+    assert etcd.get("k") is not None
+    monkeypatch.setattr(Endpoint, "target", "127.0.0.1:1")
+    assert [etcd.renew_lease(7).TTL for _ in range(3)] == [600] * 3
 
 
 def test_read_leaves_a_silent_connection_to_the_only_endpoint(
