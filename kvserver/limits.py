@@ -51,7 +51,9 @@ FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
 """Size of buffered changes at which a flush to LMDB starts without waiting for its interval."""
 UNFLUSHED_BYTES_MAX: Final = 256 * 1024 * 1024
 """New proposals wait while this many bytes of applied changes aren't flushed to LMDB. This bounds
-memory use when the disk is slow or a defragmentation is running."""
+memory use when the disk is slow."""
+DEFRAGMENT_STEP_BYTES: Final = 8 * 1024 * 1024
+"""What a defragmentation copies between two flushes, in addition to the new records."""
 FLUSH_SLICE_RECORDS: Final = 1000
 """The number of records that the flush thread writes while the event loop pauses once to let it
 have the GIL (about 0.3 ms)."""

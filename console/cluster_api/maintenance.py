@@ -4,7 +4,8 @@ Before a request goes to one particular member, the member ID at its endpoint is
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import wait
 from contextlib import suppress
 
 from console.cluster_api import conversion
@@ -15,13 +16,16 @@ from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.admin.diagnosis import Health
 from kvserver.admin.fan_out import EndpointResult, fan_out
+from kvserver.admin.metrics import DEFRAGMENTED, read_metrics
 from kvserver.admin.observation import Member, MemberStatus
 from kvserver.admin.observer import status_of
 from kvserver.client import Endpoint
+from kvserver.client.waiting import in_thread
 from kvserver.proto import rpc_pb2
 
 DEFRAGMENT_SECONDS_MAX = 3600.0
 """The timeout of a defragmentation, which rewrites the member's whole database."""
+PROGRESS_SECONDS = 1.0
 
 COMPACT_SECONDS_MAX = 300.0
 """The timeout of a physical compaction, which returns after the last record is deleted."""
@@ -33,15 +37,24 @@ COMPARISON_SECONDS_MAX = 2.0
 (spec/kv.md E1)."""
 
 
-def defragment(writer: Writer, member: Member, compacted: int) -> Sizes | None:
+def defragment(
+    writer: Writer, member: Member, compacted: int, report: Callable[[float], None]
+) -> Sizes | None:
     """Defragment one member's database and return its new sizes; None if they can't be read.
-    First wait until the member has finished the compaction at `compacted`, unless that is 0."""
+    First wait until the member has finished the compaction at `compacted`, unless that is 0.
+    `report` is called with the share that a Keydeck member has copied so far."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
     if compacted:  # repeating it is refused, but only once it is finished (spec/kv.md Z4)
         compact(writer, compacted, endpoint)
     with writer.sending(DEFRAGMENT_SECONDS_MAX, endpoint) as client:
-        client.defragment()
+        call = in_thread(client.defragment)
+        while not wait([call], PROGRESS_SECONDS).done:
+            with suppress(OSError):
+                metrics = read_metrics(client.config, endpoint, STATUS_SECONDS, DEFRAGMENTED)
+                if share := metrics.total(DEFRAGMENTED):
+                    report(share)
+        call.result()
     try:
         return Sizes.of(verify_member(writer, endpoint, member))
     except ClusterError:

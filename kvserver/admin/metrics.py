@@ -23,6 +23,7 @@ LATENCIES = {
     "network": "etcd_network_peer_round_trip_time_seconds",
 }
 QUOTA = "etcd_server_quota_backend_bytes"
+DEFRAGMENTED = "keydeck_defrag_progress_ratio"
 VERSION = "keydeck_version"
 LAST_REPAIR = "keydeck_last_repair_timestamp_seconds"
 

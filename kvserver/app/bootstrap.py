@@ -206,12 +206,13 @@ def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: 
         log.info("Skipping defragmentation", **sizes)
         return
     log.info("starting defragment", **sizes)
-    job = backend.begin_defragment()
-    assert job is not None, "nothing else is under way at the start"
-    job.run(NO_PAUSE)
-    outcome, close = backend.finish_defragment(job)
-    close.run(NO_PAUSE)
-    log_defragment(log, outcome)
+    while job := backend.begin_defragment():
+        job.run(NO_PAUSE)
+        outcome, close = backend.finish_defragment(job)
+        close.run(NO_PAUSE)
+        if outcome.is_finished:
+            log_defragment(log, outcome)
+            return
 
 
 def map_bytes(quota_bytes: int) -> int:

@@ -250,8 +250,8 @@ class MemberServer:
         config, storage = self._config, self._core.storage
         Scrubber(self._scheduler, storage, config.scrub_interval).start()
         if config.auto_defrag:
-            compactions = self._core.state.store.compactions
-            AutoDefrag(self._scheduler, storage, compactions, self._layout.snap, self._log).start()
+            state, quota = self._core.state, self._core.member.quota
+            AutoDefrag(self._scheduler, storage, state, quota, self._layout.snap, self._log).start()
 
     async def _serve_failpoints(self) -> None:
         """Open the failpoint endpoint if `GOFAIL_HTTP=host:port` is set. For tests only."""

@@ -109,7 +109,7 @@ _group(
     ("self-repair", BOOL, "true",
      "Replace damaged files with the data of the other members, instead of stopping."),
     ("auto-defrag", BOOL, "true",
-     "Defragment when more than half of the database and more than 100 MB are free."),
+     "Defragment when most of the database is free or that resolves NOSPACE; clear that alarm."),
     ("scrub-interval", DURATION, "1h",
      "Time between two background checks of the whole database; 0 disables them."),
     ("quota-backend-bytes", INT, "0",

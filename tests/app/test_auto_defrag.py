@@ -1,10 +1,13 @@
-"""A member defragments its database when most of the file is free."""
+"""A member defragments its database when most of the file is free, or when it is full."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
+from itertools import count, repeat
 from pathlib import Path
 
+import grpc
 import pytest
 
 from kvserver.member.maintenance import auto_defrag
@@ -12,11 +15,14 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.support.in_process import Member, running
 
 VALUE_BYTES = 100_000
+QUOTA_BYTES = 4_000_000
 
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auto_defrag, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(auto_defrag, "TURN_SECONDS_MIN", 0.01)
+    monkeypatch.setattr(auto_defrag, "SLOW_COPY_BYTES_PER_SECOND", 10**12)
     monkeypatch.setattr(auto_defrag, "FREE_BYTES_MIN", 10 * VALUE_BYTES)
 
 
@@ -73,3 +79,71 @@ async def test_no_defragmentation_without_disk_space_for_the_copy(
         await churn(member, kept=2, freed=20)
         await logs(member, "too little disk space for an automatic defragmentation")
         assert await defragmentations(member) == 0
+
+
+async def test_changes_are_flushed_while_the_database_is_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The copy makes no progress until a later put is in the file."""
+    async with running(tmp_path, auto_defrag=False) as member:
+        await churn(member, kept=10, freed=1)
+        before = (await member.maintenance.Status(rpc.StatusRequest())).dbSizeInUse
+        with monkeypatch.context() as patch:
+            patch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", -(10**9))
+            calls = [member.maintenance.Defragment(rpc.DefragmentRequest())]
+            await logs(member, "starting defragment")
+            await member.kv.Put(rpc.PutRequest(key=b"later", value=bytes(VALUE_BYTES)))
+            async with asyncio.timeout(60):
+                while (await member.maintenance.Status(rpc.StatusRequest())).dbSizeInUse <= before:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            assert not member.log.find("finished defragment")
+        await asyncio.gather(*calls)
+        assert (await member.kv.Range(rpc.RangeRequest(key=b"later"))).kvs[0].value
+
+
+async def fill(member: Member, keys: Iterable[bytes], size: int = VALUE_BYTES) -> int:
+    """Put values until one is refused and the alarm is active; return the revision."""
+    with pytest.raises(grpc.RpcError, match="database space exceeded"):
+        for key in keys:
+            await member.kv.Put(rpc.PutRequest(key=key, value=bytes(size)))
+    async with asyncio.timeout(60):
+        while not await has_alarm(member):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return (await member.maintenance.Status(rpc.StatusRequest())).header.revision
+
+
+async def has_alarm(member: Member) -> bool:
+    return bool((await member.maintenance.Alarm(rpc.AlarmRequest())).alarms)
+
+
+async def test_full_member_takes_writes_again_after_each_compaction(tmp_path: Path) -> None:
+    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+        for _ in range(10):
+            revision = await fill(member, repeat(b"key"))
+            await member.kv.Compact(rpc.CompactionRequest(revision=revision))
+            async with asyncio.timeout(60):
+                while await has_alarm(member):  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+        assert member.log.find("clearing the NOSPACE alarm, because there is room again")
+
+
+@pytest.mark.parametrize("size", [VALUE_BYTES, 1_400_000])
+async def test_alarm_stays_while_the_live_data_does_not_fit(tmp_path: Path, size: int) -> None:
+    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+        revision = await fill(member, (b"%d" % number for number in count()), size)
+        await member.kv.Compact(rpc.CompactionRequest(revision=revision, physical=True))
+        assert await defragmentations(member) == 0
+        assert await has_alarm(member)
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+async def test_alarm_from_before_a_restart_is_cleared_if_the_quota_was_raised(
+    tmp_path: Path, is_enabled: bool
+) -> None:
+    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+        await fill(member, repeat(b"key"))
+    async with running(tmp_path, auto_defrag=is_enabled) as member:
+        if is_enabled:
+            await logs(member, "clearing the NOSPACE alarm, because there is room again")
+        assert await defragmentations(member) == 0
+        assert await has_alarm(member) is not is_enabled

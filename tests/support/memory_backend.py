@@ -32,6 +32,7 @@ from kvserver.storage.backend.tables import (
 )
 
 SLICE_RECORDS = 1000
+DEFRAGMENT_STEPS = 3
 POSITION_KEYS = (CONSISTENT_INDEX, TERM, CONF_STATE)
 
 Change = tuple[str, bytes, bytes | None]
@@ -131,7 +132,7 @@ class MemoryBackend:
         self._changes: list[Change] = []
         self._position_changed = False
         self._job: Job | None = None
-        self._settled = 0
+        self._settled = self._steps = 0
         self._pending = 0
         self._active_bytes = 0
         self._flushing_bytes = 0
@@ -269,7 +270,9 @@ class MemoryBackend:
     def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
         assert job is self._job
         self._job = None
-        return Defragmented(self.size_bytes, self.size_bytes), _IdleJob()
+        self._steps += 1
+        is_finished = self._steps % DEFRAGMENT_STEPS == 0
+        return Defragmented(self.size_bytes, self.size_bytes, "", is_finished), _IdleJob()
 
     def check(self, path: str) -> None:
         """Do nothing, because there are no files."""

@@ -50,8 +50,10 @@ class Requests:
     def compact(self, revision: int) -> None:
         maintenance.compact(self._writer, revision)
 
-    def defragment(self, member: Member, compacted: int) -> Sizes | None:
-        return maintenance.defragment(self._writer, member, compacted)
+    def defragment(
+        self, member: Member, compacted: int, report: Callable[[float], None]
+    ) -> Sizes | None:
+        return maintenance.defragment(self._writer, member, compacted, report)
 
     def move(self, leader: Member, target: Member) -> None:
         membership.move_leader(self._writer, leader, target)
@@ -198,8 +200,13 @@ class FreeSpace(Worker):
             raise Stopped(f"{member.label} isn't responding.")
         step["before"] = _sizes(member)
         command = defragment_command(self.job.cluster, member)
+
+        def report(share: float) -> None:
+            step["detail"] = f"{share * 100:.0f} % copied"
+            self.save()
+
         with self._running(step), self._audited("defragment member", member.label, command) as row:
-            after = self._requests.defragment(member, self._revision)
+            after = self._requests.defragment(member, self._revision, report)
             row.detail = f"{step['before'][0]} to {after.size_bytes if after else '?'} bytes, "
         step["after"] = after and [after.size_bytes, after.in_use_bytes]
         self.finish(step)

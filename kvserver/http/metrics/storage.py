@@ -39,6 +39,11 @@ def register_disk(registry: Registry, storage: MemberStorage, received: Snapshot
     registry.gauge(
         "etcd_disk_defrag_inflight", "1 during a defragmentation.", lambda: storage.is_defragmenting
     )
+    registry.gauge(
+        "keydeck_defrag_progress_ratio",
+        "The share of the database that a running defragmentation has copied.",
+        lambda: storage.defragmented_share,
+    )
     registry.counter(
         "keydeck_scrub_passes_total", "Scrubs that found no damage.", lambda: stats.scrubs
     )

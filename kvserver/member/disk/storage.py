@@ -40,8 +40,6 @@ from kvserver.storage.backend.api import BackendSnapshot, Defragmented, FileBack
 from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005
-DEFRAGMENT_RETRY_SECONDS: Final = 0.01
-"""How often a waiting defragmentation checks whether the backend's current job has ended."""
 DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
 
@@ -100,6 +98,8 @@ class MemberStorage:
         """The index of the last raft entry whose changes are in the backend or its write buffer."""
         self.appends_under_way = 0
         self.is_defragmenting = False
+        self.defragmented_share = 0.0
+        """How much of the database a running defragmentation has copied, from 0 to 1."""
         self.is_installing = False
         """Whether a database from the leader is about to replace this one."""
         self._loop = runtime.loop
@@ -129,6 +129,11 @@ class MemberStorage:
         self._is_backlogged = False
         """Whether changes are applied faster than the disk can write them."""
         self._is_job_under_way = False
+        self._is_step_under_way = False
+        """Whether that job is a step of a defragmentation."""
+        self._defragment_waiters: list[Callable[[str], None]] = []
+        self._next_defragment: list[Callable[[str], None]] = []
+        self._defragment_started = 0.0
         self._is_snapshot_under_way = False
         self._log_holds = 0
         self._is_flush_wanted = False
@@ -224,6 +229,7 @@ class MemberStorage:
         self._waiters = [pair for pair in self._waiters if pair[0] > durable]
         for callback in due:
             callback()
+        self._start_step()
         if self._is_flush_wanted or self._waiters:
             self.flush_now()
 
@@ -236,7 +242,7 @@ class MemberStorage:
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
         # A compaction's deletions don't advance the index.
-        is_flushing = self._is_job_under_way and not self.is_defragmenting
+        is_flushing = self._is_job_under_way and not self._is_step_under_way
         has_changes = is_flushing or self.backend.pending_records
         if self.backend.durable_index >= self.applied_index and not has_changes:
             callback()
@@ -248,34 +254,51 @@ class MemberStorage:
 
     def defragment(self, done: Callable[[str], None]) -> None:
         """Rewrite the backend's file while requests are served. Call `done` with the error text, or
-        with "" on success."""
+        with "" on success. If that is already under way, it is done again afterwards."""
+        self._next_defragment.append(done)
+        self._start_defragment()
+
+    def _start_defragment(self) -> None:
+        if self.is_defragmenting or not self._next_defragment:
+            return
         self.is_defragmenting = True
-        started = self._clock.monotonic()
+        self._defragment_started = self._clock.monotonic()
         self._log.info("starting defragment", **database_sizes(self.backend))
 
         def begin() -> None:
-            # A job may be under way although everything is durable: one that writes only the
-            # applied index. So this retries, instead of waiting for durability again.
-            job = None if self._is_job_under_way else self.backend.begin_defragment()
-            if job is None:
-                self._loop.call_later(DEFRAGMENT_RETRY_SECONDS, begin)
-                return
-            self._is_job_under_way = True
-            self._flush_thread.submit(job, copied)
-
-        def copied(job: Job) -> None:
-            outcome, close = self.backend.finish_defragment(job)
-            self._flush_thread.submit(close, lambda _: None)
-            self._is_job_under_way = False
-            self.is_defragmenting = False
-            took = self._clock.monotonic() - started
-            self.stats.defragment.observe(took)
-            log_defragment(self._log, outcome, took=took)
-            self._is_flush_wanted = True
-            self._after_job(self.backend.durable_index)
-            done(outcome.failure)
+            self._defragment_waiters, self._next_defragment = self._next_defragment, []
+            self._start_step()
 
         self.when_durable(begin)
+
+    def _start_step(self) -> None:
+        """Start the next step of a defragmentation, if the flush thread is free."""
+        if self._defragment_waiters and not (self._is_job_under_way or self.is_installing):
+            job = self.backend.begin_defragment()
+            assert job is not None
+            self._is_job_under_way = self._is_step_under_way = True
+            self._flush_thread.submit(job, self._step_done)
+
+    def _step_done(self, job: Job) -> None:
+        """Steps and flushes take turns, so that neither can hold up the other."""
+        self._is_job_under_way = self._is_step_under_way = False
+        outcome, close = self.backend.finish_defragment(job)
+        if self._is_flush_wanted:
+            self.flush_now()
+        if not outcome.is_finished:
+            total = max(self.backend.size_in_use_bytes, outcome.size_bytes_after, 1)
+            self.defragmented_share = outcome.size_bytes_after / total
+            self._start_step()
+            return
+        self._flush_thread.submit(close, lambda _: None)
+        self.is_defragmenting, self.defragmented_share = False, 0.0
+        took = self._clock.monotonic() - self._defragment_started
+        self.stats.defragment.observe(took)
+        log_defragment(self._log, outcome, took=took)
+        waiters, self._defragment_waiters = self._defragment_waiters, []
+        for done in waiters:
+            done(outcome.failure)
+        self._start_defragment()
 
     # -- raft snapshots
 

@@ -1,4 +1,5 @@
-"""Activates the NOSPACE alarm when a write doesn't fit the backend's quota (spec/kv.md L5).
+"""Activates the NOSPACE alarm when a write doesn't fit the backend's quota (spec/kv.md L5), and
+clears it when there is room again.
 
 A member that replays history writes faster than it compacts, and misses the defragmentations of the
 others, so its file can outgrow the quota of a healthy cluster. It therefore ignores the quota until
@@ -6,12 +7,13 @@ it has caught up and, if necessary, reclaimed that space. The other members enfo
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind
-from kvserver.member.disk.storage import MemberStorage
+from kvserver.member.disk.storage import MemberStorage, database_sizes
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.observability.logs import Logger
@@ -23,6 +25,8 @@ RECLAIM_FREE_SHARE = 0.1
 quota."""
 RECLAIM_FREE_BYTES_MIN = 128 * 1024
 """More than the free pages of a file that was just defragmented."""
+RESOLVED_SHARE = 0.9
+"""The alarm is cleared if the file and the refused write are below this share of the quota."""
 
 
 class QuotaAlarm:
@@ -38,9 +42,7 @@ class QuotaAlarm:
         compactions: CompactionRunner,
         log: Logger,
     ) -> None:
-        self._request = rpc_pb2.AlarmRequest(
-            action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc_pb2.NOSPACE
-        )
+        self.member_id = member_id
         self._applier = applier
         self._proposals = proposals
         self._log = log
@@ -50,26 +52,64 @@ class QuotaAlarm:
         self.is_replaying = False
         self._is_reclaiming = False
         self._is_exceeded = False
+        self._refused_bytes = 0
+        self._is_own = False
+        """Whether the alarm is this member's or from before its start, and not a client's."""
+
+    @property
+    def _is_active(self) -> bool:
+        return (self.member_id, rpc_pb2.NOSPACE) in self._applier.alarms.pairs()
 
     def check(self, cost_bytes: int) -> None:
         """Raise `NoSpace` and activate the NOSPACE alarm if `cost_bytes` more would exceed the
         quota."""
         if not self._applier.has_room_for(cost_bytes):
             self.activate()
+            self._refused_bytes = max(self._refused_bytes, cost_bytes)
             raise errors.NoSpace
 
     def activate(self) -> None:
         """Propose the NOSPACE alarm, unless such a proposal is pending."""
         if not self._is_proposed:
             self._log.warn("database space exceeded", quota_bytes=self._applier.quota_bytes)
-            with suppress(errors.RequestError):  # the next write that doesn't fit tries again
-                self._proposals.propose(
-                    Kind.ALARM, self._request, CallbackWaiter(self._proposal_done)
-                )
-                self._is_proposed = True
+            self._is_own = True
+            self._propose(rpc_pb2.AlarmRequest.ACTIVATE)
+
+    def _propose(self, action: rpc_pb2.AlarmRequest.AlarmAction) -> None:
+        request = rpc_pb2.AlarmRequest(action=action, memberID=self.member_id, alarm="NOSPACE")
+        with suppress(errors.RequestError):  # the next write or check tries again
+            self._proposals.propose(Kind.ALARM, request, CallbackWaiter(self._proposal_done))
+            self._is_proposed = True
 
     def _proposal_done(self, error: errors.RequestError | None) -> None:
         self._is_proposed = False
+
+    # -- recovery
+
+    def _room_bytes(self) -> float:
+        """Return by how much the file could grow before the alarm would no longer be cleared."""
+        backend, quota = self._storage.backend, self._applier.quota_bytes
+        needed = backend.size_bytes + backend.pending_bytes + self._refused_bytes
+        return math.inf if quota < 0 else RESOLVED_SHARE * quota - needed
+
+    def needs_defragmentation(self) -> bool:
+        """Whether writes are refused, and a defragmentation would bring this member well below its
+        quota. The alarm may be another member's: this one would raise the next."""
+        backend, room = self._storage.backend, self._room_bytes()
+        free = backend.size_bytes - backend.size_in_use_bytes
+        margin = max(RECLAIM_FREE_SHARE * self._applier.quota_bytes, RECLAIM_FREE_BYTES_MIN)
+        return self._applier.alarms.has_nospace and room <= 0 and room + free > margin
+
+    def clear_if_resolved(self) -> None:
+        """Propose to deactivate the alarm that this member has raised, if it has room again."""
+        if self._is_proposed or self.is_replaying:
+            return
+        if not self._is_active:
+            self._refused_bytes = 0
+        elif self._is_own and self._room_bytes() > 0:
+            sizes = database_sizes(self._storage.backend)
+            self._log.info("clearing the NOSPACE alarm, because there is room again", **sizes)
+            self._propose(rpc_pb2.AlarmRequest.DEACTIVATE)
 
     # -- history
 
@@ -81,6 +121,7 @@ class QuotaAlarm:
         """Enforce the quota again, as soon as the file is no larger than its data needs. Also
         called at the start, because the member may have been stopped before it got that far."""
         self.is_replaying = False
+        self._is_own = self._is_own or self._is_active
         if not self._is_reclaiming:
             self._reclaim()
 

@@ -35,11 +35,13 @@ class AppliedPosition(NamedTuple):
 
 
 class Defragmented(NamedTuple):
-    """The result of a defragmentation. `failure` is empty, or says why the old file was kept."""
+    """The result of a defragmentation's step. `failure` is empty, or says why the old file was
+    kept. While it isn't finished, `size_bytes_after` is the size of the incomplete copy."""
 
     size_bytes_before: int
     size_bytes_after: int
     failure: str = ""
+    is_finished: bool = True
 
 
 class Job(Protocol):
@@ -169,12 +171,12 @@ class Backend(Protocol):
         entry whose changes are now on disk."""
 
     def begin_defragment(self) -> Job | None:
-        """Return a job that rewrites the database file without its free pages. The job doesn't
-        write buffered changes, and no flush can start until `finish_defragment`."""
+        """Return a job for the next step of rewriting the database file without its free pages.
+        It doesn't write buffered changes; flushes may run between the steps."""
 
     def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
-        """Switch to the defragmented file. Return the result, and a job for the flush thread that
-        closes the old file."""
+        """Complete a step; after the last one, switch to the defragmented file. Return the result,
+        and a job for the flush thread that closes the old file."""
 
     # Views and sizes
 

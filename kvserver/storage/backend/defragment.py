@@ -1,9 +1,10 @@
 """Defragments the database: rewrites its file without free pages while requests continue.
 
-The flush thread makes a compact copy (one C call without the GIL), syncs and opens it, and renames
-it over the old file. Meanwhile reads use the old file, and writes collect in the active buffer;
-there is no flush, because jobs run one at a time. Then the event loop swaps the files, and the
-flush thread unmaps the old one, which takes milliseconds if it is large.
+The flush thread copies the rows to a new file in steps, and flushes to the old file between them.
+Each step reads the newest commit, so the old file doesn't grow for it. It first repeats the changes
+to rows that are already copied. Records are only appended, so the step that reaches the last one
+has a complete copy, and renames it over the old file. Then the event loop swaps the files, and the
+flush thread unmaps the old one.
 
 The copy keeps all checksums and totals, so damage in the old file is found in the new one.
 
@@ -13,39 +14,36 @@ it leaves the new file, which has the same content.
 
 from __future__ import annotations
 
-import os
-
 import lmdb
 
+from kvserver.errors import DamagedDatabase, FatalError
+from kvserver.limits import DEFRAGMENT_STEP_BYTES, FLUSH_SLICE_BYTES, FLUSH_SLICE_RECORDS
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import Pause
-from kvserver.storage.backend.checksums import damaged
+from kvserver.storage.backend.checksums import TOTALS, damaged, decode_totals
 from kvserver.storage.backend.environment import (
     DAMAGE_ERRORS,
     Environment,
-    create_file,
     discard,
     lmdb_errors,
     rename_over,
-    sync_and_close,
     temporary_path,
     write_failure,
 )
+from kvserver.storage.backend.flush import FlushJob
+from kvserver.storage.backend.tables import KEY, SMALL_TABLES
+from kvserver.storage.backend.write_buffer import bounded_slices, slices
 
 
 class DefragmentJob:
-    """Makes a compact copy of an LMDB file, and renames the copy over the old file.
+    """Makes a compact copy of an LMDB file, one step in each `run`. The flush thread owns it during
+    a step, and the event loop between them.
 
-    Afterwards, `replacement` is the new environment, or `failure` says why the old one is kept. A
-    failure to copy, e.g. on a full disk, doesn't stop the member. Any later error is fatal.
+    After the last step, `replacement` is the new environment, or `failure` says why the old one is
+    kept. A failure to copy, e.g. on a full disk, doesn't stop the member. Any later error is fatal.
     """
 
-    def __init__(
-        self,
-        environment: Environment,
-        map_size_bytes: int,
-        number: int,
-    ) -> None:
+    def __init__(self, environment: Environment, map_size_bytes: int, number: int) -> None:
         self.environment = environment
         self.replacement: Environment | None = None
         self.size_bytes = 0
@@ -53,50 +51,124 @@ class DefragmentJob:
         self.failure = ""
         self._map_size_bytes = map_size_bytes
         self._temporary = temporary_path(environment.path, number)
+        self._copy: Environment | None = None
+        self._tables = [*SMALL_TABLES, KEY]
+        """The tables that aren't complete. The first one is copied up to the key `_last_key`."""
+        self._last_key = b""
+        self._changed: list[tuple[str, bytes]] = []
+        self._appended_bytes = 0
+
+    def note(self, flush: FlushJob) -> None:
+        """Record a flush that has finished since the last step."""
+        self._appended_bytes += flush.buffer.record_bytes
+        self._changed += [
+            (table, key)
+            for table, key, _, _ in flush.changes
+            if table not in self._tables or (table == self._tables[0] and key <= self._last_key)
+        ]
 
     def run(self, pause: Pause) -> None:
-        failpoints.hit("defragBeforeCopy")
-        try:
-            self._copy()
-        except (lmdb.Error, OSError) as error:
-            self.failure = write_failure(error, self._temporary)
-            discard(self._temporary)
-            if isinstance(error, DAMAGE_ERRORS):
-                raise damaged(f"the defragmentation failed ({error})") from error
-            return
-        with lmdb_errors("the defragmentation failed"):
-            # A few dozen small calls. They are slow without a pause, but the event loop must not
-            # wait for file I/O.
-            replacement = Environment(self._temporary, self._map_size_bytes)
-            if replacement.totals != self.environment.totals:
-                replacement.close()
-                raise damaged("the defragmentation found outdated totals")
-            with replacement.begin_read() as txn:
-                self.size_in_use_bytes = replacement.in_use_bytes(txn)
-            self.size_bytes = replacement.allocated_bytes()
-            failpoints.hit("defragBeforeRename")
-            rename_over(self._temporary, self.environment.path)
-            replacement.path = self.environment.path
-        self.replacement = replacement
+        with self.environment.reading():
+            try:
+                copy = self._step(pause)
+            except (lmdb.Error, OSError, FatalError) as error:
+                self.failure = write_failure(error, self._temporary)
+                self.discard()
+                if isinstance(error, (DamagedDatabase, *DAMAGE_ERRORS)):
+                    raise
+                return
+        if not self._tables:
+            with lmdb_errors("the defragmentation failed"):
+                failpoints.hit("defragBeforeRename")
+                rename_over(self._temporary, self.environment.path)
+            copy.path, copy.totals = self.environment.path, self.environment.totals
+            self.replacement = copy
 
-    def _copy(self) -> None:
-        """Write a compact copy to the temporary file and sync it. Raises OSError or an LMDB
-        error."""
-        descriptor = create_file(self._temporary)
-        try:
-            self.environment.lmdb.copyfd(descriptor, compact=True)
-        except BaseException:
-            os.close(descriptor)
-            raise
-        sync_and_close(descriptor)
+    def discard(self) -> None:
+        """Close the copy, and delete it unless it has replaced the old file."""
+        if self._copy is not None:
+            self._copy.close()
+        discard(self._temporary)
+
+    def _step(self, pause: Pause) -> Environment:
+        """Copy more than was appended since the last step, and commit it."""
+        if self._copy is None:
+            failpoints.hit("defragBeforeCopy")
+            self._copy = Environment(self._temporary, self._map_size_bytes)
+        copy, room = self._copy, DEFRAGMENT_STEP_BYTES + self._appended_bytes
+        with self.environment.lmdb.begin() as old, copy.lmdb.begin(write=True) as new:
+            self._repeat_changes(old, new, copy, pause)
+            while self._tables and room > 0:
+                with pause:
+                    room -= self._copy_slice(old, new, copy, min(room, FLUSH_SLICE_BYTES))
+            if not self._tables:
+                with pause:
+                    self._complete(old, new, copy)
+        self._appended_bytes, self.size_bytes = 0, copy.allocated_bytes()
+        return copy
+
+    def _repeat_changes(
+        self,
+        old: lmdb.Transaction[bytes],
+        new: lmdb.Transaction[bytes],
+        copy: Environment,
+        pause: Pause,
+    ) -> None:
+        for rows in slices(self._changed, FLUSH_SLICE_RECORDS):
+            with pause:
+                for table, key in rows:
+                    stored = old.get(key, db=self.environment.tables[table])
+                    if stored is None:
+                        new.delete(key, db=copy.tables[table])
+                    else:
+                        new.put(key, stored, db=copy.tables[table])
+        self._changed = []
+
+    def _copy_slice(
+        self,
+        old: lmdb.Transaction[bytes],
+        new: lmdb.Transaction[bytes],
+        copy: Environment,
+        bytes_max: int,
+    ) -> int:
+        """Copy the next rows, and return the size of their values. Tables that end are passed."""
+        while self._tables:
+            table = self._tables[0]
+            cursor = old.cursor(self.environment.tables[table])
+            has_more = cursor.set_range(self._last_key) if self._last_key else cursor.first()
+            if has_more and (cursor.key() != self._last_key or cursor.next()):
+                rows = next(bounded_slices(cursor.iternext(), FLUSH_SLICE_RECORDS, bytes_max))
+                _, added = new.cursor(copy.tables[table]).putmulti(rows, append=True)
+                if added != len(rows):
+                    raise damaged(f"the rows of table {table} are out of order")
+                self._last_key = rows[-1][0]
+                return sum([len(stored) for _, stored in rows])
+            self._tables, self._last_key = self._tables[1:], b""
+        return 0
+
+    def _complete(
+        self, old: lmdb.Transaction[bytes], new: lmdb.Transaction[bytes], copy: Environment
+    ) -> None:
+        totals = self.environment.totals
+        if decode_totals(old.get(TOTALS) or b"") != totals:
+            raise damaged("the defragmentation found outdated totals")
+        for table, handle in copy.tables.items():
+            found, written = new.stat(handle)["entries"], totals.tables[table].rows
+            if found != written:
+                raise damaged(f"table {table} has {found} rows instead of {written}")
+        new.put(TOTALS, totals.encode())
+        self.size_in_use_bytes = copy.in_use_bytes(new)
 
 
 class CloseJob:
-    """Closes a replaced LMDB file in the flush thread, because unmapping it is slow."""
+    """Closes a replaced LMDB file in the flush thread, because unmapping it is slow. Also discards
+    an unfinished copy of it."""
 
-    def __init__(self, environment: Environment | None) -> None:
-        self._environment = environment
+    def __init__(self, environment: Environment | None, copy: DefragmentJob | None = None) -> None:
+        self._environment, self._copy = environment, copy
 
     def run(self, pause: Pause) -> None:
+        if self._copy is not None:
+            self._copy.discard()
         if self._environment is not None:
             self._environment.close()

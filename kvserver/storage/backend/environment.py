@@ -181,13 +181,6 @@ def temporary_path(path: str, number: int) -> str:
     return f"{path}{TEMPORARY}{number}"
 
 
-def create_file(path: str) -> int:
-    """Create an empty file that is synced on every write, and return its descriptor. Syncing a
-    large file only at the end would delay the WAL's syncs."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_DSYNC
-    return os.open(path, flags, FILE_MODE)
-
-
 def discard(path: str) -> None:
     """Delete an incomplete copy of the database, and the copy's lock file."""
     for name in (path, path + LOCK):
@@ -205,13 +198,6 @@ def rename_over(new: str, old: str) -> None:
 
 def sync_directory(path: str) -> None:
     descriptor = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def sync_and_close(descriptor: int) -> None:
     try:
         os.fsync(descriptor)
     finally:

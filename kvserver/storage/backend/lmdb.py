@@ -69,6 +69,8 @@ class LmdbBackend:
         self._records = self._active.records
         self._job: Job | None = None
         self._defragmentations = 0
+        self._copy: DefragmentJob | None = None
+        """The unfinished defragmentation."""
         self.reads_ahead = False
         self._resident = ResidentRecords()
         self._scrub: Scrub | None = None
@@ -285,6 +287,8 @@ class LmdbBackend:
         self._environment.totals = job.totals
         if self._scrub is not None:
             self._scrub.note(job.changes)
+        if self._copy is not None:
+            self._copy.note(job)
         self._read_from(self._environment)
         index = self._flushing.tables[META].get(CONSISTENT_INDEX)
         if index is not None:
@@ -297,14 +301,19 @@ class LmdbBackend:
     def begin_defragment(self) -> Job | None:
         if self._job is not None:
             return None
-        self._defragmentations += 1
-        self._job = DefragmentJob(self._environment, self._map_size_bytes, self._defragmentations)
+        if self._copy is None:
+            self._defragmentations = number = self._defragmentations + 1
+            self._copy = DefragmentJob(self._environment, self._map_size_bytes, number)
+        self._job = self._copy
         return self._job
 
     def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
         assert job is self._job and isinstance(job, DefragmentJob)
         self._job = None
         before = self._size_bytes
+        if job.replacement is None and not job.failure:
+            return Defragmented(before, job.size_bytes, is_finished=False), CloseJob(None)
+        self._copy = None
         if job.replacement is None:
             return Defragmented(before, before, job.failure), CloseJob(None)
         old = self._environment
@@ -328,7 +337,8 @@ class LmdbBackend:
         self._read_from(replacement)
         self._read_state()
         old.is_retired = True
-        return CloseJob(None if old.snapshots else old)
+        copy, self._copy = self._copy, None
+        return CloseJob(None if old.snapshots else old, copy)
 
     def _new_getter(self) -> Callable[[bytes], bytes | None]:
         """Return a function that looks up a record by revision key. It uses an LMDB cursor, which
@@ -385,4 +395,4 @@ class LmdbBackend:
 
     def close(self) -> None:
         self._reader.abort()
-        self._environment.close()
+        CloseJob(self._environment, self._copy).run(api.NO_PAUSE)

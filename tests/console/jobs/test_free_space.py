@@ -59,7 +59,7 @@ class FakeCluster:
         member = Member(i, f"m{i}", is_learner, (address,), member_status, reached_at=address)
         return replace(member, status=None, failure="gone") if i in self.down else member
 
-    def defragment(self, member: Member, compacted: int) -> Sizes:
+    def defragment(self, member: Member, compacted: int, report: object) -> Sizes:
         self.touched.append(member.id)
         what = self.at.get(member.id)
         if isinstance(what, Exception):

@@ -81,4 +81,4 @@ def defragment(backend: LmdbBackend) -> Defragmented:
     job.run(NO_PAUSE)
     result, close_old = backend.finish_defragment(job)
     close_old.run(NO_PAUSE)
-    return result
+    return result if result.is_finished else defragment(backend)

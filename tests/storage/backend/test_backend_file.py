@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
+from itertools import chain, count, islice
 from pathlib import Path
+from random import Random
 
 import lmdb
 import pytest
@@ -170,12 +172,13 @@ def test_compaction_reduces_the_used_size_and_defragmentation_reduces_the_file_s
     in_use, allocated = backend.size_in_use_bytes, backend.size_bytes
     result = defragment(backend)
     assert result == Defragmented(allocated, backend.size_bytes)
-    assert backend.size_bytes == backend.size_in_use_bytes == in_use
+    assert in_use * 0.9 < backend.size_in_use_bytes <= backend.size_bytes < in_use * 1.05
     assert (tmp_path / "db").stat().st_size == backend.size_bytes
     assert sorted(os.listdir(tmp_path)) == ["db", "db-lock"]
+    sizes = backend.size_bytes, backend.size_in_use_bytes
     backend.close()
     again = open_lmdb()
-    assert (again.size_bytes, again.size_in_use_bytes) == (in_use, in_use)
+    assert (again.size_bytes, again.size_in_use_bytes) == sizes
 
 
 def test_freed_pages_are_used_again(open_lmdb: Open) -> None:
@@ -252,6 +255,70 @@ def test_defragmentation_without_space_keeps_the_old_file(open_lmdb: Open, tmp_p
     fill(backend, 10_001, 10_001)
     assert flush(backend) == 10_001
     assert not defragment(backend).failure
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_defragmentation_in_steps_keeps_what_is_flushed_between_them(
+    open_lmdb: Open, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """More is appended between two steps than one of them would copy."""
+    monkeypatch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", 300)
+    backend, random, mains = open_lmdb(), Random(seed), count(1)
+    records: dict[bytes, bytes] = {}
+    leases: dict[bytes, bytes] = {}
+
+    def change(appended: int) -> None:
+        for main in islice(mains, appended):
+            records[key := revision_key(main)] = record = random.randbytes(100)
+            backend.append(key, record)
+            leases[key := b"%d" % random.randrange(60)] = record
+            backend.put("lease", key, record)
+        backend.remove_revisions([key := random.choice([*records])])
+        del records[key]
+        backend.delete("lease", key := random.choice([*leases]))
+        del leases[key]
+        flush(backend)
+
+    change(100)
+    results: list[Defragmented] = []
+    while not (results and results[-1].is_finished):
+        change(5)
+        job = backend.begin_defragment()
+        assert job and len(results) < 500
+        job.run(NO_PAUSE)
+        result, close_old = backend.finish_defragment(job)
+        close_old.run(NO_PAUSE)
+        results.append(result)
+    assert len(results) > 10 and not results[-1].failure
+    backend.close()
+    reopened = open_lmdb()
+    assert dict(chain(*reopened.scan_all())) == records
+    assert dict(reopened.items("lease")) == leases
+
+
+@pytest.mark.parametrize("ending", ["close", "adopt"])
+def test_unfinished_copy_is_deleted_with_the_file_that_it_copies(
+    open_lmdb: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    monkeypatch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", 300)
+    with closing(LmdbBackend(received := str(tmp_path / "received"), MAP_SIZE_BYTES)) as other:
+        fill(other, 500, 599)
+        flush(other)
+        expected = list(chain(*other.scan_all()))
+    backend = open_lmdb()
+    fill(backend, 1, 100)
+    flush(backend)
+    job = backend.begin_defragment()
+    assert job is not None
+    job.run(NO_PAUSE)
+    assert not backend.finish_defragment(job)[0].is_finished
+    if ending == "adopt":
+        backend.adopt(received).run(NO_PAUSE)
+        assert not defragment(backend).failure
+        assert list(chain(*backend.scan_all())) == expected
+    else:
+        backend.close()
+    assert not list(tmp_path.glob("db.tmp*"))
 
 
 def test_alternating_flushes_and_defragmentations_keep_all_records(open_lmdb: Open) -> None:

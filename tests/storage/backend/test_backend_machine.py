@@ -20,7 +20,7 @@ from hypothesis.stateful import (
     rule,
 )
 
-from kvserver.storage.backend import flush
+from kvserver.storage.backend import defragment, flush
 from kvserver.storage.backend.api import NO_PAUSE, Backend, BackendSnapshot, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
@@ -34,6 +34,7 @@ small_keys = st.sampled_from([b"a", b"b", b"scheduledCompactRev", b"\0\0\0\0\0\0
 @pytest.fixture(autouse=True)
 def small_flush_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flush, "FLUSH_SLICE_TOMBSTONES", 7)
+    monkeypatch.setattr(defragment, "DEFRAGMENT_STEP_BYTES", 3000)
 
 
 class BackendMachine(RuleBasedStateMachine):
@@ -145,9 +146,6 @@ class BackendMachine(RuleBasedStateMachine):
             lmdb_snapshot.close()
         self.snapshots = []
         self.lmdb.close()
-        if self.has_run and self.is_defragmentation:
-            assert self.jobs is not None
-            self.jobs[0].replacement.close()  # type: ignore[attr-defined]  # the process is gone
         self.lmdb = LmdbBackend(self.path, MAP_SIZE_BYTES)
         self.memory = self.memory.after_crash()
         self.jobs, self.has_run = None, False

@@ -11,6 +11,7 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
+from console.cluster_api import Writer, maintenance
 from console.cluster_api.client_pool import clients
 from console.cluster_api.member_facts import member_facts
 from console.domain.maintenance.reclaim import Reclaim
@@ -19,8 +20,9 @@ from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
 from console.pages.maintenance.space_plan import Usage
 from kvserver.admin import observer
+from kvserver.admin.metrics import Metrics
 from kvserver.admin.observation import MemberStatus
-from kvserver.client import CallFailed
+from kvserver.client import CallFailed, Client
 from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache, member
@@ -34,6 +36,11 @@ QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
 VALUE = bytes(20_000)
 PUTS_MAX = 10_000
 PAGE, CONFIRMATION = "/c/one/maintenance", "/c/one/maintenance/free-space"
+
+
+def manual(kind: str) -> list[str]:
+    """The flags of a small member that doesn't free space by itself."""
+    return QUOTA + ["--auto-defrag=false"] * (kind == "keydeck")
 
 
 @pytest.fixture(autouse=True)
@@ -135,7 +142,10 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
     monkeypatch.setattr(
         observer, "MemberStatus", lambda **fields: MemberStatus(**fields | {"db_quota_bytes": 0})
     )
-    with running_cluster(kind, tmp_path, flags=QUOTA) as [server], closing(server.client()) as c:
+    with (
+        running_cluster(kind, tmp_path, flags=manual(kind)) as [server],
+        closing(server.client()) as c,
+    ):
         fill(server, lambda number: b"/blob/%d" % number)
         browser = operator_of(server)
         # The reported sizes lack the last writes until these are flushed.
@@ -160,7 +170,7 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
 def test_full_database_with_a_member_down_accepts_writes_again(
     db, kind: str, tmp_path: Path
 ) -> None:
-    with running_cluster(kind, tmp_path, 3, [*QUOTA, *CALM]) as servers:
+    with running_cluster(kind, tmp_path, 3, [*manual(kind), *CALM]) as servers:
         wait_until_in_sync(servers)
         make_leader(servers, servers[0])
         fill(servers[0])
@@ -186,3 +196,16 @@ def test_member_at_the_end_of_a_tunnel_is_defragmented(db, kind: str, tmp_path: 
         assert states(page).count("left-out") == 2
         job = confirm(browser, page)
         assert [(step["member"], step["state"]) for step in job.steps] == [("m0", "done")]
+
+
+def test_defragmentation_reports_its_progress(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shares: list[float] = []
+    metrics = Metrics.parse("keydeck_defrag_progress_ratio 0.25\n")
+    monkeypatch.setattr(maintenance, "PROGRESS_SECONDS", 0.01)
+    monkeypatch.setattr(maintenance, "read_metrics", lambda *_: metrics)
+    monkeypatch.setattr(Client, "defragment", lambda _: wait_until(lambda: shares, 60, "a report"))
+    [row] = (writer := Writer(cluster)).health().rows
+    assert maintenance.defragment(writer, row.member, 0, shares.append)
+    assert shares[0] == 0.25
