@@ -19,6 +19,8 @@ from kvserver.wire.key_value import encode_tombstone
 
 LONG_KEYS = 500  # not Final: the simulator changes it
 """A deletion of more keys than this updates the index in steps (`LongDelete`)."""
+LONG_BYTES = 32 * 1024
+"""So does a deletion whose keys are larger than this together, because it doesn't copy them."""
 STEP_KEYS = 100  # not Final: the simulator changes it
 """Keys removed from the index per step, which takes about half a millisecond."""
 

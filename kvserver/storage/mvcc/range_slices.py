@@ -162,6 +162,8 @@ def _walk(
             limit = min(limit, max(keys_needed - len(revisions), PAGE_KEYS_MIN))
         page, following = page_of(store, query, following, limit)
         revisions += page
+        if query.wants_last:
+            del revisions[: -query.limit - 1]
         yield len(page) if following is None else limit
     if keys_needed is not None:
         del revisions[keys_needed:]

@@ -72,7 +72,7 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
         left = 0
     key: bytes | None = None if is_sorted else query.key
     size = FIRST_CHUNK_KEYS
-    pending = b""
+    chunk = b""
     while left:
         size = min(size, left)
         while len(found) < size and key is not None:
@@ -91,16 +91,18 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
         size = len(records)  # fewer if they are large
         del found[:size]
         left -= size
-        if pending:
-            yield range_stream_response(pending)
-        pending = b"".join(range_kvs_parts(records))
+        chunk = b"".join(range_kvs_parts(records))
         records.clear()
-        if len(pending) < REQUEST_BYTES_MAX // 2:
+        if len(chunk) < REQUEST_BYTES_MAX // 2:
             size = min(size * 2, CHUNK_KEYS_MAX)
-        elif len(pending) > REQUEST_BYTES_MAX * 2:
+        elif len(chunk) > REQUEST_BYTES_MAX * 2:
             size = max(size // 2, 1)
+        if left:
+            chunk = range_stream_response(chunk)
+            yield chunk
     more = not query.count_only and 0 < query.limit < total
-    yield range_stream_response(header + pending + range_summary(more, total))
+    chunk = range_stream_response(header + chunk + range_summary(more, total))
+    yield chunk
 
 
 def _check_revision(store: Store, query: RangeQuery) -> None:

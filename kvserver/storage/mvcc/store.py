@@ -19,7 +19,7 @@ from kvserver.storage.mvcc.compaction import NEVER_COMPACTED, CompactionJob, Com
 from kvserver.storage.mvcc.event import EVENTS_BYTES_MAX, Event, event_of
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.index_builder import IndexBuilder
-from kvserver.storage.mvcc.long_delete import LONG_KEYS, LongDelete, Tombstones
+from kvserver.storage.mvcc.long_delete import LONG_BYTES, LONG_KEYS, LongDelete, Tombstones
 from kvserver.storage.mvcc.range_query import interval_end
 from kvserver.storage.mvcc.revision import (
     SUB_ZERO,
@@ -245,7 +245,8 @@ class Store:
     def _write_deletes(self, keys: list[bytes], main: int, sub: int, *, is_revoke: bool) -> None:
         """Write the deletion of live keys, given in ascending order."""
         # A transaction can have hundreds of deletes.
-        if len(keys) <= (LONG_KEYS if sub <= LONG_KEYS else LONG_KEYS // 5):
+        are_few = len(keys) <= (LONG_KEYS if sub <= LONG_KEYS else LONG_KEYS // 5)
+        if are_few and sum([len(key) for key in keys]) <= LONG_BYTES:
             for position, key in enumerate(keys):
                 self._write_delete(key, main, sub + position)
             return

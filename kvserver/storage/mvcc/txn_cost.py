@@ -20,7 +20,8 @@ FREE_DELETED_KEYS: Final = 5_000_000
 """The ranges of compares may contain each of their keys `VISITS_PER_KEY_MAX` times, and so many
 keys in addition. So may those of deletes, which quickly pass over keys that are already deleted."""
 FREE_EXAMINED_KEYS: Final = 50_000
-"""The same for reads that sort or filter, whose cost the size of the response doesn't limit."""
+"""The same for reads whose cost the size of the response doesn't limit: those that sort or
+filter, and those that must count the keys of a past state."""
 OVERLAP_MAX: Final = 32
 """The maximum number of compares whose ranges contain the same key, whether it exists or not."""
 FREE_COMPARED_BYTES: Final = 32 * 1024 * 1024
@@ -36,7 +37,8 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
     """Raise `TooManyOps` or `RequestTooLarge`. Operations of all branches count."""
     compared: list[tuple[bytes, bytes]] = []
     deleted: list[tuple[bytes, bytes]] = []
-    examined: list[tuple[bytes, bytes]] = []
+    reads: list[rpc_pb2.RangeRequest] = []
+    has_writes = False
     copied: set[bytes] = set()
     txns = [request]
     for txn in txns:  # the list grows
@@ -45,15 +47,17 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
         ]
         for op in txn.success[:] + txn.failure[:]:
             kind = op.WhichOneof("request")
+            has_writes = has_writes or kind in ("request_put", "request_delete_range")
             if kind == "request_txn":
                 txns.append(op.request_txn)
             elif kind == "request_put" and op.request_put.ignore_value:
                 copied.add(op.request_put.key)
             elif kind == "request_delete_range" and op.request_delete_range.range_end:
                 deleted.append((op.request_delete_range.key, op.request_delete_range.range_end))
-            elif kind == "request_range" and _examines_all(op.request_range):
-                examined.append((op.request_range.key, op.request_range.range_end))
-    _check_visits(store, examined, 2 * ops_max, FREE_EXAMINED_KEYS)
+            elif kind == "request_range" and op.request_range.range_end:
+                reads.append(op.request_range)
+    examined = [(read.key, read.range_end) for read in reads if _examines_all(read, has_writes)]
+    _check_visits(store, examined, 2 * ops_max, FREE_EXAMINED_KEYS, counts_deleted=True)
     _check_visits(store, compared, OVERLAP_MAX, FREE_COMPARED_KEYS)
     _check_visits(store, deleted, 2 * ops_max, FREE_DELETED_KEYS)
     compared_bytes = 0
@@ -74,9 +78,11 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
             raise RequestTooLarge
 
 
-def _examines_all(read: rpc_pb2.RangeRequest) -> bool:
-    return bool(read.range_end) and bool(
-        read.sort_target
+def _examines_all(read: rpc_pb2.RangeRequest, has_writes: bool) -> bool:
+    return bool(
+        read.revision > 0
+        or (has_writes and (read.count_only or read.limit))
+        or read.sort_target
         or read.sort_order
         or read.min_mod_revision
         or read.max_mod_revision
@@ -86,10 +92,16 @@ def _examines_all(read: rpc_pb2.RangeRequest) -> bool:
 
 
 def _check_visits(
-    store: Store, ranges: list[tuple[bytes, bytes]], overlap_max: int, free_visits: int
+    store: Store,
+    ranges: list[tuple[bytes, bytes]],
+    overlap_max: int,
+    free_visits: int,
+    *,
+    counts_deleted: bool = False,
 ) -> None:
     for key, end, visits in _excess(ranges):
         free_visits -= visits * store.index.live.count(key, end)
+        free_visits -= visits * store.index.dead.count(key, end) if counts_deleted else 0
         if free_visits < 0 or VISITS_PER_KEY_MAX + visits > overlap_max:
             raise TooManyOps
 

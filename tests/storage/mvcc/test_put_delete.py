@@ -213,3 +213,13 @@ def test_revision_can_have_more_than_255_changes(kv_store: MemoryStore) -> None:
     kv_store.delete(**ALL)
     assert len(kv_store.records()) == 600
     assert len(kv_store.store.events_from(302, 0, 302, 1000)) == 300
+
+
+def test_deletion_of_a_few_large_keys_does_not_copy_them(kv_store: MemoryStore) -> None:
+    store = kv_store.store
+    for number in range(3):
+        kv_store.put(b"%d" % number * 100_000)
+    store.take_events()
+    store.delete_range(Delete(**ALL))
+    assert store.take_long_deletes() and not store.take_events()
+    assert not kv_store.all().count

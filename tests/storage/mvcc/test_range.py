@@ -10,6 +10,7 @@ from kvserver.errors import Compacted, EmptyKey, FatalError, FutureRev, InvalidS
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import range_slices
 from kvserver.storage.mvcc.range_cursor import open_range
+from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.revision import revision_key
 from kvserver.storage.mvcc.validation import check_range
 from tests.storage.mvcc.fakes import ALL, MemoryStore, Put, Range, finish, keys, run_txn, txn
@@ -397,3 +398,17 @@ def test_large_response_is_never_copied_into_a_single_buffer(count: int, value_b
     assert len(parts) < 2 * range_slices.UNJOINED_PARTS_MAX
     response = rpc_pb2.RangeResponse.FromString(b"".join(parts))
     assert keys(response) == [b"k%05d" % number for number in range(count)]
+
+
+def test_last_keys_of_a_past_revision_are_found_without_keeping_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(range_slices, "PAGE_KEYS", 10)
+    kv_store = MemoryStore()
+    for number in range(101):
+        kv_store.put(b"k%03d" % number)
+    query = RangeQuery(Range(**ALL, limit=2, sort_order=DESCEND), 101)
+    revisions: list[bytes] = []
+    for _ in range_slices.select(kv_store.store, query, revisions, range_slices.Answer()):
+        assert len(revisions) <= 13
+    assert revisions == [revision_key(101, 0), revision_key(100, 0)]

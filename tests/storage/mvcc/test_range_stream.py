@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -196,3 +197,10 @@ def test_range_stream_omits_keys_created_after_its_revision(kv_store: MemoryStor
     chunks = stream(kv_store, revision=revision)
     assert [len(chunk.kvs) for chunk in chunks] == [10, 20, 40, 30]
     assert (chunks[0].kvs[0].key, chunks[-1].count) == (b"k000", 100)
+
+
+def test_stream_holds_no_later_chunk_while_its_client_reads_one(kv_store: MemoryStore) -> None:
+    backend = kv_store.store.backend
+    with patch.object(backend, "get_many", wraps=backend.get_many) as reads:
+        next(filter(None, range_stream(kv_store.store, Range(**ALL), header)))
+    assert sum(len(call.args[0]) for call in reads.call_args_list) == 10
