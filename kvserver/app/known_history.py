@@ -32,6 +32,7 @@ from kvserver.rpc.peers.peer_hashes import (
     request_hash,
 )
 from kvserver.storage.backend.api import Pair
+from kvserver.storage.backend.intact_rows import ANYWHERE
 from kvserver.storage.backend.tables import CONSISTENT_INDEX, KEY, META
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import FileSystem
@@ -106,7 +107,9 @@ class KnownHistory:
         applied = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
         revision, intact, last = 0, None, (b"", b"")
         for record in read_table(layout.database, KEY):
-            if record is not None:
+            if record == ANYWHERE:
+                intact = 0
+            elif record is not None:
                 last = max(last, record)
                 revision = main_of(last[0])
             elif intact is None:

@@ -18,7 +18,8 @@ from kvserver.storage.backend.intact_rows import scan_table
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import MemberRecord, read_record
-from tests.support.database_files import flip_bit, zero_page
+from kvserver.storage.mvcc.revision import revision_key
+from tests.support.database_files import flip_bit, lose_record, zero_page
 from tests.support.in_process import Member, running
 
 PUBLISHED = Listed(1, ("http://m:2380",), "m", ("http://m:2379",))
@@ -117,3 +118,17 @@ async def test_cluster_that_was_founded_again_is_refused_even_with_equal_keys(
         await compare(history, peer, history_id=new.history_id)
         with pytest.raises(OtherHistory, match="founded again"):
             await compare(history, peer, history_id=old.history_id)
+
+
+async def test_rows_that_are_lost_below_a_compaction_prove_no_other_history(tmp_path: Path) -> None:
+    """Their numbers don't show where they are missing."""
+    layout = DataDir.at(str(tmp_path))
+    async with running(tmp_path) as member:
+        for number in range(50):
+            await member.kv.Put(rpc.PutRequest(key=b"%d" % number))
+        await member.kv.Compact(rpc.CompactionRequest(revision=2, physical=True))  # flushes
+        revision = (await member.kv.Put(rpc.PutRequest(key=b"49"))).header.revision
+        await member.kv.Compact(rpc.CompactionRequest(revision=revision, physical=True))
+    assert KnownHistory.read(RealFileSystem(), layout, scan_table).intact_revision == revision
+    lose_record(layout.database, revision_key(12, 0))
+    assert KnownHistory.read(RealFileSystem(), layout, scan_table).intact_revision < 12

@@ -28,6 +28,12 @@ def remove_totals(path: str) -> None:
         txn.delete(TOTALS)
 
 
+def lose_record(path: str, revision: bytes) -> None:
+    """Remove a record as a lost write does: all pages are valid, and only the totals differ."""
+    with _open(path) as file, file.begin(write=True) as txn:
+        assert txn.delete(revision, db=file.open_db(KEY.encode(), txn=txn))
+
+
 def replace_record(path: str, revision: bytes, record: bytes) -> None:
     """Replace a record, and keep all checksums valid."""
     with _open(path) as file, file.begin(write=True) as txn:

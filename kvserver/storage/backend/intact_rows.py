@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
+from typing import Final
 
 from kvserver.errors import DamagedDatabase
 from kvserver.storage.backend.api import Pair
@@ -18,6 +19,8 @@ from kvserver.storage.backend.checksums import (
 )
 from kvserver.storage.backend.pages import Pages, Tree, read_meta
 from kvserver.storage.backend.tables import KEY, TABLES
+
+ANYWHERE: Final[Pair] = (b"", b"")
 
 
 class IntactRows:
@@ -80,21 +83,27 @@ class IntactRows:
 
 def scan_table(path: str, table: str) -> Iterator[Pair | None]:
     """Yield the intact rows of a table in order, and None where rows may be damaged or missing.
-    Needs little memory. Raises `OSError` if the file may be intact, but can't be read."""
+    `ANYWHERE` says that this may also concern earlier rows: a compaction leaves gaps in their
+    numbers. Needs little memory. Raises `OSError` if the file may be intact, but can't be read."""
     with suppress(DamagedDatabase, FileNotFoundError), open_pages(path, skips_damage=True) as pages:
         trees, totals = read_catalog(pages)
-        found, number = Tally(), totals.removed
+        found, number, is_located = Tally(), totals.removed, False
+        old_rows = totals.tables[table].rows - (totals.appended - totals.removed)
         for leaf in pages.leaves(trees[table]) if trees else ():
             found.add_rows([row for row in leaf if len(row[1]) >= TRAILER_BYTES])
             for key, stored in leaf:
                 is_intact = CHECKSUMS[table].is_intact(key, stored)
                 if not is_intact or pages.problems or number_of(stored) > number + 1:
+                    is_located = True
                     yield None
                 if is_intact:
+                    old_rows -= number_of(stored) <= totals.removed
                     number = max(number, number_of(stored))
                     yield key, stored[:-TRAILER_BYTES]
         if found == totals.tables[table]:
             return
+        if table == KEY and not is_located and (old_rows or number == totals.appended):
+            yield ANYWHERE
     yield None
 
 
