@@ -16,7 +16,9 @@ from kvserver.backup.errors import Damaged, TargetError
 
 RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
 """obstore would retry for three minutes. A command must fail sooner, and the runner retries."""
-ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+OVERRIDE = "AWS_ENDPOINT_URL_S3"
+"""obstore prefers this variable to an endpoint that it is given."""
+ENDPOINT_VARIABLES = (OVERRIDE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 TIMEOUTS = {"timeout": "24h", "read_timeout": "30s"}
 """A snapshot's download may take long, but must not stall."""
 UPLOAD_TIMEOUTS = {"read_timeout": "15m"}
@@ -34,6 +36,8 @@ class Bucket:
         endpoint = config.get("endpoint")
         if endpoint is None and url.startswith("s3:"):
             endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), None)
+        elif url.startswith("s3:") and (os.environ.get(OVERRIDE) or endpoint) != endpoint:
+            raise TargetError(f"{OVERRIDE} names another server than the URL's endpoint: unset it")
         if endpoint is not None and not re.fullmatch(r"https?://[^\s/]+\S*", endpoint):
             raise TargetError("a backup URL's endpoint must begin with https:// or http://")
         if endpoint and endpoint.startswith("http://"):
@@ -107,7 +111,9 @@ def _reason(error: Exception) -> str:
         return f"the server answers {status[1]}"
     if re.search(r"169\.254\.169\.254|metadata\.google\.internal", text):
         return "no credentials were found"
-    if "UnknownIssuer" in text or "CaUsedAsEndEntity" in text:
+    if "CaUsedAsEndEntity" in text:
+        return "its certificate is marked as a CA: give the server one with CA:FALSE"
+    if "UnknownIssuer" in text:
         return "its certificate has an unknown issuer: name the CA's file in AWS_CA_BUNDLE"
     if certificate := re.search(r"InvalidCertificate\(\s*(\w+)", text):
         return f"its certificate is invalid ({certificate[1].removesuffix('Context')})"

@@ -248,6 +248,17 @@ def _base(series: Series) -> int:
     return series.origin.parent_end.revision if series.origin else 0
 
 
+def _recorded_ahead(series: list[Series]) -> set[int]:
+    """Return the positions of the series between a leap of the clock and an equal step back."""
+    steps = [later.start - earlier.end.time for earlier, later in pairwise(series)]
+    found: set[int] = set()
+    for last, back in enumerate(steps):
+        if back < -UNOBSERVED_SECONDS_MAX:
+            leaps = [at for at in range(last) if abs(steps[at] + back) <= -back / 10]
+            found.update(range(leaps[-1] + 1, last + 1) if leaps else ())
+    return found
+
+
 def _has_unseen_changes(series: Series) -> bool:
     return series.origin is not None and series.origin.start.revision > _base(series)
 
@@ -373,8 +384,9 @@ class Catalog:
         """A time occurs twice if the clock was set back. The later series then has the corrected
         clock, and nothing is known about times after the newest end."""
         inside, between = [], []
-        every = {(p.target.url, s.name): s.start for p in self.periods for s in p.series}
-        starts, index_of = list(every.values()), {key: index for index, key in enumerate(every)}
+        every = {(p.target.url, s.name): s for p in self.periods for s in p.series}
+        index_of = {key: index for index, key in enumerate(every)}
+        starts, ahead = [s.start for s in every.values()], _recorded_ahead([*every.values()])
         for period in self.periods if time <= self.periods[-1].end else ():
             is_gap = any(since < time < until for since, until in period.gaps)
             for position, series in enumerate(period.series):
@@ -383,17 +395,19 @@ class Catalog:
                 is_continued = series is not period.series[-1] and not is_gap
                 if start <= time <= series.end.time:
                     is_set_back = any(then < series.start for then in starts[after : after + 1])
-                    inside.append((period, position, is_set_back))
+                    inside.append((period, position, is_set_back or after - 1 in ahead))
                 elif is_continued and max(period.start, series.end.time) <= time:
                     later = period.series[position + 1].start
                     if time < later and time < min(starts[after:]):
-                        between.append((period, position, False))
+                        is_set_back = after in ahead or later > min(starts[after:])
+                        between.append((period, position, is_set_back))
         if not (inside or between):
             raise NotRestorable(self._outside(time))
         *others, (period, position, is_set_back) = inside or between
         moment = period.at_time(time, position)
         note = ""
         if is_set_back:
+            moment = replace(moment, time=min(moment.time, period.series[position].end.time))
             note = "The clock was set back after this was recorded, so the time may be wrong."
         elif any((p.target, p.history) != (period.target, period.history) for p, _, _ in others):
             note = f"This time was recorded twice. This is the later history, {period.history}."

@@ -32,7 +32,7 @@ from kvserver.backup.target import Target
 from kvserver.backup.users import NO_USERS, Users, users_in
 from kvserver.client import CallFailed, Client, Denied
 from kvserver.client.watch_stream import WatchStream
-from kvserver.errors import BackupError
+from kvserver.errors import BackupError, Code
 from kvserver.storage.bbolt.digest import SnapshotFile
 
 FAILURES = (BackupError, CallFailed, OSError)
@@ -161,7 +161,11 @@ class SeriesWriter:
         self._storing_users = threading.Lock()
         self._users_added = self._users_files = 0
         self._copied_state: UsersState | None = None
+        self._copied_users = Users({})
         self._interruptions = 0
+        self._breaks: list[Point] = []
+        """Where the watch has failed since the last snapshot. That is usually a failover, but a
+        quick restore could repeat a version with other users, so a snapshot has to confirm them."""
         self._unstored_compactions: deque[Compaction] = deque()
         self._addresses: set[str] = set()
         self._batch: list[Revision] = []
@@ -264,17 +268,27 @@ class SeriesWriter:
     # The cluster
 
     def _watch(self) -> None:
-        recording = self._recording
+        recording, fragments = self._recording, False
         while not recording.ended.is_set():
-            with (
-                self._progress.retried("watch", recording.ended),
-                source.open_watch(self._client, recording.received) as self._stream,
-            ):
-                self._sample()  # the cluster may have been replaced since the last watch
-                if not recording.ended.is_set():
-                    source.follow(self._stream, recording, self._note_watching)
-            self._interruptions += 1  # at once: a sample may be waiting for a restored cluster
+            with self._progress.retried("watch", recording.ended):
+                try:
+                    self._follow(fragments=fragments)
+                except CallFailed as error:
+                    if fragments or error.code is not Code.RESOURCE_EXHAUSTED:
+                        raise
+                    fragments = True
+                    continue
+            last, fragments = recording.last_sample, False
+            self._breaks.append(Point.at(last.revision, last.asked))
             recording.ended.wait(RETRY_SECONDS)
+
+    def _follow(self, *, fragments: bool) -> None:
+        recording = self._recording
+        with source.open_watch(self._client, recording.received, fragments=fragments) as stream:
+            self._stream = stream
+            self._sample()  # the cluster may have been replaced since the last watch
+            if not recording.ended.is_set():
+                source.follow(stream, recording, self._note_watching)
 
     def _note_watching(self) -> None:
         self._progress.note_success("watch")
@@ -316,6 +330,8 @@ class SeriesWriter:
         return Point.at(self._client.revision(), clock.wall())
 
     def _follow_users(self, sample: Sample, since: Point) -> None:
+        if sample.auth < self._users_state.version:  # only a restore does that
+            self._interruptions += 1
         state = UsersState(self._origin.series, self._interruptions, sample.auth)
         if state != self._users_state:
             self._change_users(state, since, self._now())
@@ -327,8 +343,26 @@ class SeriesWriter:
         if state.version == NO_USERS:
             self._copy_users(state.interruptions, Users.of(NO_USERS, (), ()))
 
+    def _note_users(self, interruptions: int, users: Users, breaks: list[Point]) -> None:
+        """Record a snapshot's users, or that they have changed unseen since the first break."""
+        state, known = (
+            UsersState(self._origin.series, interruptions, users.version),
+            self._copied_users,
+        )
+        if (
+            breaks
+            and state == self._copied_state
+            and (users.users, users.roles) != (known.users, known.roles)
+        ):
+            self._interruptions += 1
+            state = self._users_state._replace(interruptions=self._interruptions)
+            self._change_users(state, breaks[0], self._now())
+        else:
+            self._copy_users(interruptions, users)
+
     def _copy_users(self, interruptions: int, users: Users) -> None:
         self._copied_state = state = UsersState(self._origin.series, interruptions, users.version)
+        self._copied_users = users
         self._unstored_users.append((UsersFile(self._users_added, state, is_copy=True), users))
         self._users_added += 1
 
@@ -353,7 +387,7 @@ class SeriesWriter:
             with self._progress.retried("snapshot", ended):
                 if started >= due:
                     due = started + min(self._snapshot_if_due(), CHECK_SECONDS)
-                elif not self._has_users:
+                elif self._breaks or not self._has_users:
                     self._snapshot(index=None)
                     ended.wait(min(3 * (clock.monotonic() - started), CHECK_SECONDS))
                 pause, pauses = min(self._policy.upload_seconds / 10, RETRY_SECONDS), backoff()
@@ -389,6 +423,7 @@ class SeriesWriter:
 
     def _snapshot(self, index: int | None) -> None:
         """Take a snapshot and record its users. With an `index`, also store it."""
+        breaks = self._breaks.copy()
         series, revision, ended = self._origin.series, self._sample(), self._recording.ended
         interruptions = self._users_state.interruptions
         at_first_data: list[int] = []
@@ -407,7 +442,8 @@ class SeriesWriter:
                 ended.wait(RETRY_SECONDS)
             with self._sampling:
                 if at_first_data == [interruptions] and not ended.is_set():
-                    self._copy_users(interruptions, users)
+                    self._note_users(interruptions, users, breaks or self._breaks)
+                    del self._breaks[: len(breaks)]
             self._store_users()
             if index is not None and self._wait_for_changes(snapshot):
                 self._target.write(snapshot.name, file)

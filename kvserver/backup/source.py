@@ -8,6 +8,7 @@ import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import BinaryIO
 
 from kvserver.backup import format, users
@@ -32,6 +33,7 @@ from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.mvcc.revision import main_of
 
+WATCH_BYTES_MAX = 64 * 1024 * 1024
 DOWNLOAD_SECONDS = 86400.0
 """A download that stalls fails much sooner."""
 
@@ -69,19 +71,22 @@ def check_watch(client: Client) -> None:
 
 
 @contextmanager
-def open_watch(client: Client, start_revision: int) -> Iterator[WatchStream]:
-    """Watch all keys, on a separate connection: on a slow link, samples would wait behind them."""
+def open_watch(client: Client, start_revision: int, *, fragments: bool) -> Iterator[WatchStream]:
+    """Watch all keys, on a separate connection: on a slow link, samples would wait behind them.
+
+    etcd takes minutes to split a large deletion into `fragments`. Without them, a response above
+    `WATCH_BYTES_MAX` ends the stream with RESOURCE_EXHAUSTED."""
     endpoint = next(client.transport.reachable_endpoints())
     request = rpc_pb2.WatchCreateRequest(
         key=FROM_NUL, range_end=FROM_NUL, start_revision=start_revision, watch_id=FIRST_CHOSEN_ID
     )
     with (
-        Client(client.config) as own,
+        Client(replace(client.config, receive_bytes_max=WATCH_BYTES_MAX)) as own,
         closing(
             WatchStream(own.transport, endpoint, needs_leader=True, probes_idle=True)
         ) as stream,
     ):
-        stream.create(request)
+        stream.create(request, fragments=fragments)
         yield stream
 
 

@@ -76,9 +76,9 @@ class WatchStream:
             endpoint, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
         )
 
-    def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
+    def create(self, request: rpc_pb2.WatchCreateRequest, *, fragments: bool = True) -> None:
         # Without fragments a batch of a thousand large values would not fit one message.
-        request.fragment = True
+        request.fragment = fragments
         self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
 

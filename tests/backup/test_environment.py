@@ -109,3 +109,9 @@ def test_interrupted_restore_leaves_nothing_and_can_be_repeated(url: str, monkey
     Path("data/restoring/member/snap").mkdir(parents=True)  # as after SIGKILL
     Path("data/restoring/member/snap/db").write_text("half")
     assert kvutl(words) == 0 and os.listdir("data") == ["member"]
+
+
+def test_endpoint_that_a_variable_would_override_is_refused(monkeypatch) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1")
+    with pytest.raises(TargetError, match="AWS_ENDPOINT_URL_S3 names another server"):
+        open_target("s3://bucket?endpoint=http://127.0.0.1:2")

@@ -296,6 +296,18 @@ def test_time_in_a_gap_is_not_answered_from_a_clock_that_was_ahead(target: Targe
     assert "clock was set back" in read_catalog(target).find(time=T + 3602).notes[0]
 
 
+@pytest.mark.parametrize("seconds", [20, 4000])
+def test_time_while_the_clock_was_ahead_has_a_note(target: Target, seconds: int) -> None:
+    """The cluster was idle when the clock leapt by an hour, and changed before its correction."""
+    revisions = range(24, 24 + seconds // 10)
+    write_series(target, T + 3846, revisions, snapshots=[], continues=True)
+    write_series(target, T + 246 + seconds, revisions[-1:], [revisions[-1]], history=3)
+    write_series(target, T + 9000, revisions[-1:], [], history=3, continues=True)
+    moment = read_catalog(target).find(time=T + 260)
+    assert "clock was set back" in moment.notes[0] and moment.time == T + 245
+    assert not read_catalog(target).find(time=T + 215).notes
+
+
 def test_time_that_was_recorded_twice_is_the_later_one_with_a_note(target: Target) -> None:
     write_series(target, T + 210, range(24, 27), snapshots=[], continues=True)
     moment = read_catalog(target).find(time=T + 225)

@@ -37,10 +37,12 @@ from kvserver.backup import (
 )
 from kvserver.backup import runner as runner_module
 from kvserver.backup.leases import LeaseReader
+from kvserver.backup.lineage import addresses_of
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
-from kvserver.backup.users import users_in
+from kvserver.backup.users import AuthVersion, Users, users_in
 from kvserver.client import CallFailed, Client, Delete, Denied, Put
 from kvserver.client.key_ranges import prefix_range
+from kvserver.client.watch_stream import WatchStream
 from kvserver.errors import BackupError, Code
 from kvserver.proto import auth_pb2, lease_pb2
 from kvserver.storage.bbolt.digest import open_snapshot_file
@@ -57,7 +59,7 @@ from tests.backup.helpers import (
     run_briefly,
     wait_restorable,
 )
-from tests.support.clusters import cluster_of, running_cluster
+from tests.support.clusters import CALM, cluster_of, running_cluster
 from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import ETCD, KEYDECK, ServerProcess, kinds, program, running, wait_until
 from tests.support.snapshots import etcdutl, run_tool
@@ -567,6 +569,80 @@ def test_failover_leaves_no_gap(target, tmp_path: Path) -> None:
                 assert_equal(client, catalog.find(revision=revision))
 
 
+def test_users_are_kept_if_the_members_fail_one_after_another(target, tmp_path, monkeypatch):
+    """No snapshot succeeds between the two failures."""
+
+    def fail(*_: object) -> None:
+        raise BackupError("the last members have failed")
+
+    with cluster_of(tmp_path, *[program(KEYDECK)] * 3, flags=["--bcrypt-cost=4", *CALM]) as cluster:
+        leader, followers = cluster.roles()
+        with client_of(*(member.process for member in (*followers, leader))) as client:
+            client.add_user("ada", "secret")
+            with backing_up(client, target) as runner:
+                wait_restorable(runner)
+                monkeypatch.setattr(source, "download", fail)
+                followers[0].process.kill()
+                leader.put(b"after", b"the failover")
+                wait_restorable(runner)
+    assert restored_users(read_catalog(target).find())[1]["ada"].password
+
+
+def test_users_that_changed_unseen_during_a_break_of_the_watch_are_recorded(
+    target, tmp_path: Path, monkeypatch
+) -> None:
+    """Their version stays the same, as it can in a cluster that was quickly restored."""
+    version, read = AuthVersion(2, False), source.read_sample
+    monkeypatch.setattr(source, "read_sample", lambda *given: replace(read(*given), auth=version))
+    monkeypatch.setattr(Users, "version", version)
+
+    def has_password(password: str) -> bool:
+        stored = restored_users(read_catalog(target).find())[1]["ada"].password
+        return bool(stored) and password_matches(password, stored)
+
+    with (
+        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
+        client_of(member) as client,
+    ):
+        client.add_user("ada", "first")
+        with backing_up(client, target) as runner:
+            before = wait_restorable(runner)
+            wait_restorable(runner)
+            client.change_password("ada", "second")
+            member.kill()
+            member.start()
+            wait_until(lambda: has_password("second"), SECONDS_MAX, "the change is recorded", 0.2)
+    old = restored_users(read_catalog(target).find(time=before))[1]["ada"].password
+    assert password_matches("first", old)
+
+
+def test_watch_asks_for_fragments_only_after_a_response_was_too_large(
+    client: Client, target, monkeypatch
+) -> None:
+    """etcd takes minutes to split the events of a large deletion."""
+    asked, create = [], WatchStream.create
+
+    def record(stream: WatchStream, request, **options) -> None:
+        create(stream, request, **options)
+        asked.extend([request.fragment] * bool(request.start_revision))
+
+    monkeypatch.setattr(WatchStream, "create", record)
+    monkeypatch.setattr(source, "WATCH_BYTES_MAX", 2_200_000)
+    with backing_up(client, target) as runner:
+        write_history(client)
+        wait_restorable(runner)
+        assert (asked, runner.progress.gaps) == ([False, True], 0)
+    assert_equal(client, read_catalog(target).find())
+
+
+def test_servers_that_both_advertise_a_local_url_share_no_address(tmp_path: Path) -> None:
+    flags, found = ["--advertise-client-urls=http://0.0.0.0:2379"], []
+    for name in ("prod", "staging"):
+        with running_cluster(KEYDECK, tmp_path / name, 1, flags) as [one], client_of(one) as client:
+            found.append(addresses_of(client))
+    assert found[0].isdisjoint(found[1])
+
+
 def test_cluster_restored_under_the_runner_begins_a_new_history(target, tmp_path: Path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path) as [member],
@@ -735,7 +811,7 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
             wait_restorable(runner)
             writer = runner._writer
-            wait_until(lambda: writer._copied_state.interruptions, SECONDS_MAX, "new users")
+            wait_until(lambda: not writer._breaks, SECONDS_MAX, "the users are confirmed")
             assert runner.progress.gaps == 0
             assert_equal(client, read_catalog(target).find())
 
