@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import cache
 from typing import Any, BinaryIO
 
 from obstore.exceptions import BaseError, PermissionDeniedError, UnauthenticatedError
@@ -21,10 +22,11 @@ OVERRIDE = "AWS_ENDPOINT_URL_S3"
 ENDPOINT_VARIABLES = (OVERRIDE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 TIMEOUTS = {"timeout": "24h", "read_timeout": "30s"}
 """A snapshot's download may take long, but must not stall."""
-UPLOAD_TIMEOUTS = {"read_timeout": "15m"}
-"""obstore's read timeout also runs while a request is sent. With two parts of 5 MB at a time, this
-is enough for 12 kB/s."""
+UPLOAD_BYTES_PER_SECOND_MIN = 12_000
+"""obstore's read timeout also runs while a request is sent, so that of an upload follows from its
+size."""
 PARALLEL_PARTS = 2
+SENT_BYTES_MAX = PARALLEL_PARTS * 5 * 1024 * 1024
 SMALL_BYTES_MAX = 128 * 1024
 
 
@@ -45,10 +47,12 @@ class Bucket:
         with self._explained("open"):
             if bundle := os.environ.get("AWS_CA_BUNDLE"):
                 client["root_certificate"] = _read_certificates(bundle)
-            self._store, self._slow_store = (
-                from_url(url, config=config, client_options=client | more, retry_config=RETRIES)
-                for more in ({}, UPLOAD_TIMEOUTS)
+            self._open = cache(
+                lambda **more: from_url(
+                    url, config=config, client_options=client | more, retry_config=RETRIES
+                )
             )
+            self._store = self._open()
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"):
@@ -66,9 +70,12 @@ class Bucket:
                 raise Damaged(f"{name} is missing in {self.url}") from None
 
     def write(self, name: str, file: BinaryIO) -> None:
-        store = self._store if file.seek(0, os.SEEK_END) <= SMALL_BYTES_MAX else self._slow_store
+        size = file.seek(0, os.SEEK_END)
+        seconds = 30 + min(1 << size.bit_length(), SENT_BYTES_MAX) // UPLOAD_BYTES_PER_SECOND_MIN
         file.seek(0)
         with self._explained("write to"):
+            is_small = size <= SMALL_BYTES_MAX
+            store = self._store if is_small else self._open(read_timeout=f"{seconds}s")
             store.put(name, file, max_concurrency=PARALLEL_PARTS)
 
     def delete(self, name: str) -> None:

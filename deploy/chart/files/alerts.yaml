@@ -52,7 +52,11 @@ groups:
   - name: keydeck-backup
     rules:
       - alert: KeydeckBackupBehind
-        expr: keydeck_backup_lag_seconds > 60 or keydeck_backup_failing == 1
+        # The last values bridge restarts. A runner that is refused never gets a snapshot's time.
+        expr: >-
+          last_over_time(keydeck_backup_lag_seconds[2m]) > 60
+          or last_over_time(keydeck_backup_failing[2m]) == 1
+          or last_over_time(keydeck_backup_snapshot_timestamp_seconds[2m]) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
