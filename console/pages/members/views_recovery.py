@@ -30,12 +30,15 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         .first()
     )
     spans = backup_state(request.cluster).spans
-    periods = [span.period for span in spans if span.period]
+    # The newest period of each history. The earlier ones may be from before a member started empty.
+    histories: dict[tuple[str, int], Period] = {}
+    for period in (span.period for span in spans if span.period):
+        histories.setdefault((period.target.url, period.history), period)
+    periods = [*histories.values()]
     is_newer = bool(periods) and (backup is None or spans[0].end >= backup.taken_at)
-    continuous = periods[0] if is_newer else None
+    has_more = periods and backup and periods[0].last_revision > (backup.revision or 0)
+    continuous = periods[0] if is_newer or has_more or periods[1:] else None
     revision = continuous.last_revision if continuous else backup and backup.revision
-    others = (s for s in spans if s.period and _is_other(s.period, continuous))
-    earlier = next(others, None)
     context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
@@ -45,10 +48,9 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "survivor_commands": _continue_from(survivor) if survivor else [],
         "backup": backup,
         "continuous": spans[0] if continuous else None,
-        "earlier": earlier,
-        "download_commands": _download(continuous, earlier.period if earlier else None)
-        if continuous
-        else [],
+        "has_newer_backup": backup and not is_newer,
+        "earlier": next((span for span in spans if span.period in periods[1:]), None),
+        "download_commands": _download(continuous, periods[1:]) if continuous else [],
         "backup_commands": _restore(health, "moment.db" if continuous else "BACKUP-FILE"),
         "changes_lost": _changes_lost(survivor, revision or None),
     }
@@ -71,15 +73,7 @@ def _continue_from(row: MemberHealth) -> list[tuple[str, str]]:
     return [(label, " \\\n  ".join([server, *flags])) for label, server, _ in PROGRAMS]
 
 
-def _is_other(period: Period, newest: Period | None) -> bool:
-    """Whether a period is of an earlier cluster, such as the one before a member started empty."""
-    return newest is not None and (period.target.url, period.history) != (
-        newest.target.url,
-        newest.history,
-    )
-
-
-def _download(newest: Period, earlier: Period | None) -> list[tuple[str, str]]:
+def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
     """Return commands that name their history, because another may begin before they are run."""
 
     def command(period: Period) -> str:
@@ -89,7 +83,10 @@ def _download(newest: Period, earlier: Period | None) -> list[tuple[str, str]]:
     return [
         ("Newest state", command(newest)),
         ("A time", f"{command(newest)} \\\n  --at '{time_text(newest.end)}'"),
-        *([("Earlier cluster", command(earlier))] if earlier else []),
+        *(
+            (f"Earlier cluster, revision {p.last_revision:,} at {time_text(p.end)}", command(p))
+            for p in earlier
+        ),
     ]
 
 
