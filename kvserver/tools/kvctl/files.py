@@ -211,4 +211,6 @@ def _differing(
         for entry, found in zip(group, response.responses, strict=True):
             kvs = found.response_range.kvs
             if not kvs or kvs[0].value != entry.value:
+                if kvs and kvs[0].lease not in (0, entry.lease):
+                    print(f"! {one_line(entry.key)} now has the lease {kvs[0].lease:x}")
                 yield entry.key, entry.value, entry.lease, kvs[0].mod_revision if kvs else 0
