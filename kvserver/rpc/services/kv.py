@@ -293,6 +293,7 @@ class KVService:
             await self._access.wait_for_token(stream)
             self._access.permit(stream, request)
             auth_revision = self._auth.revision
+            await self._member.scheduler.requests.next_turn()  # many streams may begin at once
             if request.sort_target == rpc_pb2.RangeRequest.KEY:
                 chunks = range_stream(self._store, request, self._member.header)
                 chunk = await self._next_chunk(chunks, auth_revision)

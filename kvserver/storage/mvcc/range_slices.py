@@ -39,6 +39,8 @@ RECORDS_AT_ONCE: Final = 50
 """The number of records that are read before their size is looked at. Each may have megabytes."""
 BYTES_PER_MICROSECOND: Final = 2000
 SORTED_AT_ONCE: Final = 10_000
+ROW_BYTES: Final = 150
+"""The memory for each key while a Range sorts or filters."""
 UNJOINED_PARTS_MAX: Final = 1200
 """If a Range response consists of more byte strings than this, they are concatenated to make
 sending faster."""
@@ -233,6 +235,7 @@ def _filter_and_sort(
             runs.append([])
         run = runs[-1]
         run += rows
+        answer.held_bytes += ROW_BYTES * len(rows)
         if len(run) >= SORTED_AT_ONCE or (kept is not None and len(run) > 2 * kept):
             run.sort(key=_field_of, reverse=query.descends)
             cost += len(run) // 4
