@@ -127,8 +127,12 @@ class SelfRepair:
         others = [peer for peer in record.peers if peer.id != record.member_id]
         voters = sum(not peer.is_learner for peer in record.peers)
         attempts = count()
+        urls = [url for peer in others for url in peer.peer_urls]
+        # The others may have moved while this member was down.
+        named = self.config.initial_cluster.items()
+        urls += [url for name, given in named if name != self.config.name for url in given]
         while True:
-            for url in [url for peer in others for url in peer.peer_urls]:
+            for url in dict.fromkeys(urls):
                 members = await self._checked_members(url, record, history, reason)
                 if await end_term(self.client, identity, members, term):
                     return members

@@ -119,6 +119,18 @@ def test_damaged_member_repairs_itself(
         salvage_set_aside_files(member.process.data_dir, tmp_path, capsys)
 
 
+def test_damaged_member_finds_moved_peers_through_its_flags(tmp_path: Path) -> None:
+    with cluster_with_data(tmp_path) as cluster:
+        stop_and_damage(member := cluster[0], "bit of a value")
+        fs, directory = RealFileSystem(), str(member.process.data_dir / "member")
+        record = read_record(fs, directory)
+        assert record is not None
+        peers = [peer._replace(peer_urls=("http://127.0.0.1:1",)) for peer in record.peers]
+        write_record(fs, directory, record._replace(peers=tuple(peers)))
+        member.process.start()
+        assert member.get(KEY, serializable=True) == VALUE
+
+
 def salvage_set_aside_files(data_dir: Path, base: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Follow the guide. The last repair has set aside a WAL that has lost its end."""
     assert kvutl(["salvage", str(data_dir), f"--output={base / 'current'}"]) == 0
