@@ -17,9 +17,11 @@ as proof."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 from kvserver.client.client import Client
+from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.watch_stream import (
@@ -81,9 +83,8 @@ class Replay:
             return
         failure: CallFailed | None = None
         for endpoint in self._client.transport.reachable_endpoints():
-            stream = WatchStream(self._client.transport, endpoint, seconds=self._seconds)
             try:
-                yield from self._read(stream)
+                yield from self._read_from(endpoint)
                 return
             except CallFailed as error:
                 failure = error
@@ -91,9 +92,18 @@ class Replay:
                     return
                 if error.code is not Code.UNAVAILABLE or self._has_events:
                     raise
-            finally:
-                stream.close()
         raise failure or self._client.transport.unavailable()
+
+    def _read_from(self, endpoint: Endpoint, *, fragments: bool = False) -> Iterator[list[Any]]:
+        transport = self._client.transport
+        stream = WatchStream(transport, endpoint, seconds=self._seconds, fragments=fragments)
+        try:
+            with closing(stream):
+                yield from self._read(stream)
+        except CallFailed as error:
+            if not stream.needs_fragments(error):
+                raise
+            yield from self._read_from(endpoint, fragments=True)
 
     def _read(self, stream: WatchStream) -> Iterator[list[Any]]:
         watchers = _Watchers(stream, self._until)
@@ -127,7 +137,7 @@ class Replay:
             rpc_pb2.WatchCreateRequest(
                 key=self._key,
                 range_end=self._range_end,
-                start_revision=self.first_revision,
+                start_revision=self.last_revision + 1,
                 prev_kv=self._has_prev,
             )
         )

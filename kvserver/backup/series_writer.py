@@ -32,7 +32,7 @@ from kvserver.backup.target import Target
 from kvserver.backup.users import NO_USERS, Users, users_in
 from kvserver.client import CallFailed, Client, Denied
 from kvserver.client.watch_stream import WatchStream
-from kvserver.errors import BackupError, Code
+from kvserver.errors import BackupError
 from kvserver.storage.bbolt.digest import SnapshotFile
 
 FAILURES = (BackupError, CallFailed, OSError)
@@ -274,7 +274,7 @@ class SeriesWriter:
                 try:
                     self._follow(fragments=fragments)
                 except CallFailed as error:
-                    if fragments or error.code is not Code.RESOURCE_EXHAUSTED:
+                    if fragments or not (self._stream and self._stream.needs_fragments(error)):
                         raise
                     fragments = True
                     continue

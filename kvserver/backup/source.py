@@ -74,8 +74,7 @@ def check_watch(client: Client) -> None:
 def open_watch(client: Client, start_revision: int, *, fragments: bool) -> Iterator[WatchStream]:
     """Watch all keys, on a separate connection: on a slow link, samples would wait behind them.
 
-    etcd takes minutes to split a large deletion into `fragments`. Without them, a response above
-    `WATCH_BYTES_MAX` ends the stream with RESOURCE_EXHAUSTED."""
+    Without `fragments`, a response above `WATCH_BYTES_MAX` ends the stream."""
     endpoint = next(client.transport.reachable_endpoints())
     request = rpc_pb2.WatchCreateRequest(
         key=FROM_NUL, range_end=FROM_NUL, start_revision=start_revision, watch_id=FIRST_CHOSEN_ID
@@ -83,10 +82,12 @@ def open_watch(client: Client, start_revision: int, *, fragments: bool) -> Itera
     with (
         Client(replace(client.config, receive_bytes_max=WATCH_BYTES_MAX)) as own,
         closing(
-            WatchStream(own.transport, endpoint, needs_leader=True, probes_idle=True)
+            WatchStream(
+                own.transport, endpoint, needs_leader=True, probes_idle=True, fragments=fragments
+            )
         ) as stream,
     ):
-        stream.create(request, fragments=fragments)
+        stream.create(request)
         yield stream
 
 

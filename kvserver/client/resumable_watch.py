@@ -286,6 +286,7 @@ class _SharedStream:
         other watches receive events, so that all advance even if each token is soon outdated."""
         self._trusts_progress: bool | None = None
         self._progress_responses = 0
+        self._fragments = False
 
     # For any thread
 
@@ -438,7 +439,12 @@ class _SharedStream:
         # A member without a leader receives no new events: an error is better, so that another
         # member is tried (spec/watch.md §7).
         stream = WatchStream(
-            self._transport, endpoint, needs_leader=True, probes_idle=True, on_tick=self._tick
+            self._transport,
+            endpoint,
+            needs_leader=True,
+            probes_idle=True,
+            fragments=self._fragments,
+            on_tick=self._tick,
         )
         try:
             with self._lock:
@@ -453,6 +459,9 @@ class _SharedStream:
         except CallFailed as error:
             if is_token_expired(error) and self._transport.config.user:
                 raise _NewToken from None
+            if stream.needs_fragments(error):
+                self._fragments = True
+                return
             self._transport.stream_failed(endpoint)  # it may answer probes and serve no watch
             raise
         finally:

@@ -56,11 +56,15 @@ class WatchStream:
         seconds: float | None = None,
         needs_leader: bool = False,
         probes_idle: bool = False,
+        fragments: bool = False,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
         """Open the stream. With `probes_idle`, it fails if it is idle and only other members
-        answer a probe. A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`."""
-        self._on_tick = on_tick
+        answer a probe. A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`.
+
+        Ask for `fragments` only after `needs_fragments`: etcd takes minutes of processor time to
+        split the events of a large deletion."""
+        self._on_tick, self._fragments = on_tick, fragments
         self.endpoint = endpoint
         self._transport = transport
         self._probes_idle = probes_idle
@@ -76,11 +80,14 @@ class WatchStream:
             endpoint, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
         )
 
-    def create(self, request: rpc_pb2.WatchCreateRequest, *, fragments: bool = True) -> None:
-        # Without fragments a batch of a thousand large values would not fit one message.
-        request.fragment = fragments
+    def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
+        request.fragment = self._fragments
         self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
+
+    def needs_fragments(self, error: CallFailed) -> bool:
+        """Whether this stream has failed at a response that is too large without fragments."""
+        return not self._fragments and error.code is Code.RESOURCE_EXHAUSTED
 
     def cancel(self, watch_id: int) -> None:
         request = rpc_pb2.WatchCancelRequest(watch_id=watch_id)

@@ -622,8 +622,8 @@ def test_watch_asks_for_fragments_only_after_a_response_was_too_large(
     """etcd takes minutes to split the events of a large deletion."""
     asked, create = [], WatchStream.create
 
-    def record(stream: WatchStream, request, **options) -> None:
-        create(stream, request, **options)
+    def record(stream: WatchStream, request) -> None:
+        create(stream, request)
         asked.extend([request.fragment] * bool(request.start_revision))
 
     monkeypatch.setattr(WatchStream, "create", record)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import islice
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -13,6 +14,7 @@ from kvserver.admin.replay import Replay
 from kvserver.client import CallFailed, Client
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.client.transport import Transport
+from kvserver.client.watch_stream import WatchStream
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import enable_auth
@@ -131,6 +133,27 @@ def test_replay_returns_all_events_when_the_server_fragments_its_responses(clien
     result, revisions = replay(client, b"k", b"l", newest)
     assert revisions == wanted
     assert result.is_complete
+
+
+@pytest.mark.parametrize("size", [10, 1_000_000])
+def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
+    client: Client, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    """etcd takes minutes to split the events of a large deletion."""
+    asked, create = [], WatchStream.create
+
+    def record(stream: WatchStream, request: rpc_pb2.WatchCreateRequest) -> None:
+        create(stream, request)
+        asked.append(request.fragment)
+
+    monkeypatch.setattr(WatchStream, "create", record)
+    wanted = [put(client, b"k", bytes(size)) for _ in range(5)]
+    with (
+        Client(replace(client.config, receive_bytes_max=3_000_000)) as small,
+        small.watch("k", start_revision=wanted[0]) as watch,
+    ):
+        assert [event.kv.mod_revision for event in islice(watch, 5)] == wanted
+    assert asked == ([False] if size == 10 else [False, True])
 
 
 @pytest.mark.parametrize("kind", kinds())
