@@ -132,8 +132,20 @@ async def test_alarm_stays_while_the_live_data_does_not_fit(tmp_path: Path, size
     async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
         revision = await fill(member, (b"%d" % number for number in count()), size)
         await member.kv.Compact(rpc.CompactionRequest(revision=revision, physical=True))
-        assert await defragmentations(member) == 0
+        await logs(member, "finished defragment")
+        assert await defragmentations(member) == 1
         assert await has_alarm(member)
+
+
+async def test_full_member_recovers_although_no_whole_page_is_free(tmp_path: Path) -> None:
+    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+        with pytest.raises(grpc.RpcError, match="database space exceeded"):
+            for number in count():
+                keys = [b"%d/%d" % (n, number) if n % 3 == 0 else b"%d" % n for n in range(120)]
+                puts = [{"request_put": {"key": key, "value": bytes(400)}} for key in keys]
+                revision = (await member.kv.Txn(rpc.TxnRequest(success=puts))).header.revision
+        await member.kv.Compact(rpc.CompactionRequest(revision=revision))
+        await logs(member, "clearing the NOSPACE alarm, because there is room again")
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])

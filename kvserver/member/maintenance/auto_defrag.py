@@ -52,6 +52,8 @@ class AutoDefrag:
         self._log = log
         self._free_since = math.inf
         self._attempted_at = self._failed_at = -math.inf
+        self._copied_compaction = 0
+        """The compact revision at the last defragmentation."""
 
     def start(self) -> None:
         self._checks.wake(CHECK_SECONDS)
@@ -64,10 +66,14 @@ class AutoDefrag:
         is_busy = storage.is_defragmenting or storage.is_installing
         if is_busy or self._state.store.compactions.jobs or self._scheduler.is_stopped:
             return False
-        if self._quota.needs_defragmentation():
-            return now >= self._failed_at + RETRY_SECONDS
-        earlier = sum(m.id < self._quota.member_id for m in self._state.membership.members())
         turn_seconds = max(TURN_SECONDS_MIN, used / SLOW_COPY_BYTES_PER_SECOND)
+        if self._quota.is_full():
+            if self._quota.are_free_pages_enough():
+                return now >= self._failed_at + RETRY_SECONDS
+            # A compaction can also leave most pages nearly empty, which no size shows.
+            is_compacted = self._state.store.compact_revision > self._copied_compaction
+            return is_compacted and now >= self._attempted_at + turn_seconds
+        earlier = sum(m.id < self._quota.member_id for m in self._state.membership.members())
         due_at = self._free_since + (earlier + 1) * turn_seconds
         return now >= max(due_at, self._attempted_at + REPEAT_SECONDS_MIN)
 
@@ -90,11 +96,13 @@ class AutoDefrag:
             self._log.warn(failure, **database_sizes(backend), needed_disk_bytes=needed)
             self._ended(failure)
         else:
+            self._copied_compaction = self._state.store.compact_revision
             self._storage.defragment(self._ended)
 
     def _ended(self, failure: str) -> None:
         self._attempted_at = self._scheduler.loop.time()
         self._failed_at = self._attempted_at if failure else -math.inf
+        self._copied_compaction = 0 if failure else self._copied_compaction
         self._checks.wake(0.0)
 
 

@@ -92,13 +92,17 @@ class QuotaAlarm:
         needed = backend.size_bytes + backend.pending_bytes + self._refused_bytes
         return math.inf if quota < 0 else RESOLVED_SHARE * quota - needed
 
-    def needs_defragmentation(self) -> bool:
-        """Whether writes are refused, and a defragmentation would bring this member well below its
-        quota. The alarm may be another member's: this one would raise the next."""
-        backend, room = self._storage.backend, self._room_bytes()
+    def is_full(self) -> bool:
+        """Whether writes are refused, and this member has too little room. The alarm may be another
+        member's: this one would raise the next."""
+        return self._applier.alarms.has_nospace and self._room_bytes() <= 0
+
+    def are_free_pages_enough(self) -> bool:
+        """Whether this member would be well below its quota without its free pages."""
+        backend = self._storage.backend
         free = backend.size_bytes - backend.size_in_use_bytes
         margin = max(RECLAIM_FREE_SHARE * self._applier.quota_bytes, RECLAIM_FREE_BYTES_MIN)
-        return self._applier.alarms.has_nospace and room <= 0 and room + free > margin
+        return self._room_bytes() + free > margin
 
     def clear_if_resolved(self) -> None:
         """Propose to deactivate the alarm that this member has raised, if it has room again."""
