@@ -27,6 +27,7 @@ from tests.support.clusters import (
     Cluster,
     ClusterMember,
     cluster_of,
+    retry_during_elections,
     running_cluster,
 )
 from tests.support.damage import ZEROED_END, damage_file
@@ -129,6 +130,16 @@ def test_damaged_member_finds_moved_peers_through_its_flags(tmp_path: Path) -> N
         write_record(fs, directory, record._replace(peers=tuple(peers)))
         member.process.start()
         assert member.get(KEY, serializable=True) == VALUE
+
+
+def test_member_clears_its_alarm_that_came_back_with_a_snapshot(tmp_path: Path) -> None:
+    with cluster_with_data(tmp_path) as cluster, closing(cluster[1].process.client()) as client:
+        member_id = cluster[0].status().header.member_id
+        stop_and_damage(cluster[0], "bit of a value")
+        alarm = rpc.AlarmRequest(action="ACTIVATE", memberID=member_id, alarm="NOSPACE")
+        retry_during_elections(lambda: cluster[1].maintenance.Alarm(alarm, timeout=SECONDS_MAX))
+        cluster[0].process.start()
+        wait_until(lambda: not client.list_alarms().alarms, SECONDS_MAX, "no alarm", 0.2)
 
 
 def salvage_set_aside_files(data_dir: Path, base: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -119,6 +119,7 @@ class ApplyLoop:
             paused.proposal.fail(errors.Timeout())
         self._node.applied(index)
         self._applier.refresh_quota()
+        self._quota.adopt()
 
     # -- slices
 

@@ -86,6 +86,10 @@ class QuotaAlarm:
 
     # -- recovery
 
+    def adopt(self) -> None:
+        """Treat an alarm in a state that was loaded or received as this member's own."""
+        self._is_own = self._is_own or self._is_active
+
     def _room_bytes(self) -> float:
         """Return by how much the file could grow before the alarm would no longer be cleared."""
         backend, quota = self._storage.backend, self._applier.quota_bytes
@@ -125,7 +129,7 @@ class QuotaAlarm:
         """Enforce the quota again, as soon as the file is no larger than its data needs. Also
         called at the start, because the member may have been stopped before it got that far."""
         self.is_replaying = False
-        self._is_own = self._is_own or self._is_active
+        self.adopt()
         if not self._is_reclaiming:
             self._reclaim()
 

@@ -17,12 +17,18 @@ from __future__ import annotations
 import lmdb
 
 from kvserver.errors import DamagedDatabase, FatalError
-from kvserver.limits import DEFRAGMENT_STEP_BYTES, FLUSH_SLICE_BYTES, FLUSH_SLICE_RECORDS
+from kvserver.limits import (
+    DEFRAGMENT_STEP_BYTES,
+    FLUSH_SLICE_BYTES,
+    FLUSH_SLICE_RECORDS,
+    WAL_SEGMENT_BYTES,
+)
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import Pause
 from kvserver.storage.backend.checksums import TOTALS, damaged, decode_totals
 from kvserver.storage.backend.environment import (
     DAMAGE_ERRORS,
+    FULL_DISK_BYTES,
     Environment,
     discard,
     lmdb_errors,
@@ -33,6 +39,10 @@ from kvserver.storage.backend.environment import (
 from kvserver.storage.backend.flush import FlushJob
 from kvserver.storage.backend.tables import KEY, SMALL_TABLES
 from kvserver.storage.backend.write_buffer import bounded_slices, slices
+from kvserver.storage.filesystem import RealFileSystem
+
+RESERVE_BYTES = WAL_SEGMENT_BYTES + FULL_DISK_BYTES
+"""The disk space that a copy of several steps leaves free, because a failed flush is fatal."""
 
 
 class DefragmentJob:
@@ -92,10 +102,15 @@ class DefragmentJob:
 
     def _step(self, pause: Pause) -> Environment:
         """Copy more than was appended since the last step, and commit it."""
+        room = DEFRAGMENT_STEP_BYTES + self._appended_bytes
         if self._copy is None:
             failpoints.hit("defragBeforeCopy")
             self._copy = Environment(self._temporary, self._map_size_bytes)
-        copy, room = self._copy, DEFRAGMENT_STEP_BYTES + self._appended_bytes
+        elif RealFileSystem().free_bytes(self._temporary) < 2 * room + RESERVE_BYTES:
+            raise OSError(
+                f"no space left on the disk of {self._temporary} for both the copy and writes"
+            )
+        copy = self._copy
         with self.environment.lmdb.begin() as old, copy.lmdb.begin(write=True) as new:
             self._repeat_changes(old, new, copy, pause)
             while self._tables and room > 0:
