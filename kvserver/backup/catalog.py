@@ -23,6 +23,8 @@ from kvserver.backup.format import (
 from kvserver.backup.target import Target
 
 PARALLEL_READS = 8
+STEP_BACK_SECONDS_MIN = 3.0
+"""Series can overlap by less than this with a correct clock."""
 UNOBSERVED_SECONDS_MAX = 60.0
 """If the cluster has changed while it wasn't observed for longer, that time is a gap."""
 
@@ -249,13 +251,14 @@ def _base(series: Series) -> int:
 
 
 def _recorded_ahead(series: list[Series]) -> set[int]:
-    """Return the positions of the series between a leap of the clock and an equal step back."""
+    """Return the positions of the series before a step back of the clock, as far back as an
+    interruption that could have hidden an equal leap."""
     steps = [later.start - earlier.end.time for earlier, later in pairwise(series)]
     found: set[int] = set()
     for last, back in enumerate(steps):
-        if back < -UNOBSERVED_SECONDS_MAX:
-            leaps = [at for at in range(last) if abs(steps[at] + back) <= -back / 10]
-            found.update(range(leaps[-1] + 1, last + 1) if leaps else ())
+        if back < -STEP_BACK_SECONDS_MIN:
+            leap = max((at for at in range(last) if steps[at] >= -0.9 * back), default=-1)
+            found.update(range(leap + 1, last + 1))
     return found
 
 

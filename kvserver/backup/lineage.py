@@ -54,19 +54,19 @@ class Place:
 
 def addresses_of(client: Client) -> set[str]:
     """Return digests of the endpoints and of the members' client URLs. A local URL means another
-    member on each machine, and an advertised one counts only if the cluster is reached at such a
-    port. Raises `CallFailed`."""
+    member on each machine, and many clusters advertise the same name, so advertised URLs count only
+    if the cluster is reached at one of them. Raises `CallFailed`."""
     urls = [url for member in client.list_members().members for url in member.clientURLs]
     endpoints = [str(endpoint) for endpoint in client.transport.config.endpoints]
-    if _local_ports(urls).isdisjoint(_local_ports(endpoints)):
-        urls = [url for url in urls if not LOCAL_URL.match(url)]
-    urls += endpoints
+    is_reached = not {*map(_place_of, urls)}.isdisjoint(map(_place_of, endpoints))
+    urls = urls * is_reached + endpoints
     found = (f"{socket.gethostname()} {url}" if LOCAL_URL.match(url) else url for url in urls)
     return {hashlib.sha256(address.encode()).hexdigest()[:16] for address in found}
 
 
-def _local_ports(urls: list[str]) -> set[str]:
-    return {url.rpartition(":")[2] for url in urls if LOCAL_URL.match(url)}
+def _place_of(url: str) -> str:
+    """Return the URL; of a local one only the port, because this machine has many names."""
+    return url.rpartition(":")[2] if LOCAL_URL.match(url) else url
 
 
 def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:

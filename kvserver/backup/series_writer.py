@@ -272,7 +272,9 @@ class SeriesWriter:
         while not recording.ended.is_set():
             with self._progress.retried("watch", recording.ended):
                 try:
-                    self._follow(fragments=fragments)
+                    if self._follow(fragments=fragments):
+                        fragments = False
+                        continue
                 except CallFailed as error:
                     if fragments or not (self._stream and self._stream.needs_fragments(error)):
                         raise
@@ -282,13 +284,17 @@ class SeriesWriter:
             self._breaks.append(Point.at(last.revision, last.asked))
             recording.ended.wait(RETRY_SECONDS)
 
-    def _follow(self, *, fragments: bool) -> None:
+    def _follow(self, *, fragments: bool) -> bool:
+        """With `fragments`, stop and return True when the watch has caught up."""
         recording = self._recording
         with source.open_watch(self._client, recording.received, fragments=fragments) as stream:
             self._stream = stream
-            self._sample()  # the cluster may have been replaced since the last watch
+            revision = self._sample()  # the cluster may have been replaced since the last watch
+            # A new watch repeats the last revision, which may be the one that is too large.
+            last = max(revision, recording.received + 1) if fragments else math.inf
             if not recording.ended.is_set():
-                source.follow(stream, recording, self._note_watching)
+                source.follow(stream, recording, self._note_watching, last)
+        return recording.received >= last
 
     def _note_watching(self) -> None:
         self._progress.note_success("watch")

@@ -114,14 +114,20 @@ def _revisions(
             events = []
 
 
-def follow(stream: WatchStream, recording: Recording, on_created: Callable[[], None]) -> None:
-    """Pass whole revisions from a watch to `recording`, until one of the two ends."""
+def follow(
+    stream: WatchStream,
+    recording: Recording,
+    on_created: Callable[[], None],
+    last: float = math.inf,
+) -> None:
+    """Pass whole revisions from a watch to `recording`, until one of the two ends or the revision
+    `last` is reached."""
     for events in _revisions(stream, on_created, recording.note_data):
         if events:
             recording.add_revision(events, clock.wall())
         else:
             recording.end(f"the changes after revision {recording.received} are compacted")
-        if recording.ended.is_set():
+        if recording.ended.is_set() or recording.received >= last:
             return
 
 

@@ -308,6 +308,17 @@ def test_time_while_the_clock_was_ahead_has_a_note(target: Target, seconds: int)
     assert not read_catalog(target).find(time=T + 215).notes
 
 
+@pytest.mark.parametrize(("down", "ahead"), [(0, 30), (20, 65), (5000, 10)])
+def test_time_before_a_step_back_has_a_note(target: Target, down: int, ahead: int) -> None:
+    """The runner was `down` for some seconds, and came back with a clock that was `ahead`."""
+    start = T + 246 + down + ahead
+    write_series(target, start, range(24, 44), snapshots=[], continues=True)
+    write_series(target, start + 196 - ahead, range(43, 60), snapshots=[], continues=True)
+    for time in (start - 1, start + 50):
+        assert "clock was set back" in read_catalog(target).find(time=time).notes[-1]
+    assert not read_catalog(target).find(time=T + 215).notes
+
+
 def test_time_that_was_recorded_twice_is_the_later_one_with_a_note(target: Target) -> None:
     write_series(target, T + 210, range(24, 27), snapshots=[], continues=True)
     moment = read_catalog(target).find(time=T + 225)

@@ -631,12 +631,14 @@ def test_watch_asks_for_fragments_only_after_a_response_was_too_large(
     with backing_up(client, target) as runner:
         write_history(client)
         wait_restorable(runner)
-        assert (asked, runner.progress.gaps) == ([False, True], 0)
+        wait_until(lambda: len(asked) > 2 and not asked[-1], SECONDS_MAX, "a watch without them")
+        assert (asked[:2], runner.progress.gaps) == ([False, True], 0)
     assert_equal(client, read_catalog(target).find())
 
 
-def test_servers_that_both_advertise_a_local_url_share_no_address(tmp_path: Path) -> None:
-    flags, found = ["--advertise-client-urls=http://0.0.0.0:2379"], []
+@pytest.mark.parametrize("host", ["0.0.0.0", "etcd"])
+def test_servers_that_only_advertise_the_same_url_share_no_address(tmp_path: Path, host: str):
+    flags, found = [f"--advertise-client-urls=http://{host}:2379"], []
     for name in ("prod", "staging"):
         with running_cluster(KEYDECK, tmp_path / name, 1, flags) as [one], client_of(one) as client:
             found.append(addresses_of(client))
