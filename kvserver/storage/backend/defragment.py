@@ -42,7 +42,7 @@ from kvserver.storage.backend.write_buffer import bounded_slices, slices
 from kvserver.storage.filesystem import RealFileSystem
 
 RESERVE_BYTES = WAL_SEGMENT_BYTES + FULL_DISK_BYTES
-"""The disk space that a copy of several steps leaves free, because a failed flush is fatal."""
+"""The disk space that a copy leaves free if it may not fit, because a failed flush is fatal."""
 
 
 class DefragmentJob:
@@ -106,7 +106,7 @@ class DefragmentJob:
         if self._copy is None:
             failpoints.hit("defragBeforeCopy")
             self._copy = Environment(self._temporary, self._map_size_bytes)
-        elif RealFileSystem().free_bytes(self._temporary) < 2 * room + RESERVE_BYTES:
+        elif RealFileSystem().free_bytes(self._temporary) < self._needed_disk_bytes(room):
             raise OSError(
                 f"no space left on the disk of {self._temporary} for both the copy and writes"
             )
@@ -121,6 +121,13 @@ class DefragmentJob:
                     self._complete(old, new, copy)
         self._appended_bytes, self.size_bytes = 0, copy.allocated_bytes()
         return copy
+
+    def _needed_disk_bytes(self, room: int) -> int:
+        """Return the free space that a step of `room` bytes needs. If the rest of the copy fits,
+        little more is required: a defragmentation is the remedy for a nearly full disk."""
+        with self.environment.begin_read() as txn:
+            rest = max(self.environment.in_use_bytes(txn) - self.size_bytes, room)
+        return min(2 * room + RESERVE_BYTES, rest + FULL_DISK_BYTES)
 
     def _repeat_changes(
         self,

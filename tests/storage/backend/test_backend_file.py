@@ -325,12 +325,14 @@ def test_defragmentation_gives_up_before_it_takes_the_space_that_writes_need(
     open_lmdb: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", 300)
-    monkeypatch.setattr(RealFileSystem, "free_bytes", lambda *_: 50_000_000)
+    monkeypatch.setattr(RealFileSystem, "free_bytes", lambda *_: 10_000_000)
     backend = open_lmdb()
     fill(backend, 1, 100)
     flush(backend)
     assert "no space left on the disk" in defragment(backend).failure
     assert not list(tmp_path.glob("db.tmp*"))
+    monkeypatch.setattr(RealFileSystem, "free_bytes", lambda *_: 50_000_000)
+    assert not defragment(backend).failure
 
 
 def test_alternating_flushes_and_defragmentations_keep_all_records(open_lmdb: Open) -> None:
