@@ -1,5 +1,5 @@
-"""The cluster duties of a member: it publishes its name and URLs, confirms its member list,
-monitors the other members' versions while it leads, and transfers its leadership when it stops."""
+"""The cluster duties of a member: it publishes its name and URLs, confirms its member list, and
+monitors the other members' versions while it leads."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ NO_V2_API_SINCE = (3, 6)
 
 
 class ClusterMember:
-    """Runs a member's cluster tasks: publishing its name and URLs, monitoring versions, and handing
-    over the leadership at shutdown. Used only on the event loop."""
+    """Runs a member's cluster tasks: publishing its name and URLs, and monitoring versions. Used
+    only on the event loop."""
 
     def __init__(
         self,
@@ -149,29 +149,6 @@ class ClusterMember:
             member.confirm_members(found[1])
 
     # -- leading
-
-    async def transfer_leadership(self, seconds_max: float) -> None:
-        """Transfer the leadership before this member stops (spec/cluster.md §4)."""
-        member = self._member
-        if not member.is_leader or member.inbox.removed.done():
-            return
-        connections = [
-            (since, voter)
-            for voter in member.node.conf_state.voters
-            if voter != member.member_id
-            and (since := self._network.active_since(voter)) is not None
-        ]
-        if not connections:
-            return
-        target = min(connections)[1]
-        self._log.info("leadership transfer starting", target_member_id=f"{target:x}")
-        try:
-            async with asyncio.timeout(seconds_max):
-                await member.move_leader(target)
-        except (errors.RequestError, TimeoutError) as error:
-            self._log.warn("leadership transfer failed", error=repr(error))
-        else:
-            self._log.info("leadership transfer finished", target_member_id=f"{target:x}")
 
     async def _publish_and_monitor_versions(self) -> None:
         await self._publish()

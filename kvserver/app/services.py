@@ -184,7 +184,7 @@ class Services:
         peers = PeerApp(
             member,
             network.identity,
-            self._changes,
+            self.member_changes,
             self._leases,
             raft,
             app,
@@ -229,7 +229,7 @@ class Services:
         server_metrics.register_identity(registry, member, self._config.feature_gates)
         server_metrics.register_requests(registry, member, interceptor)
         server_metrics.register_health(registry, member, app.health)
-        server_metrics.register_promotions(registry, self._changes)
+        server_metrics.register_promotions(registry, self.member_changes)
         server_metrics.register_unused(registry)
         storage_metrics.register_disk(registry, storage, self._snapshot_receiver)
         storage_metrics.register_repairs(registry, core.recovered.record)
@@ -312,10 +312,10 @@ class Services:
         queues = LockQueue(LocalClient(member, kv, lease, access))
         yield from LockService(queues, interceptor).methods(size)
         yield from ElectionService(queues, interceptor, guard).methods(size)
-        self._changes = MemberChanges(
+        self.member_changes = MemberChanges(
             member, self._network, self._clock, config.strict_reconfig_check
         )
-        yield from ClusterService(member, interceptor, self._changes).methods(size)
+        yield from ClusterService(member, interceptor, self.member_changes).methods(size)
         health = HealthService()
         stops_on_defragment = config.has_feature("StopGRPCServiceOnDefrag")
         yield from MaintenanceService(
@@ -323,7 +323,7 @@ class Services:
             self._storage,
             interceptor,
             access,
-            self._changes,
+            self.member_changes,
             health if stops_on_defragment else None,
         ).methods(size)
         yield from DowngradeService(member, interceptor).methods(size)

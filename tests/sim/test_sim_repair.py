@@ -249,6 +249,18 @@ def test_move_of_the_leadership_to_a_repairing_member_delays_no_write(scripted: 
     assert [type(answer) for answer in answers] == [rpc.PutResponse]
 
 
+@pytest.mark.parametrize("position", [0, 1])
+def test_stopping_leader_is_not_succeeded_by_a_repairing_member(
+    scripted: Scripted, position: int
+) -> None:
+    leader, followers = scripted.leader, scripted.followers
+    stall_repair(scripted, followers.pop(position).machine)
+    changes = MemberChanges(leader.core.member, leader.network, leader.clock, True)
+    scripted.world.call_soon(leader.loop, leader.loop.create_task, changes.resign(1, NULL_LOGGER))
+    scripted.run(0.2)
+    assert followers[0].core.member.is_leader
+
+
 def test_learner_that_has_the_log_but_has_not_applied_it_is_not_promoted(
     scripted: Scripted,
 ) -> None:

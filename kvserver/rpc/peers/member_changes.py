@@ -19,6 +19,7 @@ from kvserver.membership import Member, Membership, member_id
 from kvserver.membership.codec import encode_conf_context
 from kvserver.membership.membership import REMOVE
 from kvserver.membership.quorum_checks import check_add, check_promote, check_remove, is_in_sync
+from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.network import PeerNetwork
@@ -100,12 +101,23 @@ class MemberChanges:
 
     async def move_leader(self, target: Member) -> None:
         """Transfer the leadership once `target` is ready, because a transfer blocks writes."""
-        end = self._member.loop.time() + self._member.request_timeout_seconds
-        while not await self._is_ready(target):
-            if self._member.loop.time() > end:
-                raise errors.RequestError(TRANSFER_TIMED_OUT)
-            await asyncio.sleep(LEADER_ASK_SECONDS)
-        await self._member.move_leader(target.id)
+        await self._member.move_leader(await self._first_ready([target]))
+
+    async def resign(self, seconds_max: float, log: Logger) -> None:
+        """Transfer the leadership, if any, before this member stops (spec/cluster.md §4). Errors
+        are only logged."""
+        member, voters = self._member, self._membership.voters()
+        connected = [one for one in voters if self._network.active_since(one.id) is not None]
+        if not member.is_leader or member.inbox.removed.done() or not connected:
+            return
+        log.info("leadership transfer starting")
+        try:
+            async with asyncio.timeout(seconds_max):
+                await member.move_leader(target := await self._first_ready(connected))
+        except (errors.RequestError, TimeoutError) as error:
+            log.warn("leadership transfer failed", error=repr(error))
+        else:
+            log.info("leadership transfer finished", target_member_id=f"{target:x}")
 
     async def promote_here(self, number: int) -> None:
         try:
@@ -183,6 +195,25 @@ class MemberChanges:
         answers = await asyncio.gather(*map(self._is_ready, asked))
         behind = {voter.id for voter, is_ready in zip(asked, answers, strict=True) if not is_ready}
         return {voter.id for voter in stable} - behind | {self._member.member_id}
+
+    async def _first_ready(self, peers: Sequence[Member]) -> int:
+        """Return the ID of the peer that is ready first. Raises `RequestError` if none is."""
+
+        async def wait_for(peer: Member) -> int:
+            while not await self._is_ready(peer):  # noqa: ASYNC110  # another process
+                await asyncio.sleep(LEADER_ASK_SECONDS)
+            return peer.id
+
+        waits = [self._member.loop.create_task(wait_for(peer)) for peer in peers]
+        seconds = self._member.request_timeout_seconds
+        try:
+            await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            for wait in filter(asyncio.Task.done, waits):
+                return wait.result()
+            raise errors.RequestError(TRANSFER_TIMED_OUT)
+        finally:
+            for wait in waits:
+                wait.cancel()
 
     async def _is_ready(self, peer: Member) -> bool:
         """Whether `peer` makes a linearizable read in time, and so has all committed entries. One
