@@ -482,6 +482,9 @@ class _SharedStream:
                 is_later = self._progress_responses > watch.earlier_requests
                 if is_later or revision > watch.created_revision:
                     watch.progress(revision, is_periodic=False)
+            if self._fragments and self.stream and not self._uncreated:
+                self._fragments = False  # all watches have caught up
+                self.stream.close()
         elif (found := self._by_id.get(response.watch_id)) is None:
             pass  # it was cancelled
         elif response.compact_revision:

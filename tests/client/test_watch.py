@@ -19,7 +19,7 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, kinds
+from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 NUL = b"\x00"
 SECONDS_MAX = 120.0
@@ -153,7 +153,10 @@ def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
         small.watch("k", start_revision=wanted[0]) as watch,
     ):
         assert [event.kv.mod_revision for event in islice(watch, 5)] == wanted
-    assert asked == ([False] if size == 10 else [False, True])
+        wait_until(lambda: not asked[-1], SECONDS_MAX, "a stream without fragments")
+        later = put(client, b"k")
+        assert next(iter(watch)).kv.mod_revision == later
+    assert asked == ([False] if size == 10 else [False, True, False])
 
 
 @pytest.mark.parametrize("kind", kinds())
