@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cached_property
 
 from django.utils.timezone import now
 
@@ -16,14 +17,14 @@ from kvserver.errors import BackupError
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A restorable period, or a gap if `period` is None."""
+    """A recorded period, or a gap if `period` is None."""
 
     start: datetime
     end: datetime
     period: Period | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BackupState:
     setting: ContinuousBackup
     spans: list[Span]
@@ -33,6 +34,16 @@ class BackupState:
     @property
     def restorable_until(self) -> datetime | None:
         return self.spans[0].end if self.spans else None
+
+    @cached_property
+    def damage(self) -> str:
+        """Why the newest state can't be restored, if so. Lists the last hours' changes."""
+        try:
+            for period in [span.period for span in self.spans if span.period][:1]:
+                period.at_revision(period.last_revision)
+        except BackupError as error:
+            return str(error)
+        return ""
 
     @property
     def lag_seconds(self) -> float | None:

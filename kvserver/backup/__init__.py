@@ -26,7 +26,7 @@ from kvserver.backup.runner import Runner
 from kvserver.backup.series_writer import Policy
 from kvserver.backup.single import adopt, save_snapshot, store_snapshot
 from kvserver.backup.target import Target, open_target
-from kvserver.backup.verification import find_problems, verify
+from kvserver.backup.verification import find_problems, listed_problems, verify
 
 __all__ = [
     "Catalog",
@@ -46,6 +46,7 @@ __all__ = [
     "apply_retention",
     "delete_history",
     "find_problems",
+    "listed_problems",
     "open_target",
     "read_catalog",
     "read_keys",

@@ -60,13 +60,12 @@ def addresses_of(client: Client) -> set[str]:
     endpoints = [str(endpoint) for endpoint in client.transport.config.endpoints]
     is_reached = not {*map(_place_of, urls)}.isdisjoint(map(_place_of, endpoints))
     urls = urls * is_reached + endpoints
-    found = (f"{socket.gethostname()} {url}" if LOCAL_URL.match(url) else url for url in urls)
-    return {hashlib.sha256(address.encode()).hexdigest()[:16] for address in found}
+    return {hashlib.sha256(_place_of(url).encode()).hexdigest()[:16] for url in urls}
 
 
 def _place_of(url: str) -> str:
-    """Return the URL; of a local one only the port, because this machine has many names."""
-    return url.rpartition(":")[2] if LOCAL_URL.match(url) else url
+    """Return the URL; for a local one, which has many spellings, this machine and the port."""
+    return f"{socket.gethostname()} {url.rpartition(':')[2]}" if LOCAL_URL.match(url) else url
 
 
 def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:

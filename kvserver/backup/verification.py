@@ -39,17 +39,23 @@ def verify(moment: Moment) -> Restored:
         return replace(restored, size_bytes=os.path.getsize(layout.database))
 
 
-def find_problems(catalog: Catalog) -> Iterator[str]:
-    """Read all objects, and yield a sentence for each problem. Also check that each snapshot and
-    its changes lead to the keys of the next snapshot. Raises `BackupError`."""
+def listed_problems(catalog: Catalog) -> Iterator[str]:
+    """Yield a sentence for each problem that shows without reading an object. Raises
+    `BackupError`."""
     yield from catalog.problems
     for series in catalog.series.values():
-        files = format.list_users(catalog.target, series.name)
-        indexes = {file.index for file in files}
+        indexes = {file.index for file in format.list_users(catalog.target, series.name)}
         first = min(indexes, default=0) if series.snapshots else 0  # retention deletes the oldest
         if not indexes >= set(range(first, series.head.users_files)):
             yield f"a file is missing in {catalog.target.url}/users/{series.name}"
-        for file in files:
+
+
+def find_problems(catalog: Catalog) -> Iterator[str]:
+    """Read all objects, and yield a sentence for each problem. Also check that each snapshot and
+    its changes lead to the keys of the next snapshot. Raises `BackupError`."""
+    yield from listed_problems(catalog)
+    for series in catalog.series.values():
+        for file in format.list_users(catalog.target, series.name):
             try:
                 format.read_users(catalog.target, file)
             except Damaged as error:

@@ -645,6 +645,14 @@ def test_servers_that_only_advertise_the_same_url_share_no_address(tmp_path: Pat
     assert found[0].isdisjoint(found[1])
 
 
+def test_unadvertised_local_endpoint_has_one_address_in_any_spelling(tmp_path: Path) -> None:
+    flags = ["--advertise-client-urls=http://etcd:2379"]
+    with running_cluster(KEYDECK, tmp_path, 1, flags) as [member], client_of(member) as client:
+        [endpoint] = map(str, client.config.endpoints)
+        with Client(endpoint.replace("127.0.0.1", "localhost")) as other:
+            assert addresses_of(other) == addresses_of(client)
+
+
 def test_cluster_restored_under_the_runner_begins_a_new_history(target, tmp_path: Path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path) as [member],

@@ -207,7 +207,7 @@ def _serve_metrics(runner: Runner, address: str) -> None:
 
 @backup.command("list", arguments="<url>", help="Print the periods that can be restored.")
 def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import open_target, read_catalog
+    from kvserver.backup import listed_problems, open_target, read_catalog
 
     expect_count(arguments, 1, "backup list needs one URL or directory")
     catalog = read_catalog(open_target(arguments[0]))
@@ -218,7 +218,7 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if parts[-1]["lastRevision"] < catalog.newest().last_revision:
         lines[-1] = "Changes are missing, so the newest state can't be restored."
         age = SystemClock().wall() - parts[-1]["end"]
-    problems = catalog.problems
+    problems = list(listed_problems(catalog))
     data = {"lagSeconds": abs(age), "periods": parts, "problems": problems}
     Output(settings.write_out).show([*lines, *(f"Warning: {p}" for p in problems)], data=data)
 

@@ -30,6 +30,8 @@ from kvserver.tools.kvutl.database import open_database
 from kvserver.tools.kvutl.options import UtlSettings, one_file
 
 BUMP_MAX = 2**62
+GROWTH_MAX, GROWTH_BYTES_MAX = 1.1, 4_000_000
+"""A restore warns if the database exceeds the snapshot by more than both."""
 
 
 snapshot = Group("snapshot", help="Save, check and restore backups.")
@@ -140,13 +142,25 @@ def restore(
         with unwinding_on_signals():
             write(path, skip_hash_check=skip_hash_check)
         print(f"restored {path} to {root}", file=sys.stderr)
-        return
+        return _warn_of_growth(os.path.getsize(path), target)
     moment = find_moment(path, at, rev, history)
     with snapshot_file(moment, drops_history=mark_compacted) as (file, restored):
         with unwinding_on_signals():
             write(file)
         done = f"restored revision {moment.revision} of {moment.target.url} to {root}"
         print(done, *report(moment, restored), sep="\n", file=sys.stderr)
+    _warn_of_growth(restored.size_bytes, target)
+
+
+def _warn_of_growth(snapshot_bytes: int, target: DataDir) -> None:
+    """Values of a few kilobytes take more space than in etcd, whose quota may be too small."""
+    size_bytes = os.path.getsize(target.database)
+    if size_bytes > max(snapshot_bytes * GROWTH_MAX, snapshot_bytes + GROWTH_BYTES_MAX):
+        print(
+            f"Warning: The database takes {human_size(size_bytes)}, the snapshot only "
+            f"{human_size(snapshot_bytes)}. Make sure that --quota-backend-bytes leaves room.",
+            file=sys.stderr,
+        )
 
 
 def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: str) -> NewCluster:

@@ -21,7 +21,7 @@ def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, serve
         return bool(page.locator("[data-state=continuous-on]").count())
 
     served.wait_until(is_running)
-    expect(page.locator("#periods")).to_contain_text("Restorable")
+    expect(page.locator("#periods")).to_contain_text("Recorded")
     tab.assert_accessible_in_all_layouts()
     served_store.delete(b"/continuous/key")
     served_store.delete(b"/continuous/lock")

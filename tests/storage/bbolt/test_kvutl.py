@@ -128,6 +128,15 @@ def test_restore_accepts_equivalent_paths_for_the_wal_directory(workdir: Path, w
         assert path.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.parametrize(("value_bytes", "warns"), [(2100, True), (100, False)])
+def test_restore_warns_if_the_database_is_larger_than_the_snapshot(
+    workdir: Path, capsys: pytest.CaptureFixture[str], value_bytes: int, warns: bool
+) -> None:
+    records = [(revision(n), key_value(b"%d" % n, bytes(value_bytes), n)) for n in range(2, 4000)]
+    assert run(["snapshot", "restore", saved(workdir, {"key": records}), "--data-dir=r"]) == 0
+    assert ("--quota-backend-bytes" in capsys.readouterr().err) == warns
+
+
 def test_compact_and_defrag_do_not_follow_symbolic_links(workdir: Path) -> None:
     file = saved(workdir)
     (workdir / "copy").symlink_to("target")

@@ -133,6 +133,18 @@ def test_invalid_time_and_damaged_backup_change_nothing(
     assert store.revision() == revision
 
 
+def test_page_reports_missing_changes(backups, cluster, as_admin, store, prefix) -> None:
+    for value in (b"1", b"2"):
+        store.put(prefix + b"key", value)
+        restorable_time(backups, cluster)
+    backups.stop()
+    assert "Restorable until" in as_admin.get(PAGE).text
+    max(path for path in directory_of(cluster).glob("*/changes/**/*") if path.is_file()).unlink()
+    page = as_admin.get(PAGE)
+    assert "are missing" in text_of(page, "[data-fact=continuous-failure]")
+    assert "Restorable" not in page.text
+
+
 def test_connection_to_another_cluster_keeps_the_earlier_period(
     backups, cluster, as_admin, store, prefix, tmp_path
 ) -> None:
@@ -145,7 +157,7 @@ def test_connection_to_another_cluster_keeps_the_earlier_period(
         backups.stop()
         new, gap, old = backup_state(cluster).spans
         assert new.period.cluster_id != old.period.cluster_id
-        assert cell(as_admin.get(PAGE).text, "Period") == ["Restorable", "Gap", "Restorable"]
+        assert cell(as_admin.get(PAGE).text, "Period") == ["Recorded", "Gap", "Recorded"]
         recovery = as_admin.get(reverse("recovery", args=["one"]), {"restore": ""})
         for span in (new, old):
             assert f"download {span.period.target.url} moment.db --history 1" in recovery.text
