@@ -6,7 +6,7 @@ import argparse
 import os
 from collections.abc import Callable, Sequence
 
-from bench import operations, sizing, throughput
+from bench import operations, size, sizing, throughput
 from bench.clusters import WrongResult
 from bench.throughput import Setup
 from kvserver.platform.compiled import SWITCH, compiled_directory
@@ -23,8 +23,11 @@ TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
     ),
     "operations": ("Restore, save, restart and join", operations.compare),
     "sizing": ("Processor time of the busiest member for each call", sizing.compare),
+    "size": ("Values of 15 kB, in gigabytes", size.compare),
 }
 """The title of each table, and the function that measures it."""
+ONLY_BY_NAME = {"size"}
+"""It needs root and 40 GB of disk space."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -43,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         f"{etcd_release().version}, {len(os.sched_getaffinity(0))} cores, {options.rounds} rounds. "
         "Ratios are Keydeck's value divided by etcd's: median (lowest to highest)."
     )
-    for name in options.only or TABLES:
+    for name in options.only or [name for name in TABLES if name not in ONLY_BY_NAME]:
         title, measure = TABLES[name]
         print(f"\n## {title}\n", flush=True)
         try:

@@ -13,3 +13,11 @@ def test_benchmark_prints_a_row_for_every_load(capsys: pytest.CaptureFixture[str
     main(["--only=user", "--rounds=1", "--scale=0.001"])
     table = capsys.readouterr().out
     assert [load.name for load in LOADS if f"| {load.name} |" not in table] == []
+
+
+@pytest.mark.system("bench")
+def test_size_benchmark_runs_every_operation(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--only=size", "--rounds=1", "--scale=0.0001"])
+    table = capsys.readouterr().out
+    assert table.count("warm: ") == table.count("cold: ") == 9
+    assert "three members: " in table
