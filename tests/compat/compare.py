@@ -140,6 +140,8 @@ class Comparator:
             self.operations += 1
             if operation[0] == "call":
                 self._call(operation[1], operation[2], expected, actual)
+            elif operation[0] == "stream":
+                self._call(KV + "Range", operation[1], expected, actual)
             elif operation[0] == "keepalive":
                 request = rpc.LeaseKeepAliveRequest(ID=operation[1])
                 self._call(KEEP_ALIVE, request.SerializeToString(), expected, actual)

@@ -3,6 +3,7 @@
 An operation is a plain tuple, which can be sent through a pipe:
 
     ("call", path, request bytes)              -> (code, details, reply bytes)
+    ("stream", request bytes)                  -> (code, details, merged replies) of RangeStream
     ("keepalive", lease id)                    -> (code, details, reply bytes)
     ("watch", stream, request bytes, answered) -> None; waits for the next control response of the
                                                   stream if `answered`
@@ -231,6 +232,18 @@ class Driver:
             return (0, "", call(request, timeout=CALL_SECONDS_MAX))
         except grpc.RpcError as error:
             return (error.code().value[0], str(error.details()), b"")
+
+    def do_stream(self, request: bytes) -> tuple[int, str, bytes]:
+        call = self._channel.unary_stream(KV + "RangeStream")
+        try:
+            merged = b"".join(call(request, timeout=CALL_SECONDS_MAX))
+        except grpc.RpcError as error:
+            return (error.code().value[0], str(error.details()), b"")
+        return (
+            0,
+            "",
+            rpc.RangeStreamResponse.FromString(merged).range_response.SerializeToString(),
+        )
 
     def do_keepalive(self, lease: int) -> tuple[int, str, bytes]:
         stream = self._keep_alive

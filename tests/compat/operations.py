@@ -67,6 +67,7 @@ class World:
     is_compacting: bool = False
     """Whether a compaction was acknowledged before its records were removed."""
     restarted: bool = False
+    has_range_stream: bool = False
 
 
 class Generator:
@@ -229,7 +230,11 @@ class Generator:
         yield ("call", KV + "DeleteRange", self.delete_request().SerializeToString())
 
     def range(self) -> Iterator[Operation]:
-        yield ("call", KV + "Range", self.range_request().SerializeToString())
+        request = self.range_request()
+        yield ("call", KV + "Range", request.SerializeToString())
+        is_sorted_by_chunk = request.sort_target and not request.sort_order  # spec/kv.md S1
+        if self.world.has_range_stream and not is_sorted_by_chunk:
+            yield ("stream", request.SerializeToString())
 
     def txn(self) -> Iterator[Operation]:
         request = self.txn_request()

@@ -83,6 +83,7 @@ class Comparison:
         began = time.monotonic()
         generator = self.generator
         self.versions = tuple(_version(driver) for driver in drivers)  # type: ignore[assignment]
+        generator.world.has_range_stream = min(self.versions) >= "3.7"
         comparator = Comparator(*self.versions, generator.world)
         while comparator.operations < operations and not self.differences:
             self._step(drivers, comparator, generator.batch(BATCH))

@@ -1,8 +1,8 @@
 """Random operations give the same responses on a real etcd and on Keydeck.
 
-They cover KV with all options, nested transactions, compaction, HashKV, leases and keep-alives,
-alarms and watches (spec/kv.md, spec/watch.md, spec/lease.md, spec/maintenance.md). `differences`
-lists the allowed differences. A seed that ever failed stays in `RUNS`.
+They cover KV with all options, RangeStream, nested transactions, compaction, HashKV, leases and
+keep-alives, alarms and watches (spec/kv.md, spec/watch.md, spec/lease.md, spec/maintenance.md).
+`differences` lists the allowed differences. A seed that ever failed stays in `RUNS`.
 """
 
 from __future__ import annotations

@@ -339,3 +339,28 @@ def test_removed_etcd_or_keydeck_member_stops(mixed: Cluster) -> None:
         assert gone.process.wait_exit(SECONDS_MAX) == 0
         mixed.leader()
     assert keeper.put(b"k", b"v") == 2
+
+
+@pytest.mark.system("chaos")
+@pytest.mark.parametrize("has_etcd", [False, True])
+def test_cluster_with_a_retention_takes_ten_times_its_quota(tmp_path: Path, has_etcd: bool) -> None:
+    """etcd clears no alarm, so its member has a quota that it doesn't reach. As the leader, it is
+    the one that compacts."""
+    small = (*KEYDECK_COMMAND, "--quota-backend-bytes=4000000")
+    first = (str(etcd_release().etcd),) if has_etcd else small
+    flags = ["--auto-compaction-retention=1s"]
+    with cluster_of(tmp_path, first, small, small, flags=flags) as cluster:
+        cluster.lead(cluster[0])
+        revisions, refusals = [], []
+
+        def has_written_all() -> bool:
+            try:
+                while len(revisions) < 400:
+                    revisions.append(cluster[len(revisions) % 3].put(b"key", bytes(100_000)))
+            except grpc.RpcError as error:
+                refusals.append(error.details())
+            return len(revisions) == 400
+
+        wait_until(has_written_all, 3 * SECONDS_MAX, "ten times the quota is written")
+        assert set(refusals) == {"etcdserver: mvcc: database space exceeded"}
+        assert {member.get(b"key") for member in cluster.members} == {bytes(100_000)}

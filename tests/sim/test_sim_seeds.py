@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from itertools import count
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from kvserver.proto.lock_pb2 import LockResponse, UnlockResponse
 from kvserver.rpc.concurrency.lock_queue import LockQueue
 from kvserver.watch.deletion_sender import ResponseQueue
 from kvserver.watch.hub import WatchHub
+from tests.support.sim.clients import RANGE_STREAM_SEED_MIN
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.runner import explain, run_seed
@@ -34,6 +36,12 @@ FOUND = {
 
 REPLAYED = (13, 18, 54, 56)
 """Seeds without and with authentication, and with transfers of whole databases."""
+
+
+def test_simulation_with_range_streams_violates_no_invariant() -> None:
+    seed = next(s for s in count(RANGE_STREAM_SEED_MIN) if profile_of(s).keys > 10)  # two chunks
+    outcome = run_seed(seed, SECONDS)
+    assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
 
 
 @pytest.mark.parametrize("first", SEEDS[::GROUP])

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvserver.errors import RequestError
+from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.local_call import LocalStream
 from kvserver.transport.grpc.deadlines import expiry_seconds, expiry_status
 from kvserver.transport.remote import Remote
@@ -300,3 +301,28 @@ class StreamPipe:
         except RequestError as error:
             reason = error.message
         self._break(reason)
+
+
+def range_stream(
+    fabric: Fabric,
+    loop: SimLoop,
+    client: str,
+    target: str,
+    body: bytes,
+    settle: Callable[[Any, str], None],
+) -> Callable[[], None]:
+    """Like `call` for a Range as root, but through RangeStream. Any error counts as `Broken`."""
+    merged = rpc.RangeStreamResponse()
+
+    def on_body(chunk: bytes) -> None:
+        merged.MergeFromString(chunk)
+        if merged.range_response.HasField("header"):
+            settle(merged.range_response.SerializeToString(), pipe.label)
+            pipe.close()
+
+    path = "/etcdserverpb.KV/RangeStream"
+    pipe = StreamPipe(
+        fabric, loop, client, target, path, on_body, lambda _: settle(Broken(), target)
+    )
+    pipe.send(body)
+    return pipe.close

@@ -15,7 +15,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.support.linearizability import Operation
 from tests.support.outcomes import NEVER_SENT
 from tests.support.retries import Attempts
-from tests.support.sim.calls import Refused, call
+from tests.support.sim.calls import Refused, call, range_stream
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.network import Fabric
 from tests.support.sim.world import World
@@ -26,6 +26,8 @@ CLUSTER = "/etcdserverpb.Cluster/"
 AUTH = "/etcdserverpb.Auth/"
 LOCK = "/v3lockpb.Lock/"
 ELECTION = "/v3electionpb.Election/"
+RANGE_STREAM_SEED_MIN = 3_000_000
+"""From this seed on, half of the lists use RangeStream. Earlier seeds keep their traces."""
 SHORT_TIMEOUT_SHARE = 0.2
 """The fraction of writes with a short deadline, which may pass while the entry is being
 replicated."""
@@ -142,6 +144,9 @@ class Caller:
         self.history.operations.append(operation)
         return outcome
 
+    def _streams(self, request: Any) -> bool:
+        return False
+
     async def _attempt(self, target: str, request: Any, deadline: float) -> tuple[Any, str]:
         """Send a request once. Returns the response or exception, and the label of the process that
         sent it."""
@@ -153,17 +158,11 @@ class Caller:
                 future.set_result((outcome, label))
 
         self.world.trace(self.name, f"to {target}: {brief(request)}")
-        cancel = call(
-            self.fabric,
-            self.loop,
-            self.name,
-            target,
-            path,
-            request.SerializeToString(),
-            settle,
-            self.token,
-            deadline - self.loop.time(),
-        )
+        route, body = (self.fabric, self.loop, self.name, target), request.SerializeToString()
+        if self._streams(request):
+            cancel = range_stream(*route, body, settle)
+        else:
+            cancel = call(*route, path, body, settle, self.token, deadline - self.loop.time())
         try:
             async with asyncio.timeout_at(deadline):
                 outcome, label = await future
@@ -239,6 +238,10 @@ class Client(Caller):
                 self._learn(answer)
                 if self.rng.random() < 0.1:
                     target = self.rng.choice(self._targets())
+
+    def _streams(self, request: Any) -> bool:
+        is_list = isinstance(request, rpc.RangeRequest) and bool(request.range_end)
+        return is_list and self.world.seed >= RANGE_STREAM_SEED_MIN and self.rng.random() < 0.5
 
     def _next(self) -> Any:
         pick = self.rng.random()
