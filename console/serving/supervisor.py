@@ -85,6 +85,7 @@ def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[st
     accepts etcd's flags."""
     program = os.environ.get("KEYDECK_MEMBER_COMMAND")
     initial = ",".join(f"{other.name}={other.peer_url}" for other in cluster)
+    has_retention = any(name.startswith("ETCD_AUTO_COMPACTION_") for name in os.environ)
     return [
         *(program.split() if program else [sys.executable, "-P", "-m", "kvserver"]),
         f"--name={member.name}",
@@ -94,6 +95,7 @@ def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[st
         f"--listen-peer-urls={member.peer_url}",
         f"--initial-advertise-peer-urls={member.peer_url}",
         f"--initial-cluster={initial}",
+        *([] if has_retention else ["--auto-compaction-retention=24h"]),
     ]
 
 
