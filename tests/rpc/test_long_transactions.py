@@ -146,7 +146,7 @@ async def test_unread_sorted_streams_block_no_others_and_the_oldest_makes_room(
     "request_",
     [
         txn(compare=[Compare(**ALL_KEYS, target="VALUE", result="NOT_EQUAL")]),
-        txn(Range(**ALL_KEYS, keys_only=True)),
+        txn(Range(**ALL_KEYS, keys_only=True, sort_order="DESCEND")),
         txn(Range(**ALL_KEYS, sort_target="CREATE", limit=1)),
     ],
 )

@@ -234,6 +234,19 @@ class Index:
         rows = zip(self.live.keys(key, stop), self.live.revisions(key, stop), strict=True)
         return [revision for current_key, revision in rows if current_key not in pending], following
 
+    def newest_puts(
+        self, key: bytes, end: bytes | None
+    ) -> dict[RevisionKey, tuple[bytes, int, int]]:
+        """Return the key, create revision and version of the newest put of each key of `live` in
+        [key, end), by its revision key."""
+        found = {}
+        keys, histories = self.live.keys(key, end), self.live.histories(key, end)
+        for position, revision in enumerate(self.live.revisions(key, end)):
+            history = histories[position]
+            create, version = key_history.generation(history) if history else (main_of(revision), 1)
+            found[revision] = keys[position], create, version
+        return found
+
     def page_at(self, key: bytes, end: bytes | None, limit: int, bound: bytes) -> Page:
         """Return the revision keys that the keys in [key, end) had just before the revision key
         `bound`, and the key at which to continue. At most `limit` existing and `limit` deleted keys

@@ -23,6 +23,7 @@ from kvserver.storage.mvcc.store import Store
 from kvserver.wire.key_value import (
     create_revision_of,
     decode_kv,
+    encode_kv,
     without_value,
 )
 from kvserver.wire.responses import prev_kvs, range_kvs_parts
@@ -88,6 +89,10 @@ class Answer:
 
 def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     """Run a Range and fill `answer`. Yield the estimated microseconds of each piece of work."""
+    is_in_key_order = query.target == _KEY and not query.descends
+    if query.keys_only and is_in_key_order and query.filters is None and not query.count_only:
+        yield from _list_keys(store, query, answer)
+        return
     revisions: list[RevisionKey] = []
     yield from select(store, query, revisions, answer)
     for records in fetch(store, revisions, answer):
@@ -100,6 +105,43 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
         _encode(records, answer)
         records.clear()
         yield cost
+
+
+def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
+    """Answer with `keys_only` from the key index. Only the records of keys that have changed since
+    the query's revision are read."""
+    yield from count(store, query, answer)
+    left = min(answer.count, query.limit or answer.count)
+    answer.more = left < answer.count
+    key: bytes | None = query.key
+    while left and key is not None:
+        page, following = page_of(store, query, key, min(max(left, PAGE_KEYS_MIN), PAGE_KEYS))
+        del page[left:]
+        left -= len(page)
+        known, key = store.index.newest_puts(key, following or query.end), following
+        answer.held_bytes += ROW_BYTES * len(known)
+        replaced, at = [revision for revision in page if revision not in known], 0
+        for records in fetch(store, replaced, answer):
+            cost = 2 * cost_of(records)
+            for record in without_values(records, query):
+                kv = decode_kv(record)
+                known[replaced[at]] = kv.key, kv.create_revision, kv.version
+                answer.held_bytes += len(record)
+                at += 1
+            records.clear()
+            yield cost
+        encoded, size = [], 0
+        for revision in page:
+            name, create_revision, version = known[revision]
+            encoded.append(encode_kv(name, create_revision, main_of(revision), version, b"", 0))
+            size += len(encoded[-1])
+            if size >= FETCH_BYTES or revision is page[-1]:
+                answer.held_bytes += size
+                _encode(encoded, answer)
+                yield cost_of(encoded)
+                encoded, size = [], 0
+        answer.held_bytes -= ROW_BYTES * (len(known) - len(replaced))
+        yield PAGE_KEYS_MIN
 
 
 def without_values(records: list[bytes], query: RangeQuery) -> list[bytes]:

@@ -184,6 +184,30 @@ def test_keys_only_range_can_be_sorted_by_the_values_that_it_omits() -> None:
     assert [kv.value for kv in response.kvs] == [b""] * 4
 
 
+@pytest.mark.parametrize("limit", [0, 1, 2000, 2001, 4499, 4500, 5000])
+def test_keys_only_range_reads_only_the_records_that_were_replaced(
+    monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
+    kv_store, read = MemoryStore(), []
+    for step in (1, 3):
+        kv_store.txn(*[Put(key=b"%04d" % n, value=b"v") for n in range(0, 4500, step)])
+    revision = kv_store.store.revision
+    kv_store.put(b"0000", b"later")
+    kv_store.put(b"0000a", b"later")
+    kv_store.delete(b"0001")
+    expected = kv_store.all(limit=limit, revision=revision)
+    for kv in expected.kvs:
+        kv.value = b""
+    get_many = kv_store.store.backend.get_many
+    monkeypatch.setattr(
+        type(kv_store.store.backend),
+        "get_many",
+        lambda _, keys: read.extend(keys) or get_many(keys),
+    )
+    assert kv_store.all(keys_only=True, limit=limit, revision=revision) == expected
+    assert len(read) == (1 if limit == 1 else 2)
+
+
 @pytest.mark.parametrize(("target", "lease"), [(KEY, 0), (MOD, 0), (VALUE, 7)])
 def test_keys_only_range_omits_the_lease_id(target: int, lease: int) -> None:
     """The lease is only included if the range is sorted by value (R11)."""
