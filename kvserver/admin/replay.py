@@ -94,7 +94,7 @@ class Replay:
                     raise
         raise failure or self._client.transport.unavailable()
 
-    def _read_from(self, endpoint: Endpoint, *, fragments: bool = False) -> Iterator[list[Any]]:
+    def _read_from(self, endpoint: Endpoint, fragments: int = 0) -> Iterator[list[Any]]:
         transport = self._client.transport
         stream = WatchStream(transport, endpoint, seconds=self._seconds, fragments=fragments)
         try:
@@ -103,7 +103,7 @@ class Replay:
         except CallFailed as error:
             if not stream.needs_fragments(error):
                 raise
-            yield from self._read_from(endpoint, fragments=True)
+            yield from self._read_from(endpoint, fragments + 1)
 
     def _read(self, stream: WatchStream) -> Iterator[list[Any]]:
         watchers = _Watchers(stream, self._until)

@@ -138,8 +138,9 @@ class Client:
         return self.transport.config
 
     def close(self) -> None:
-        """Close the connections. Watches end, and leases are no longer renewed. This first waits
-        for releases that are still being repeated, for the rest of their timeout."""
+        """Close the connections. Watches end, and leases are no longer renewed; held ones stay
+        until they expire. This first waits for releases that are still being repeated, for the rest
+        of their timeout."""
         run(self._async.close())
 
     def __enter__(self) -> Self:

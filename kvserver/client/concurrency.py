@@ -14,7 +14,8 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
-from functools import wraps
+from contextvars import ContextVar
+from functools import partial, wraps
 from typing import Any, ParamSpec, Self, TypeVar
 
 from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
@@ -33,6 +34,13 @@ T = TypeVar("T")
 
 GIVE_UP_SECONDS = 0.5
 """How long a call that has timed out or was cancelled still waits for its lease's revocation."""
+BEGINNINGS_MAX = 32
+"""How many tasks get a lease and join a queue at a time, so that none of them times out and none
+has a lease to renew while it waits for the others."""
+
+_context = ContextVar[object]("context", default=None)
+"""Identifies the caller of a `with` block in its thread. A pool's thread can serve another request
+while a generator's block is open."""
 
 
 class _Use:
@@ -129,7 +137,7 @@ class _Holder:
                     "this object is in use until its `release`, even if it is lost: threads and "
                     "tasks can share it in `with` blocks, but each needs its own for `acquire`"
                 )
-            if self._block is _caller() and deadline == math.inf:
+            if self._block == _caller() and deadline == math.inf:
                 raise RuntimeError("this is already held, and isn't reentrant")
             if not await use.turn.take(deadline):
                 return False
@@ -141,8 +149,9 @@ class _Holder:
         try:
             while True:
                 session = use.session = Session(self._client, self._ttl_seconds)
-                await session.grant(answer_by)
-                is_held = await self._obtain(session, deadline, answer_by)
+                begin = partial(self._begin, session, answer_by)
+                found = await self._client.transport.limited(BEGINNINGS_MAX, begin, answer_by)
+                is_held = session.is_held = await self._obtain(session, found, deadline, answer_by)
                 if is_held or not session.is_lost:
                     return is_held
                 await session.release(0.0)
@@ -161,7 +170,13 @@ class _Holder:
             else:
                 await self._end(use, seconds)
 
-    async def _obtain(self, session: Session, deadline: float, answer_by: float) -> bool:
+    async def _begin(self, session: Session, answer_by: float) -> Any:
+        """Make the requests that don't wait for other holders. `_obtain` gets the result."""
+        await session.grant(answer_by)
+
+    async def _obtain(
+        self, session: Session, found: Any, deadline: float, answer_by: float
+    ) -> bool:
         """Wait for whatever is held with the lease. Return False at the `deadline` or if the lease
         ends. Raises `Unavailable` if a request has no response at `answer_by`."""
         return not session.is_lost
@@ -246,6 +261,7 @@ class Lease(_Holder):
         return run(self._wait_lost(timeout_seconds))
 
     def __enter__(self) -> Self:
+        _context.set(_context.get() or object())
         return self._run(use := _Use(), self._enter(use))
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -330,17 +346,24 @@ class _Queued(_Holder):
         """A comparison for `txn`, so that a write happens only while the lock is held."""
         return self._session.guard
 
-    async def _obtain(self, session: Session, deadline: float, answer_by: float) -> bool:
+    async def _begin(self, session: Session, answer_by: float) -> Any:
+        await session.grant(answer_by)
         key = session.key = b"%s%x" % (self._prefix, session.id)
         put = Put(key, self._value, session.id)
         join = txn_request(Txn((Compare(key, "create", "=", 0),), (put, Get(key)), (Get(key),)))
         join.success.add(request_range=self._newest())
         try:
-            found = await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
+            return await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
         except CallFailed as failure:
             if failure.code is not Code.NOT_FOUND:
                 raise
             session.end()
+            return None
+
+    async def _obtain(
+        self, session: Session, found: Any, deadline: float, answer_by: float
+    ) -> bool:
+        if found is None:
             return False
         own = found.responses[1 if found.succeeded else 0].response_range.kvs[0]
         session.revision = own.create_revision
@@ -424,7 +447,9 @@ class AsyncElection(AsyncLock):
 
 
 def _caller() -> object:
-    return threading.current_thread() if is_blocking.get() else asyncio.current_task()
+    if is_blocking.get():
+        return threading.current_thread(), _context.get()
+    return asyncio.current_task()
 
 
 def _txn(stubs: Any) -> Any:

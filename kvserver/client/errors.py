@@ -22,6 +22,7 @@ repeated."""
 NOT_FOR_LEARNER = "etcdserver: rpc not supported for learner"
 """The error of a learner for a request that only voters serve."""
 NO_LEADER = "etcdserver: no leader"
+PROPOSAL_DROPPED = "raft proposal dropped"
 NO_CONNECTION = "failed to connect to all addresses"
 """The beginning of gRPC's error for a call that has reached no server."""
 NOT_A_MEMBER = (

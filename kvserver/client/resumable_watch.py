@@ -286,7 +286,7 @@ class _SharedStream:
         other watches receive events, so that all advance even if each token is soon outdated."""
         self._trusts_progress: bool | None = None
         self._progress_responses = 0
-        self._fragments = False
+        self._fragments = 0
 
     # For any thread
 
@@ -460,7 +460,7 @@ class _SharedStream:
             if is_token_expired(error) and self._transport.config.user:
                 raise _NewToken from None
             if stream.needs_fragments(error):
-                self._fragments = True
+                self._fragments += 1
                 return
             self._transport.stream_failed(endpoint)  # it may answer probes and serve no watch
             raise
@@ -483,7 +483,7 @@ class _SharedStream:
                 if is_later or revision > watch.created_revision:
                     watch.progress(revision, is_periodic=False)
             if self._fragments and self.stream and not self._uncreated:
-                self._fragments = False  # all watches have caught up
+                self._fragments = 0  # all watches have caught up
                 self.stream.close()
         elif (found := self._by_id.get(response.watch_id)) is None:
             pass  # it was cancelled

@@ -34,6 +34,8 @@ ATTEMPT_SECONDS = 2.0
 leader has failed, and there is a new one much earlier."""
 RENEWAL_SECONDS_MAX = 20.0
 """The timeout of a renewal, unless the lease ends earlier."""
+CANCEL_SECONDS = 0.01
+"""The time that `close` gives to tasks that have just been cancelled, to leave their blocks."""
 RETRIES_PER_SECOND = 200
 """How often all leases of a client together are retried, if their time to live allows that."""
 
@@ -90,6 +92,7 @@ class Session:
         self.revoked = Inbox[None]()
         self.wakeups = Inbox[bool]()
         """For a waiting lock: gets an item when its predecessor or this session may have ended."""
+        self.is_held = False
         self.released_at: float | None = None
         self._client = client
         self._keeper = client.transport.shared(Keeper)
@@ -130,6 +133,8 @@ class Session:
                 sent_at, ttl = monotonic(), (await client.renew_lease(self.id)).TTL
             self.ttl_seconds, self.expires_at = ttl or self.ttl_seconds, sent_at + ttl
 
+        if self._keeper.is_closing:
+            raise CallFailed(Code.CANCELLED, "the client is closed", "", was_sent=False)
         await repeat(self._client, request, deadline)
         self._keeper.start(self._keep_alive)
 
@@ -232,9 +237,19 @@ class Keeper(Background):
 
     def __init__(self, _: Transport) -> None:
         super().__init__()
+        self.is_closing = False
 
     async def finish_revocations(self, seconds: float) -> None:
-        """Wait for each released lease until `seconds` after its release."""
+        """Release the leases of waiters, and wait for each released lease until `seconds` after its
+        release. A held one stays, because its holder may still be working."""
+        self.is_closing = True
+        if any(not session.is_lost for session in self._sessions()):
+            await sleep(CANCEL_SECONDS)
+        for session in [session for session in self._sessions() if not session.is_lost]:
+            if session.is_held:
+                log.warning("The lease %x wasn't released, and stays until it expires", session.id)
+            else:
+                await session.release(0.0)
         for session in self._sessions():
             if session.released_at is not None:
                 await session.revoked.wait(session.released_at + seconds)

@@ -82,6 +82,7 @@ class Pool:
         self._lock = threading.RLock()  # a finalizer may run while it is held
         self.current = connect()
         self.connections = [self.current]
+        self.has_answered = False
         self._answered: Stubs | None = None
         self._opened_at, self._pause = monotonic(), REPLACE_SECONDS
 
@@ -124,7 +125,7 @@ class Pool:
             else:
                 used.well_until, used.has_failed = monotonic() + WELL_SECONDS, False
                 self.current = self._answered = used
-                self._pause = REPLACE_SECONDS
+                self._pause, self.has_answered = REPLACE_SECONDS, True
 
 
 class Stubs:

@@ -9,7 +9,10 @@ Renewals, sign-ins and the checks of a silent member are reads like any other, b
 pool, because gRPC would queue them behind large messages.
 
 The first attempt of an ordinary read is a plain call, which is cheaper but can't be left running.
-After it was slow once, reads do without it for a while."""
+After it was slow once, reads do without it for a while.
+
+An event loop has a limited number of calls in progress. With thousands, its own backlog would look
+like a slow member, and the probes and copies would add to it."""
 
 from __future__ import annotations
 
@@ -35,6 +38,7 @@ from kvserver.client.errors import (
     NO_CONNECTION,
     NO_LEADER,
     NOT_FOR_LEARNER,
+    PROPOSAL_DROPPED,
     CallFailed,
     TlsFailed,
     Unavailable,
@@ -52,7 +56,7 @@ from kvserver.client.stubs import (
     renewal,
     renewal_at_proxy,
 )
-from kvserver.client.tls import explained, may_be_tls
+from kvserver.client.tls import CLIENT_REJECTED, explained, may_be_tls
 from kvserver.client.waiting import (
     FORK_SECONDS_MAX,
     SECONDS_MAX,
@@ -66,6 +70,7 @@ from kvserver.client.waiting import (
     result_of,
     run,
     sleep,
+    wake_job,
 )
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -85,6 +90,7 @@ don't notice it."""
 SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
 CALL_SECONDS_MIN = 0.05
+CALLS_MAX = 100
 CLOSE_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
@@ -120,6 +126,7 @@ class Transport:
     def _begin_in_process(self) -> None:
         self._lock = threading.RLock()  # a finalizer may run while it is held
         self._pools: dict[tuple[Endpoint, Loop, bool], Pool] = {}
+        self._gates: dict[tuple[asyncio.AbstractEventLoop, int], asyncio.Semaphore] = {}
         self._sign_in: Future[str | None] | None = None
         self._shared = weakref.WeakValueDictionary[Callable[[Transport], Any], Any]()
 
@@ -192,18 +199,41 @@ class Transport:
 
     # Calls
 
+    async def limited(self, count_max: int, call: Callable[[], Awaitable[T]], deadline: float) -> T:
+        """Make a call when the running event loop has fewer than `count_max` others with that limit
+        in progress. Raises `Unavailable` at the deadline. Threads don't wait."""
+        if is_blocking.get() or wake_job.get():
+            return await call()
+        if not (gate := self._gates.get(key := (asyncio.get_running_loop(), count_max))):
+            with self._lock:
+                self._gates = {k: found for k, found in self._gates.items() if not k[0].is_closed()}
+                gate = self._gates[key] = asyncio.Semaphore(count_max)
+        if gate.locked():
+            try:
+                async with asyncio.timeout(min(_left(deadline), SECONDS_MAX) - CALL_SECONDS_MIN):
+                    await gate.acquire()
+            except TimeoutError:
+                raise self.unavailable("too many earlier calls are unanswered") from None
+        else:
+            await gate.acquire()
+        try:
+            return await call()
+        finally:
+            gate.release()
+
     async def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a request that may be repeated to one endpoint after another, and return the first
         response. An error that every member would return is raised at once."""
         deadline = monotonic() + seconds
         send = partial(self._first_response, select_method, request, deadline)
-        return (await self._when_ready(send, deadline))[1]
+        call = partial(self._when_ready, send, deadline)
+        return (await self.limited(CALLS_MAX, call, deadline))[1]
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a write to a voter that has a leader. It is executed at most once."""
         deadline = monotonic() + seconds
         send = partial(self._first_acceptance, select_method, request, deadline)
-        return await self._when_ready(send, deadline)
+        return await self.limited(CALLS_MAX, partial(self._when_ready, send, deadline), deadline)
 
     async def send_to(
         self,
@@ -491,7 +521,10 @@ class Transport:
                 failure = cause.result() if await has_ended(cause, deadline) else failure
             found.append(failure)
         if tls := [failure for failure in found if isinstance(failure, TlsFailed)]:
-            tls[0].affects_all = len(tls) >= len({*self.config.endpoints})
+            # A proxy that can't reach its member closes a connection in the same way.
+            pools = [*self._pools.values()]
+            is_in_doubt = tls[0].message == CLIENT_REJECTED and any(p.has_answered for p in pools)
+            tls[0].affects_all = len(tls) >= len({*self.config.endpoints}) and not is_in_doubt
             return tls[0]
         ranks = {NO_LEADER: 1, NOT_FOR_LEARNER: -1}  # waiting helps with the first
         return max(reversed(found), key=lambda failure: ranks.get(failure.message, 0))
@@ -652,6 +685,8 @@ class Transport:
             _, response = run(self._first_response(_authenticate, request, deadline, ()))
             self._has_signed_in = True
         except CallFailed as error:
+            if error.message == PROPOSAL_DROPPED:  # etcd is transferring its leadership
+                raise self.unavailable(error.message) from None
             if "authentication is not enabled" not in error.message:
                 raise
             self._auth_is_off_until = monotonic() + WELL_SECONDS

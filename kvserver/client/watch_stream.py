@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import CallFailed
+from kvserver.client.errors import RESPONSE_DROPPED, CallFailed
 from kvserver.client.transport import REQUIRE_LEADER, Transport
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code
@@ -37,6 +37,7 @@ FIRST_CHOSEN_ID = 100
 counts from 0, so a lower one in a response shows that the endpoint is that proxy."""
 PROXIED = "this doesn't work through etcd's gRPC proxy: connect to the members or a gateway"
 
+FRAGMENTED_STREAMS_MAX = 10
 COMPACTED = "required revision has been compacted"
 
 
@@ -56,14 +57,14 @@ class WatchStream:
         seconds: float | None = None,
         needs_leader: bool = False,
         probes_idle: bool = False,
-        fragments: bool = False,
+        fragments: int = 0,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
         """Open the stream. With `probes_idle`, it fails if it is idle and only other members
         answer a probe. A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`.
 
         Ask for `fragments` only after `needs_fragments`: etcd takes minutes of processor time to
-        split the events of a large deletion."""
+        split the events of a large deletion. It counts the streams that have needed them."""
         self._on_tick, self._fragments = on_tick, fragments
         self.endpoint = endpoint
         self._transport = transport
@@ -81,13 +82,16 @@ class WatchStream:
         )
 
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        request.fragment = self._fragments
+        request.fragment = bool(self._fragments)
         self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
 
     def needs_fragments(self, error: CallFailed) -> bool:
-        """Whether this stream has failed at a response that is too large without fragments."""
-        return not self._fragments and error.code is Code.RESOURCE_EXHAUSTED
+        """Whether this stream has failed at a response that is too large without fragments. etcd
+        doesn't split one that was ready before it confirmed the watch, so that is tried again."""
+        if self._fragments:
+            return self._fragments < FRAGMENTED_STREAMS_MAX and RESPONSE_DROPPED in error.message
+        return error.code is Code.RESOURCE_EXHAUSTED
 
     def cancel(self, watch_id: int) -> None:
         request = rpc_pb2.WatchCancelRequest(watch_id=watch_id)

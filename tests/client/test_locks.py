@@ -8,16 +8,20 @@ import math
 import sys
 import threading
 import uuid
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
 from types import SimpleNamespace
 
 import grpc
 import pytest
 
 from kvserver.client import AsyncClient, CallFailed, Client, Code, LockLost, Unavailable
+from kvserver.client.concurrency import BEGINNINGS_MAX
 from kvserver.client.sessions import Keeper, Session
-from kvserver.client.transport import Transport
+from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Inbox, in_thread, monotonic
 from kvserver.testing import Member, running_member
 from tests.support.servers import wait_until
@@ -289,3 +293,79 @@ async def test_many_waiters_and_watches_share_a_few_threads(member: Member, name
             assert len(set(threading.enumerate()) - before) <= 10
         await asyncio.gather(*tasks)
     wait_until(lambda: set(threading.enumerate()) <= before, SECONDS_MAX, "the threads end")
+
+
+async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
+    member: Member, name: str, monkeypatch
+) -> None:
+    """Otherwise the event loop's backlog causes timeouts, and these cause more requests."""
+    running, peaks, real = Counter[str](), Counter[str](), Transport._call
+
+    async def count(self: Transport, endpoint, method, request, *rest):
+        running[kind := type(request).__name__] += 1
+        peaks[kind] = max(peaks[kind], running[kind])
+        try:
+            return await real(self, endpoint, method, request, *rest)
+        finally:
+            running[kind] -= 1
+
+    async def lock(number: int) -> None:
+        async with etcd.lock(f"{name}-{number}", ttl_seconds=600):
+            pass
+
+    monkeypatch.setattr(Transport, "_call", count)
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        await etcd.put(name, "")
+        await asyncio.gather(*(etcd.put(name, "") for _ in range(3 * CALLS_MAX)))
+        await asyncio.gather(*map(lock, range(3 * BEGINNINGS_MAX)))
+    assert peaks["PutRequest"] <= CALLS_MAX
+    assert peaks["LeaseGrantRequest"] <= BEGINNINGS_MAX
+
+
+async def test_write_that_waits_for_others_until_its_deadline_is_not_sent(
+    member: Member, other: Client, name: str
+) -> None:
+    async with AsyncClient(member.endpoint) as etcd:
+        block = partial(etcd.transport.limited, CALLS_MAX, asyncio.Event().wait, math.inf)
+        earlier = [asyncio.create_task(block()) for _ in range(CALLS_MAX)]
+        with pytest.raises(Unavailable, match="too many earlier calls"):
+            await asyncio.create_task(etcd.with_options(timeout_seconds=0.1).put(name, ""))
+        assert other.get(name) is None
+        earlier[0].cancel()
+        await etcd.put(name, "")
+        for task in earlier:
+            task.cancel()
+
+
+async def test_close_ends_waiters_and_cancelled_holders_but_no_running_block(
+    member: Member, other: Client, name: str, caplog
+) -> None:
+    async def hold(lock_name: str) -> None:
+        async with etcd.lock(lock_name, ttl_seconds=600):
+            holders.append(lock_name)
+            await asyncio.Event().wait()
+
+    holders: list[str] = []
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        tasks = [asyncio.create_task(hold(n)) for n in (f"{name}-ended", name, name)]
+        await asyncio.to_thread(
+            wait_until, lambda: len(holders) == queue_length(other, name) == 2, SECONDS_MAX, "locks"
+        )
+        tasks[0].cancel()
+    assert (queue_length(other, f"{name}-ended"), queue_length(other, name)) == (0, 1)
+    assert caplog.text.count("wasn't released") == 1
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def test_thread_of_a_pool_waits_for_the_open_block_of_another_request(other: Client, name: str):
+    """FastAPI begins and ends a dependency that is a generator in any thread of a pool."""
+    lock = other.lock(name)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(Context().run, lock.__enter__).result()
+        second = pool.submit(Context().run, lock.__enter__)
+        wait_until(lambda: len(lock._uses) == 2 or second.done(), SECONDS_MAX, "the second waits")
+        lock.__exit__(None, None, None)
+        second.result()
+    lock.__exit__(None, None, None)

@@ -159,6 +159,26 @@ def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
     assert asked == ([False] if size == 10 else [False, True, False])
 
 
+def test_watch_survives_a_stream_on_which_etcd_ignores_the_request_for_fragments(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    streams, create = [], WatchStream.create
+
+    def ignore_once(stream: WatchStream, request: rpc_pb2.WatchCreateRequest) -> None:
+        streams.append(stream)
+        wanted, stream._fragments = stream._fragments, stream._fragments * (len(streams) > 2)
+        create(stream, request)
+        stream._fragments = wanted
+
+    monkeypatch.setattr(WatchStream, "create", ignore_once)
+    revisions = [put(client, b"k", bytes(1_000_000)) for _ in range(5)]
+    with (
+        Client(replace(client.config, receive_bytes_max=3_000_000)) as small,
+        small.watch("k", start_revision=revisions[0]) as watch,
+    ):
+        assert [event.kv.mod_revision for event in islice(watch, 5)] == revisions
+
+
 @pytest.mark.parametrize("kind", kinds())
 def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_path) -> None:
     with running_cluster(kind, tmp_path) as [member]:
