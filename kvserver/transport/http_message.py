@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from urllib.parse import parse_qs
@@ -94,3 +94,11 @@ async def close_body(body: bytes | AsyncIterator[bytes]) -> None:
     close = getattr(body, "aclose", None)
     if close is not None:
         await close()
+
+
+async def close_body_after(sending: Awaitable[None], body: AsyncIterator[bytes]) -> None:
+    """For compiled modules, in which an `await` in `finally` never frees the pending exception."""
+    try:
+        await sending
+    finally:
+        await close_body(body)

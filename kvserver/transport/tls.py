@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -21,15 +21,18 @@ HANDSHAKE_BYTES = 48 * 1024
 """The memory that OpenSSL needs in addition during a handshake."""
 MESSAGE_BYTES = 176 * 1024
 """The largest buffer that OpenSSL allocates for the size that a handshake message announces."""
-PARSED_FACTOR = 28
-"""How much more memory than their bytes the parsed certificates of a client can need."""
+PARSED_FACTOR = 48
+"""How much more memory than their bytes a client's certificates and lists of names can need."""
+USUAL_HELLO_BYTES = 4 * 1024
+FINISHED_BYTES = 256
+"""The input after the ClientHello that isn't multiplied for a client without a certificate."""
 USUAL_CHAIN_BYTES = 6 * 1024
 """The input that isn't multiplied for a client that has proved its identity."""
 LINGER_SECONDS = 30.0
 """How long a client may take to read the last output of a closed connection, and to close it."""
 
 _CLIENT_HELLO = 1
-_SERVER_NAME = 0
+_SERVER_NAME, _STATUS_REQUEST, _CERTIFICATE_AUTHORITIES = 0, 5, 47
 _RECORD_AND_MESSAGE_BYTES = 5 + 4
 _VERSION_AND_RANDOM_BYTES = 2 + 32
 
@@ -76,7 +79,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self.session = first.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.session.context = context
         self._session_bytes = SESSION_BYTES + (first is not context) * CONTEXT_BYTES
-        self._parsed_factor = (first is not context) * PARSED_FACTOR
+        self._usual_bytes = FINISHED_BYTES if first is context else USUAL_CHAIN_BYTES
+        self._hello = b""
+        """The ClientHello until it is complete."""
+        self._parsed_hello_bytes = 0
         self._protocol: Any = None
         self._linger: asyncio.TimerHandle | None = None
         self._is_established = False
@@ -86,14 +92,15 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate: a session keeps the client's certificates; a `MemoryBIO` never shrinks."""
+        """An estimate: a session keeps what it has parsed; a `MemoryBIO` never shrinks."""
         size = self._session_bytes + 2 * self._handshake_bytes + len(self._early)
+        size += len(self._hello) + self._parsed_hello_bytes * PARSED_FACTOR
         size += self._input.held_bytes if self._input else 0
         size += (self._largest_input + self._largest_output) * 4 // 3
         after_hello = self._handshake_bytes - self._hello_bytes
         if self._is_established:
-            return size + max(after_hello - USUAL_CHAIN_BYTES, 0) * self._parsed_factor
-        size += HANDSHAKE_BYTES + max(after_hello, 0) * self._parsed_factor
+            return size + max(after_hello - self._usual_bytes, 0) * PARSED_FACTOR
+        size += HANDSHAKE_BYTES + max(after_hello, 0) * PARSED_FACTOR
         # Only at the end of the ClientHello is it certain that no message is incomplete.
         return size + bool(after_hello) * MESSAGE_BYTES
 
@@ -104,6 +111,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         is_first_header = not self._handshake_bytes and len(header) == _RECORD_AND_MESSAGE_BYTES
         if is_first_header and size == 5 + int.from_bytes(header[3:5]):  # one record
             self._hello_bytes = size
+        if self._handshake_bytes < self._hello_bytes:
+            self._hello += data[: self._hello_bytes - self._handshake_bytes]
+            if len(self._hello) == self._hello_bytes:
+                self._parsed_hello_bytes, self._hello = _parsed_bytes(self._hello), b""
         for at in range(0, len(data), RECORD_BYTES):
             self._handshake_bytes += self._incoming.write(data[at : at + RECORD_BYTES])
             with suppress(ssl.SSLWantReadError):
@@ -253,9 +264,31 @@ def server_name_of(hello: bytes) -> str:
         return ""
 
 
+def _parsed_bytes(hello: bytes) -> int:
+    """Return how many bytes of a ClientHello OpenSSL may turn into an object for every few."""
+    lists = (_STATUS_REQUEST, _CERTIFICATE_AUTHORITIES)
+    try:
+        listed = sum([size for kind, _, size in _extensions(memoryview(hello)) if kind in lists])
+    except IndexError:
+        return len(hello)
+    return max(listed, len(hello) - USUAL_HELLO_BYTES)
+
+
 def _server_name(hello: memoryview) -> str:
+    for kind, at, _ in _extensions(hello):
+        if kind == _SERVER_NAME:
+            # list size (2), kind of name (1), size of name (2), name
+            length = _number(hello, at + 3)
+            if at + 5 + length > len(hello):
+                return ""
+            return bytes(hello[at + 5 : at + 5 + length]).decode("ascii", "replace")
+    return ""
+
+
+def _extensions(hello: memoryview) -> Iterator[tuple[int, int, int]]:
+    """Yield the type, offset and size of each extension of a ClientHello. Raises IndexError."""
     if hello[5] != _CLIENT_HELLO:
-        return ""
+        return
     at = _RECORD_AND_MESSAGE_BYTES + _VERSION_AND_RANDOM_BYTES
     at += 1 + hello[at]  # session id
     at += 2 + _number(hello, at)  # cipher suites
@@ -264,15 +297,8 @@ def _server_name(hello: memoryview) -> str:
     at += 2
     while at < end:
         kind, size = _number(hello, at), _number(hello, at + 2)
-        at += 4
-        if kind == _SERVER_NAME:
-            # list size (2), kind of name (1), size of name (2), name
-            length = _number(hello, at + 3)
-            if at + 5 + length > len(hello):
-                return ""
-            return bytes(hello[at + 5 : at + 5 + length]).decode("ascii", "replace")
-        at += size
-    return ""
+        yield kind, at + 4, size
+        at += 4 + size
 
 
 def _number(data: memoryview, at: int) -> int:

@@ -23,6 +23,18 @@ def test_compiled_modules_import_no_package_that_the_cache_key_leaves_out() -> N
     assert [name for name in imported if INDEPENDENT.intersection(name.split(".")[1:2])] == []
 
 
+def test_no_compiled_module_awaits_in_a_finally_block() -> None:
+    """mypyc then leaks the pending exception, and all that its traceback refers to."""
+    assert [
+        f"{file}:{node.lineno}"
+        for file in COMPILED.values()
+        for block in ast.walk(ast.parse(file.read_text()))
+        for statement in getattr(block, "finalbody", ())
+        for node in ast.walk(statement)
+        if isinstance(node, ast.Await | ast.AsyncWith | ast.AsyncFor)
+    ] == []
+
+
 def test_uncompiled_modules_use_compiled_classes_only_in_ways_that_survive_compiling() -> None:
     files = {*PACKAGE.rglob("*.py"), *PACKAGE.with_name("console").rglob("*.py")}
     assert [

@@ -595,6 +595,30 @@ def test_header_in_two_parts_doesnt_hide_an_incomplete_message(certificates: Cer
     assert layer.memory_bytes > 200_000
 
 
+@pytest.mark.parametrize("names", [500, 15_000])
+@pytest.mark.parametrize("piece_bytes", [100, 100_000])
+def test_list_of_authorities_in_a_hello_counts_with_its_parsed_size(
+    certificates: Certificates, names: int, piece_bytes: int
+) -> None:
+    """OpenSSL keeps about 170 bytes for each name."""
+
+    def sized(data: bytes, width: int = 2) -> bytes:
+        return len(data).to_bytes(width) + data
+
+    body = client_hello(client_context(certificates, ["h2"]))[9:]
+    at = 35 + body[34]
+    at += 2 + int.from_bytes(body[at : at + 2]) + 2
+    extension = b"\0\x2f" + sized(sized(sized(b"\x30\0") * names))
+    message = b"\1" + sized(body[:at] + sized(body[at + 2 :] + extension), 3)
+    records = (message[first : first + 16384] for first in range(0, len(message), 16384))
+    hello = b"".join(b"\x16\3\1" + sized(record) for record in records)
+    layer = unconnected_layer(server_context(certificates))
+    empty_bytes = layer.memory_bytes
+    for first in range(0, len(hello), piece_bytes):
+        layer.shake_hands(hello[first : first + piece_bytes])
+    assert layer.memory_bytes - empty_bytes > 170 * names
+
+
 def test_long_certificate_chain_counts_with_its_parsed_size(
     certificates: Certificates, tmp_path: Path
 ) -> None:

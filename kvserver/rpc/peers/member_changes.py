@@ -218,12 +218,16 @@ class MemberChanges:
     async def _is_ready(self, peer: Member) -> bool:
         """Whether `peer` makes a linearizable read in time, and so has all committed entries. One
         that repairs itself or receives a snapshot is connected, but can't acknowledge writes."""
+        committed = self._member.node.committed
         for url in peer.peer_urls:
             with suppress(KeydeckError):
                 answer = await self._network.client.request(
                     url, "GET", READ_PATH, timeout_seconds=PEER_READY_SECONDS
                 )
-                return answer.status in (200, 404)  # etcd 3.4 lacks this request
+                if answer.status == 404:  # etcd 3.4 lacks this request
+                    progress = self._member.node.status().progress.get(peer.id)
+                    return progress is None or progress.match >= committed
+                return answer.status == 200
         return False
 
     async def _propose(self, kind: ConfChangeType, number: int, context: bytes) -> None:

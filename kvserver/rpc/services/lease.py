@@ -125,7 +125,7 @@ class LeaseService:
         request = parse(rpc_pb2.LeaseTimeToLiveRequest, body)
         member = self._member
         is_delayed = failpoints.is_armed("beforeLookupWhenLeaseTimeToLive")
-        if member.lessor.is_primary and not self._is_behind() and not is_delayed:
+        if member.lessor.is_primary and not (self._is_behind() or is_delayed or request.keys):
             return self._time_to_live(call, request)
         self._tasks.start(call, self._time_to_live_later, call, request)
         return None
@@ -157,17 +157,22 @@ class LeaseService:
                 if known is not None:
                     if request.keys:
                         await member.reads.readable()
-                        async with self._listing:  # one list per turn
-                            await member.scheduler.requests.next_turn()
+                        await self._turn_to_list()
                     is_gone = request.keys and not member.lessor.exists(request.ID)
                     ttl, granted = (-1, 0) if is_gone else (known.TTL, known.grantedTTL)
                     return self._describe(call, request, ttl, granted)
             await self._wait_until_primary()
             await self._wait_until_applied()
             await failpoints.wait("beforeLookupWhenLeaseTimeToLive")
+            if request.keys:
+                await self._turn_to_list()
             return self._time_to_live(call, request)
         except NotPrimary:
             raise errors.LeaderChanged from None
+
+    async def _turn_to_list(self) -> None:
+        async with self._listing:  # one list per turn
+            await self._member.scheduler.requests.next_turn()
 
     # -- renewals
 

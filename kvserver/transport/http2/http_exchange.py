@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 
 from kvserver.transport.body_stream import BodyStream
 from kvserver.transport.errors import INTERNAL_ERROR
@@ -14,7 +15,7 @@ from kvserver.transport.http_message import (
     BODILESS,
     HttpRequest,
     HttpResponse,
-    close_body,
+    close_body_after,
     response_headers,
     text_response,
 )
@@ -112,14 +113,7 @@ class HttpExchange(Http2Stream):
             self._send_whole(response)
             return
         try:
-            self._send_head(response)
-            async for piece in response.body:
-                if piece:
-                    self.table.writer.enqueue(self, [piece])
-                del piece  # no longer counted once it is sent
-                if self.queued_bytes > self.table.limits.stream_high_water_bytes:
-                    self._drained.clear()
-                    await self._drained.wait()
+            await close_body_after(self._send_stream(response, response.body), response.body)
         except Exception as error:
             self.context.log(
                 "error", "http handler failed", {"path": self._path, "error": repr(error)}
@@ -127,9 +121,17 @@ class HttpExchange(Http2Stream):
             if not self.done:
                 self.table.reset(self, INTERNAL_ERROR)
             return
-        finally:
-            await close_body(response.body)
         self._end()
+
+    async def _send_stream(self, response: HttpResponse, body: AsyncIterator[bytes]) -> None:
+        self._send_head(response)
+        async for piece in body:
+            if piece:
+                self.table.writer.enqueue(self, [piece])
+            del piece  # no longer counted once it is sent
+            if self.queued_bytes > self.table.limits.stream_high_water_bytes:
+                self._drained.clear()
+                await self._drained.wait()
 
     def _send_head(self, response: HttpResponse, end_stream: bool = False) -> None:
         fields = [

@@ -296,7 +296,7 @@ CASES = [
         LEASE + "LeaseTimeToLive",
         "many keys",
         rpc.LeaseTimeToLiveRequest(ID=LEASE_ID, keys=True),
-        times=50,
+        times=200,
         prepare=LEASES,
     ),
     Case(
