@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from os import PathLike
 from pathlib import Path
 from typing import TypedDict, Unpack
@@ -102,6 +104,8 @@ class ClientConfig:
     tls_ca: bytes | None = None
     tls_certificate: bytes | None = None
     tls_key: bytes | None = field(default=None, repr=False)
+    tls_files: tuple[str | PathLike[str] | None, ...] = (None, None, None)
+    """The files that the three fields above came from, if any. See `renewed`."""
     tls_server_name: str | None = None
     user: str | None = None
     password: str | None = field(default=None, repr=False)
@@ -132,11 +136,9 @@ class ClientConfig:
             raise TypeError(f"unexpected keyword argument {unknown[0]!r}")
         if isinstance(endpoints, ClientConfig):
             return endpoints
-        ca, certificate, key = (
-            Path(path).read_bytes() if path else None
-            for path in (options.get("ca_file"), options.get("cert_file"), options.get("key_file"))
-        )
-        _check_tls_files(options)
+        files = options.get("ca_file"), options.get("cert_file"), options.get("key_file")
+        ca, certificate, key = (Path(path).read_bytes() if path else None for path in files)
+        _check_tls_files(*files)
         _check_values(options)
         given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         texts = [text.strip() for text in given]
@@ -155,6 +157,7 @@ class ClientConfig:
             tls_ca=ca or (system_certificates() if any(e.is_tls for e in parsed) else None),
             tls_certificate=certificate,
             tls_key=key,
+            tls_files=tuple(path and os.path.abspath(path) for path in files),
             tls_server_name=options.get("server_name"),
             user=options.get("user"),
             password=options.get("password"),
@@ -165,6 +168,19 @@ class ClientConfig:
             receive_bytes_max=options.get("receive_bytes_max", MESSAGE_BYTES_MAX),
             send_bytes_max=options.get("send_bytes_max", MESSAGE_BYTES_MAX),
         )
+
+    def renewed(self) -> ClientConfig:
+        """Return these settings with the current content of `tls_files`, unless that is invalid."""
+        old = [self.tls_ca, self.tls_certificate, self.tls_key]
+        with suppress(OSError, ValueError):
+            new = [
+                Path(path).read_bytes() if path and os.path.isfile(path) else data
+                for path, data in zip(self.tls_files, old, strict=True)
+            ]
+            if new != old:
+                _check_tls_files(*self.tls_files)
+                return replace(self, tls_ca=new[0], tls_certificate=new[1], tls_key=new[2])
+        return self
 
     def endpoint(self, text: str) -> Endpoint:
         """Parse another address of this cluster. Without a scheme, it uses TLS if the others do."""
@@ -193,9 +209,9 @@ def _check_values(options: Options) -> None:
             raise ValueError("a size limit must be a whole number of bytes below 2 GiB")
 
 
-def _check_tls_files(options: Options) -> None:
+def _check_tls_files(*files: str | PathLike[str] | None) -> None:
     """Raise ValueError for files that gRPC would reject only with a line in its log."""
-    ca, certificate, key = options.get("ca_file"), options.get("cert_file"), options.get("key_file")
+    ca, certificate, key = files
     if bool(certificate) != bool(key):
         raise ValueError("cert_file and key_file must be given together")
     try:

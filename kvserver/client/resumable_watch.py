@@ -119,8 +119,10 @@ class ResumableWatch:
         request: rpc_pb2.WatchCreateRequest,
         *,
         start: int,
+        reached: int = 0,
         on_change: Callable[[bool], object] | None = None,
     ) -> None:
+        """The watch raises `Rewound` if the cluster's revision is below `reached`."""
         assert start > 0, "a resumable watch begins at a known revision"
         self.next_revision = start
         self.is_closed = False
@@ -128,6 +130,7 @@ class ResumableWatch:
         self._transport = transport
         self._shared = transport.shared(_SharedStream)
         self._subscription = _Subscription(request, start, self.updates, on_change)
+        self._subscription.seen.revision = reached
         self._is_open = False
         self._process = os.getpid()
 

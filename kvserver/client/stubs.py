@@ -264,6 +264,7 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
     )
     if not endpoint.is_tls:
         return api.insecure_channel(endpoint.target, options=options)
+    config = config.renewed()
     credentials = grpc.ssl_channel_credentials(
         root_certificates=config.tls_ca,
         private_key=config.tls_key,

@@ -27,7 +27,7 @@ MAYBE_TLS = re.compile(
 
 def tls_context(config: ClientConfig) -> ssl.SSLContext:
     """A context that verifies servers and presents a certificate as the gRPC channels do."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context, config = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), config.renewed()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # gRPC accepts any certificate as a root
     if config.tls_ca:
         context.load_verify_locations(cadata=config.tls_ca.decode("ascii", "ignore"))

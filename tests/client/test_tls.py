@@ -6,14 +6,16 @@ import socket
 import ssl
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 
 from kvserver.client import Client, ClientConfig, TlsFailed
 from kvserver.client.tls import tls_problem
+from kvserver.tools.kvctl.connection import OPTIONS, CtlSettings, client_config
 from tests.support.certificates import Authority
 from tests.support.clusters import running_cluster
 from tests.support.servers import kinds
@@ -58,6 +60,25 @@ def tls_server(request, tmp_path_factory) -> Iterator[TlsServer]:
 
 def test_right_certificates_allow_a_connection(tls_server: TlsServer, connect) -> None:
     assert connect(tls_server.address, **tls_server.options).get("k") is None
+
+
+@pytest.mark.parametrize("of_kvctl", [False, True])
+def test_renewed_certificate_is_used_without_a_new_client(
+    tls_server: TlsServer, tmp_path: Path, of_kvctl: bool
+) -> None:
+    given, (cert, key) = tls_server.options, Authority().issue("ada").write(tmp_path, "ada")
+    config = ClientConfig.of(tls_server.address, **given | {"cert_file": cert, "key_file": key})
+    if of_kvctl:
+        flags = [f"--cacert={given['ca_file']}", f"--cert={cert}", f"--key={key}"]
+        settings = CtlSettings()
+        click.Command("kvctl", params=[*OPTIONS]).make_context("kvctl", flags, obj=settings)
+        config = client_config(settings, [tls_server.address])
+    with Client(replace(config, tls_server_name=given["server_name"], timeout_seconds=60)) as etcd:
+        for path, name in ((cert, "cert_file"), (key, "key_file")):
+            with pytest.raises(TlsFailed, match="rejected"):
+                etcd.get("k")
+            path.write_bytes(given[name].read_bytes())
+        assert etcd.get("k") is None
 
 
 @pytest.mark.parametrize(

@@ -270,6 +270,7 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         tls_ca=authority,
         tls_certificate=_read_file(settings.cert),
         tls_key=_read_file(settings.key),
+        tls_files=("" if server_name else settings.cacert, settings.cert, settings.key),
         tls_server_name=server_name,
         user=user,
         password=password,
