@@ -377,6 +377,9 @@ class Catalog:
         ends = {(found.target, found.history): found for found in self.periods}
         del ends[period.target, period.history]
         for other in list(ends.values())[-1:]:
+            if other.target is not period.target:
+                yield f"The backup also has another cluster's data, up to {time_text(other.end)}."
+                continue
             yield (
                 f"This is history {period.history}. The backup also has history {other.history}, "
                 f"with other data up to {time_text(other.end)}; restore that with "

@@ -46,7 +46,13 @@ class LeaseReader:
         with self._changed:
             for lease in ttls:
                 self._waiting.setdefault(lease, []).append((ttls, revision))
+            if ttls:
+                self._changed.notify_all()
         return ttls
+
+    def wait_for_request(self, seconds: float) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._waiting, seconds)
 
     def give_up(self) -> None:
         """Leave the missing TTLs unknown. In another history, the IDs may mean other leases."""

@@ -28,8 +28,8 @@ from kvserver.backup.target import Target
 from kvserver.client import Client
 from kvserver.errors import BackupError
 
-LEASE_SECONDS = 0.05
-"""The time between two looks for leases whose TTL must be read."""
+LEASE_SECONDS = 0.005
+"""The least time between two rounds of reading TTLs. The lease of a lock may end very soon."""
 LEAP_DOUBTED_SECONDS_MAX = 86400.0
 
 log = logging.getLogger(__name__)
@@ -171,7 +171,7 @@ class Runner:
     def _read_leases(self, ended: threading.Event) -> None:
         pause = LEASE_SECONDS
         while not ended.wait(pause):
-            pause = RETRY_SECONDS
+            self._leases.wait_for_request(pause := RETRY_SECONDS)
             with self.progress.retried("leases"):
                 pause = 0.0 if self._leases.read_some(self.client) else LEASE_SECONDS
 

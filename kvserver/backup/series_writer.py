@@ -321,6 +321,9 @@ class SeriesWriter:
                     self._change_users(state, since, since)
                     self._recording.end(_text(error))
                 raise
+            except CallFailed:  # a restored etcd waits for the Raft index in an old token
+                self._client.transport.forget_token()
+                raise
             self._recording.add_sample(sample)
             self._progress.sampled = clock.monotonic()
         return sample.revision
@@ -405,6 +408,8 @@ class SeriesWriter:
             self._addresses = lineage.addresses_of(self._client)
         series = read_catalog(self._target).series
         period = period_up_to(self._target, series, self._origin.series)
+        if self._has_snapshot and period is None:
+            self._interruptions += 1  # the target was emptied, so the users are recorded again
         self._has_snapshot = period is not None and self._is_restorable(period)
         if period and self._has_snapshot:
             self._progress.snapshot_time = period.snapshots[-1].time

@@ -492,11 +492,16 @@ def test_retention_runs_while_an_ended_series_waits_for_a_full_target(client, ta
 
 def test_emptied_target_gets_a_new_snapshot(client: Client, target, monkeypatch) -> None:
     monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.1)
-    with backing_up(client, target):
+    with backing_up(client, target) as runner:
         client.put("k", "v")
-        target.delete(read_catalog(target).snapshots[0].name)
+        wait_restorable(runner)
+        [snapshot] = read_catalog(target).snapshots
+        for file in [*format.list_users(target, snapshot.series), snapshot]:
+            target.delete(file.name)
         wait_until(lambda: read_catalog(target).snapshots, SECONDS_MAX, "a new snapshot")
-    assert_equal(client, read_catalog(target).find(revision=client.revision()))
+        monkeypatch.setattr(series_writer.SeriesWriter, "_is_restorable", lambda *_: True)
+    assert_equal(client, moment := read_catalog(target).find(revision=client.revision()))
+    assert moment.users_files()
 
 
 def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_path: Path) -> None:

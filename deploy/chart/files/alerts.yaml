@@ -64,6 +64,7 @@ groups:
           description: Its log says why.
       - alert: KeydeckBackupDown
         expr: avg_over_time(up{job=~".*keydeck-backup"}[10m]) < 0.5
+        for: 2m
         labels: {severity: critical}
         annotations:
           summary: "The continuous backup at {{ $labels.instance }} isn't running"
