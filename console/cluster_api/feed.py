@@ -210,9 +210,11 @@ def feed_of(
     *,
     puts: bool,
     deletes: bool,
+    reached: int = 0,
     **wanted: Any,
 ) -> Feed:
-    """Create a live watch of disjoint key ranges, each with its own start revision."""
+    """Create a live watch of disjoint key ranges, each with its own start revision. It stops if
+    the cluster is below the revision `reached`, because it was restored."""
     feed = Feed(**wanted)
     for keys, start in starts:
         request = rpc_pb2.WatchCreateRequest(key=keys.start, range_end=keys.range_end, prev_kv=True)
@@ -220,7 +222,8 @@ def feed_of(
             request.filters.append(rpc_pb2.WatchCreateRequest.NOPUT)
         if not deletes:
             request.filters.append(rpc_pb2.WatchCreateRequest.NODELETE)
-        feed.parts.append(Part(feed, keys, ResumableWatch(client.transport, request, start=start)))
+        follow = ResumableWatch(client.transport, request, start=start, reached=reached)
+        feed.parts.append(Part(feed, keys, follow))
     return feed
 
 

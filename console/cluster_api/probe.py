@@ -78,15 +78,18 @@ def probe(cluster: Cluster) -> Probe:
             rpc_pb2.StatusRequest(),
             PROBE_SECONDS,
         )
-        results = tuple(_result(client, answer) for answer in answers)
+        results = tuple(_result(client, answer, cluster.etcd_cluster_id) for answer in answers)
         reading, members = _read(client, answers)
         return Probe(results, reading, cluster.user_name, members)
 
 
-def _result(client: Client, answer: EndpointResult) -> ProbeResult:
+def _result(client: Client, answer: EndpointResult, cluster_id: str) -> ProbeResult:
     endpoint = str(answer.endpoint)
     if answer.response is not None:
         header = answer.response.header
+        if cluster_id not in ("", f"{header.cluster_id:x}"):
+            hint = "Remove it, or confirm that the cluster was restored or replaced."
+            return ProbeResult(endpoint, False, "belongs to another cluster", hint)
         return ProbeResult(
             endpoint,
             True,

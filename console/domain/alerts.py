@@ -65,7 +65,8 @@ def cluster_problems(health: Health) -> list[Problem]:
         worst = findings[0]
         text = " ".join([*(finding.summary for finding in findings), worst.advice]).strip()
         _, page = LINKS.get(kind, MEMBERS)
-        problems.append(Problem(kind, worst.severity, worst.title, text, page))
+        checks_min = 1 if kind == "database-full" else CHECKS_MIN  # Keydeck may clear it itself
+        problems.append(Problem(kind, worst.severity, worst.title, text, page, checks_min))
     return problems
 
 

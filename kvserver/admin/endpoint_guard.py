@@ -58,7 +58,7 @@ class EndpointGuard:
             if ids and not self.cluster_id:
                 [(self.cluster_id, _)] = Counter(ids.values()).most_common(1)
             self._ids |= ids
-            self.foreign = frozenset(e for e, id_ in self._ids.items() if id_ != self.cluster_id)
+            self.foreign = frozenset(e for e, id_ in [*self._ids.items()] if id_ != self.cluster_id)
             confirmed = [e for e in self.configured if ids.get(e) == self.cluster_id]
             usable = confirmed or [e for e in self.configured if e not in self.foreign]
             self._transport.use_endpoints(tuple(usable or [NOWHERE]))
@@ -94,6 +94,8 @@ class EndpointGuard:
             try:
                 return ask(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
             except grpc.RpcError as error:
+                if "Connection refused" in (error.details() or ""):
+                    self._ids.pop(endpoint, None)  # that server is gone, not just slow
                 if code_of(error) in FAILOVER_CODES:
                     return 0
             # Status needs a user. A watch of an empty range is refused too, but with a header.

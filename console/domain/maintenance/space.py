@@ -62,9 +62,15 @@ class Space:
 
     @property
     def needs_deletions(self) -> bool:
-        """Whether the database would be almost full even without any history."""
+        """Whether the database would be full even without any history."""
         is_known = self.reclaim is not None and self.reclaim.is_complete
-        return is_known and 0 < QUOTA_SHARE_MAX * self.quota_bytes < self.current_bytes
+        return is_known and self.stays_full(self.current_bytes)
+
+    @property
+    def awaits_history(self) -> bool:
+        """Whether a compaction may be needed, but the history hasn't been measured to its end."""
+        is_measuring = self.reclaim is not None and not self.reclaim.is_complete
+        return is_measuring and 0 < QUOTA_SHARE_MAX * self.quota_bytes < self.sizes.in_use_bytes
 
     def stays_full(self, size_bytes: int) -> bool:
         """Whether a file of this size would raise the NOSPACE alarm again."""
@@ -72,9 +78,9 @@ class Space:
 
     def proposed_revision(self) -> int:
         """The revision to compact at; 0 if defragmenting is enough, compacting doesn't help, or the
-        quota is unknown."""
+        quota or a part of the history is unknown."""
         quota, used = self.quota_bytes, self.sizes.in_use_bytes
-        if self.reclaim is None or not 0 < QUOTA_SHARE_MAX * quota < used:
+        if self.reclaim is None or self.awaits_history or not 0 < QUOTA_SHARE_MAX * quota < used:
             return 0
         goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
         if self.current_bytes > goal * quota:

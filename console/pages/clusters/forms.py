@@ -123,15 +123,15 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
         cluster = self.unsaved_cluster()
         if not cluster.slug:
             cluster.slug = free_slug(cluster.name)
-        is_moved = set(cluster.endpoint_list).isdisjoint(self._stored.endpoint_list)
-        if is_moved or self.cleaned_data["is_replaced"]:
-            cluster.etcd_cluster_id = ""
         cluster.save()
         return cluster
 
     def unsaved_cluster(self) -> Cluster:
         """Return the connection with the entered settings, without saving it."""
         cluster = super().save(commit=False)
+        is_moved = set(cluster.endpoint_list).isdisjoint(self._stored.endpoint_list)
+        if is_moved or self.cleaned_data["is_replaced"]:
+            cluster.etcd_cluster_id = ""
         if self.cleaned_data["forget_secrets"]:
             cluster.etcd_password_encrypted = cluster.tls_key_encrypted = ""
         if self.cleaned_data["etcd_password"]:

@@ -39,9 +39,11 @@ class Usage:
         if not poll.health.has_quorum:
             return cls(poll, quotas, None, "no quorum responds to the console")
         try:
-            return cls(
-                poll, quotas, measure_history(request.reader, poll.health.term, age_seconds_max)
-            )
+            known = measure_history(request.reader, poll.health.term, age_seconds_max)
+            used = [member.status.db_in_use_bytes for member in members if member.status]
+            if age_seconds_max and known.freed_at(known.newest) >= min(used, default=0):
+                known = measure_history(request.reader, poll.health.term)  # it was compacted since
+            return cls(poll, quotas, known)
         except Denied:
             return cls(poll, quotas, None, "this etcd user may not read all keys")
         except ClusterError as error:
@@ -91,9 +93,10 @@ class SpaceForm(Form):
         if known.newest <= known.first:
             raise forms.ValidationError("There is no history to compact.")
         if not known.first < revision <= known.newest:
-            raise forms.ValidationError(
-                f"Enter a revision from {known.first + 1} to {known.newest}."
-            )
+            text = f"Enter a revision from {known.first + 1} to {known.newest}."
+            if revision <= known.compacted:
+                text = f"The history is already compacted at {known.compacted}. {text}"
+            raise forms.ValidationError(text)
         return revision
 
     def plan(self) -> SpacePlan | None:

@@ -38,6 +38,9 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
     context |= {
         "form": form,
         "plan": plan,
+        "awaits_history": "revision" not in request.GET
+        and usage.fullest
+        and usage.fullest.awaits_history,
         "suggestions": _suggestions(request, usage, needed),
         "confirm_url": page_url(request.cluster, "free_space", **dict(form.confirmed_values())),
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table"),

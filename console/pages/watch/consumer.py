@@ -137,6 +137,8 @@ class WatchConsumer(LiveConsumer):
             [(keys, start_revisions.get(keys, page.last + 1)) for keys in scope.ranges],
             puts=scope.has_puts,
             deletes=scope.has_deletes,
+            # A watch that is still at its start may wait for a future revision.
+            reached=max(one.last * (one.last >= one.since) for one in (page, received)),
             wants=scope.wants_key,
             is_new=lambda key, revision: not was_seen(key, revision, received.cursors),
             kept_max=SHOWN_PER_FRAME,

@@ -57,9 +57,9 @@ def test_compaction_estimate_lists_deleted_keys_newest_first() -> None:
         (10, 5, 100, 0, False),  # defragmenting is enough
         (100, 90, 100, 52, False),  # down to half of the quota
         (100, 30, 100, 31, False),
-        (100, 10, 100, 11, True),  # accepts writes again, but stays almost full
+        (100, 10, 100, 11, False),  # accepts writes again, but stays almost full
         (100, 2, 100, 0, True),
-        (85, 2, 100, 0, True),
+        (85, 2, 100, 0, False),
         (100, 90, 0, 0, False),  # no history is removed on a guess of the quota
     ],
 )
@@ -71,6 +71,8 @@ def test_only_as_much_history_as_needed_is_proposed_for_compaction(
     space = Space(Sizes(100 * unit, in_use * unit), quota * unit, reclaim)
     assert space.proposed_revision() == proposed
     assert space.needs_deletions == needs_deletions
+    reclaim.newest += 1
+    assert (space.proposed_revision(), space.awaits_history) == (0, bool(quota and in_use > 80))
 
 
 def test_keys_are_grouped_by_prefixes_that_end_with_a_slash() -> None:

@@ -120,7 +120,7 @@ def firing() -> set[str]:
 def test_lasting_problem_fires_and_resolves_once_with_one_key(observe, recipient) -> None:
     hook = recipient()
     for _ in range(2):
-        observe(FULL, CHECKS_MIN - 1)
+        observe(DOWN, CHECKS_MIN - 1)
         observe(HEALTHY, 1)
     assert not hook.received
     for _ in range(2):
@@ -135,7 +135,7 @@ def test_lasting_problem_fires_and_resolves_once_with_one_key(observe, recipient
         ("prod", "critical", "resolved", key),
     ]
     assert hook.received[0]["url"] == "https://console.example.com/c/prod/maintenance"
-    observe(FULL)
+    observe(FULL, 1)  # a member may clear the alarm before the next check
     assert hook.received[2]["key"] != key
 
 

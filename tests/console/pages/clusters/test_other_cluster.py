@@ -11,6 +11,7 @@ import pytest
 from django.urls import reverse
 
 from console.cluster_api import Reader, Writer, clients
+from console.cluster_api.probe import probe
 from console.models import Cluster
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.client import Client, ClientConfig, Endpoint
@@ -48,10 +49,20 @@ def test_endpoint_of_another_cluster_is_reported_and_used_only_after_a_confirmat
         assert Reader(cluster).health().findings[0].id == "other-cluster"
 
         form = {"name": "one", "environment": "development", "colour": "teal"}
-        form |= {"endpoints": other.client_url, "is_replaced": "on"}
-        as_admin.post(reverse("edit_cluster", args=[cluster.slug]), form)
+        form |= {"endpoints": other.client_url}
+        assert not probe(cluster).is_good
+        as_admin.post(reverse("edit_cluster", args=[cluster.slug]), form | {"is_replaced": "on"})
         assert as_admin.get(keys).status_code == 200
         clients.close()
+
+
+def test_other_cluster_is_no_longer_reported_after_its_server_has_stopped(tmp_path: Path) -> None:
+    with running_cluster(KEYDECK, tmp_path) as [other], closing(other.client()) as client:
+        guard = EndpointGuard(client, 1)
+        guard.check(CALL_SECONDS_MAX)
+        assert guard.foreign
+        other.kill()
+        wait_until(lambda: guard.check(1) or not guard.foreign, 60, "it is forgotten", 0.1)
 
 
 def test_endpoint_that_missed_a_check_is_used_again(

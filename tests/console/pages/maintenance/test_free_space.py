@@ -153,6 +153,10 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
         page = browser.get(PAGE)
         assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
         with monkeypatch.context() as patch:
+            patch.setattr(Reclaim, "is_complete", False)
+            assert "awaits-history" in states(browser.get(PAGE))
+            assert select(browser.get(PAGE, {"revision": ""}), "form.remedies")
+        with monkeypatch.context() as patch:
             patch.setattr("console.cluster_api.reader.QUOTA", "missing")
             patch.setattr(member_facts, "added_to", lambda member, _: member)
             clear_sampler_cache()

@@ -292,6 +292,15 @@ async def test_watch_resumes_at_its_position_after_a_reconnect(server, store, pr
     await again.close()
 
 
+async def test_watch_that_reconnects_to_a_restored_cluster_stops(server, store, prefix) -> None:
+    session, start = await viewer(server), await start_of(store)
+    had = pack(Position((Cursor(prefix_range(prefix), start + 10**6),), start))
+    watch = await WatchClient(session, prefix).open(start, had)
+    await watch.until(lambda w: "went back" in w.text or 'data-live="on"' in w.text)
+    assert "went back" in watch.text
+    await watch.close()
+
+
 @pytest.mark.also_on_etcd
 async def test_connection_lost_during_a_pause_loses_no_event(server, store, prefix) -> None:
     """Events held back by a pause haven't been shown: they are sent again after a reconnect."""
