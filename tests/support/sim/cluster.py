@@ -113,7 +113,7 @@ class Cluster:
         self.nemesis = Nemesis(self, self.profile)
         self.damage = Damage(self)
         self.is_dead_end = False
-        self._healed = 0.0
+        self._healed = self._repaired = 0.0
 
     def _restore(self, bump: int) -> Start:
         backup = Backup(self.world.rng("backup"), self.profile.keys, bump)
@@ -251,6 +251,8 @@ class Cluster:
             waiting.difference_update([name for name in waiting if has_progress(name)])
             return not waiting
 
+        self.world.run_until(healed + LIVENESS_SECONDS, self._is_repaired)
+        self._repaired = self.world.now  # a repair ends a term, and with it the waiting reads
         self.world.run_until(healed + LIVENESS_SECONDS)
         if self.operators and not all_done():
             # As in etcd, every change of a role rejects the writes that are in flight. With distant
@@ -300,7 +302,7 @@ class Cluster:
 
     def _unanswered_reads(self) -> list[str]:
         """Report reads that timed out long after the last fault."""
-        settled = self._healed + LIVENESS_SECONDS / 2
+        settled = max(self._healed + LIVENESS_SECONDS / 2, self._repaired)
         # Among distant members, signing in again takes most of a read's time.
         slow = [user.name for user in self.users] if self.profile.distance_seconds else []
         return [
