@@ -53,11 +53,10 @@ class Space:
 
     @property
     def segments(self) -> list[Segment]:
-        parts = [
-            ("live" if self.reclaim else "other", self.current_bytes),
-            ("history", self.history_bytes),
-            ("free", self.sizes.free_bytes),
-        ]
+        parts = [("other", self.sizes.in_use_bytes)]
+        if self.reclaim and self.reclaim.is_complete:
+            parts = [("live", self.current_bytes), ("history", self.history_bytes)]
+        parts.append(("free", self.sizes.free_bytes))
         return bar(parts, max(self.quota_bytes, self.sizes.size_bytes))
 
     @property
