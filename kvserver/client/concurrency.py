@@ -38,9 +38,9 @@ BEGINNINGS_MAX = 32
 """How many tasks get a lease and join a queue at a time, so that none of them times out and none
 has a lease to renew while it waits for the others."""
 
-_context = ContextVar[object]("context", default=None)
-"""Identifies the caller of a `with` block in its thread. A pool's thread can serve another request
-while a generator's block is open."""
+_entered = ContextVar[tuple["_Use", ...]]("entered", default=())
+"""The `with` blocks of the current context. A pool's thread can serve another request while a
+generator's block is open."""
 
 
 class _Use:
@@ -137,7 +137,8 @@ class _Holder:
                     "this object is in use until its `release`, even if it is lost: threads and "
                     "tasks can share it in `with` blocks, but each needs its own for `acquire`"
                 )
-            if self._block == _caller() and deadline == math.inf:
+            is_own = self._current in _entered.get() or asyncio._get_running_loop()
+            if self._block is _caller() and is_own and deadline == math.inf:
                 raise RuntimeError("this is already held, and isn't reentrant")
             if not await use.turn.take(deadline):
                 return False
@@ -261,8 +262,8 @@ class Lease(_Holder):
         return run(self._wait_lost(timeout_seconds))
 
     def __enter__(self) -> Self:
-        _context.set(_context.get() or object())
-        return self._run(use := _Use(), self._enter(use))
+        _entered.set((*(one for one in _entered.get() if not one.is_over), use := _Use()))
+        return self._run(use, self._enter(use))
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._run(self._current, self._exit(error))
@@ -447,9 +448,7 @@ class AsyncElection(AsyncLock):
 
 
 def _caller() -> object:
-    if is_blocking.get():
-        return threading.current_thread(), _context.get()
-    return asyncio.current_task()
+    return threading.current_thread() if is_blocking.get() else asyncio.current_task()
 
 
 def _txn(stubs: Any) -> Any:

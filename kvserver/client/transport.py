@@ -25,6 +25,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -91,6 +92,9 @@ SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
 CALL_SECONDS_MIN = 0.05
 CALLS_MAX = 100
+TURN_SECONDS = 1.0
+"""For how long a call counts as in progress. Those to a silent member must not hold up the ones
+that would fail over."""
 CLOSE_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
@@ -104,6 +108,8 @@ UNUSABLE_AFTER_FORK = (
     "held a lease or lock, or was in a long call: end them before the fork, or start the child "
     "with `spawn`"
 )
+
+_has_turn = ContextVar("has_turn", default=False)
 
 
 class Transport:
@@ -201,25 +207,38 @@ class Transport:
 
     async def limited(self, count_max: int, call: Callable[[], Awaitable[T]], deadline: float) -> T:
         """Make a call when the running event loop has fewer than `count_max` others with that limit
-        in progress. Raises `Unavailable` at the deadline. Threads don't wait."""
-        if is_blocking.get() or wake_job.get():
+        in progress. Threads don't wait, nor do the calls that `call` makes. Raises `Unavailable`
+        before the deadline, because a write that is sent just then has an unknown outcome."""
+        if is_blocking.get() or wake_job.get() or _has_turn.get():
             return await call()
-        if not (gate := self._gates.get(key := (asyncio.get_running_loop(), count_max))):
+        loop = asyncio.get_running_loop()
+        if not (gate := self._gates.get((loop, count_max))):
             with self._lock:
                 self._gates = {k: found for k, found in self._gates.items() if not k[0].is_closed()}
-                gate = self._gates[key] = asyncio.Semaphore(count_max)
+                gate = self._gates[loop, count_max] = asyncio.Semaphore(count_max)
         if gate.locked():
+            left = min(_left(deadline), SECONDS_MAX)
             try:
-                async with asyncio.timeout(min(_left(deadline), SECONDS_MAX) - CALL_SECONDS_MIN):
+                async with asyncio.timeout(left - min(left / 2, 2 * TURN_SECONDS)):
                     await gate.acquire()
             except TimeoutError:
                 raise self.unavailable("too many earlier calls are unanswered") from None
         else:
             await gate.acquire()
+        held = [gate]
+
+        def end_turn() -> None:
+            if held:
+                held.pop().release()
+
+        timer = loop.call_later(TURN_SECONDS, end_turn)
+        _has_turn.set(True)
         try:
             return await call()
         finally:
-            gate.release()
+            _has_turn.set(False)
+            timer.cancel()
+            end_turn()
 
     async def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a request that may be repeated to one endpoint after another, and return the first
@@ -227,7 +246,8 @@ class Transport:
         deadline = monotonic() + seconds
         send = partial(self._first_response, select_method, request, deadline)
         call = partial(self._when_ready, send, deadline)
-        return (await self.limited(CALLS_MAX, call, deadline))[1]
+        is_urgent = select_method in URGENT
+        return (await (call() if is_urgent else self.limited(CALLS_MAX, call, deadline)))[1]
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a write to a voter that has a leader. It is executed at most once."""

@@ -11,7 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import partial
 from types import SimpleNamespace
 
@@ -314,6 +314,7 @@ async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
             pass
 
     monkeypatch.setattr(Transport, "_call", count)
+    monkeypatch.setattr("kvserver.client.transport.TURN_SECONDS", SECONDS_MAX)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         await etcd.put(name, "")
         await asyncio.gather(*(etcd.put(name, "") for _ in range(3 * CALLS_MAX)))
@@ -323,18 +324,37 @@ async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
 
 
 async def test_write_that_waits_for_others_until_its_deadline_is_not_sent(
-    member: Member, other: Client, name: str
+    member: Member, other: Client, name: str, monkeypatch
 ) -> None:
+    monkeypatch.setattr("kvserver.client.transport.TURN_SECONDS", SECONDS_MAX)
     async with AsyncClient(member.endpoint) as etcd:
         block = partial(etcd.transport.limited, CALLS_MAX, asyncio.Event().wait, math.inf)
         earlier = [asyncio.create_task(block()) for _ in range(CALLS_MAX)]
         with pytest.raises(Unavailable, match="too many earlier calls"):
             await asyncio.create_task(etcd.with_options(timeout_seconds=0.1).put(name, ""))
         assert other.get(name) is None
+        assert (await etcd.renew_lease(other.grant_lease(600).ID)).TTL
+        lock = etcd.lock(name)
+        assert await lock.acquire(0)
         earlier[0].cancel()
+        await lock.release()
         await etcd.put(name, "")
         for task in earlier:
             task.cancel()
+
+
+async def test_unanswered_calls_do_not_hold_up_later_ones(member: Member, name: str) -> None:
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        block = partial(etcd.transport.limited, CALLS_MAX, asyncio.Event().wait, math.inf)
+        earlier = [asyncio.create_task(block()) for _ in range(CALLS_MAX)]
+        await asyncio.create_task(etcd.put(name, ""))
+        for task in earlier:
+            task.cancel()
+
+
+async def test_blocking_lock_that_another_task_holds_raises(other: Client, name: str) -> None:
+    with other.lock(name) as lock, pytest.raises(RuntimeError, match="reentrant"):
+        Context().run(lock.__enter__)
 
 
 async def test_close_ends_waiters_and_cancelled_holders_but_no_running_block(
@@ -361,10 +381,11 @@ async def test_close_ends_waiters_and_cancelled_holders_but_no_running_block(
 
 def test_thread_of_a_pool_waits_for_the_open_block_of_another_request(other: Client, name: str):
     """FastAPI begins and ends a dependency that is a generator in any thread of a pool."""
-    lock = other.lock(name)
+    with other.lock(name) as lock:
+        pass
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(Context().run, lock.__enter__).result()
-        second = pool.submit(Context().run, lock.__enter__)
+        pool.submit(copy_context().run, lock.__enter__).result()
+        second = pool.submit(copy_context().run, lock.__enter__)
         wait_until(lambda: len(lock._uses) == 2 or second.done(), SECONDS_MAX, "the second waits")
         lock.__exit__(None, None, None)
         second.result()
