@@ -231,7 +231,7 @@ class SeriesWriter:
         except BackupError:
             self._withdraw()
             raise
-        self._progress.note_success("start", "watch", "sample", "snapshot")
+        self._progress.note_success("start", "watch", "sample", "snapshot", "users")
         if self._origin.parent:
             log.info("continuing after revision %d", self._origin.parent_end.revision)
 
@@ -388,18 +388,25 @@ class SeriesWriter:
     # Snapshots
 
     def _snapshots(self) -> None:
-        ended, pauses, due = self._recording.ended, backoff(), 0.0
-        if not self._progress.has_begun:
+        """The users have their own retries, so that they are copied while the target fails."""
+        ended, pauses, user_pauses, due = self._recording.ended, backoff(), backoff(), 0.0
+        if not (self._progress.has_begun or self._origin.parent):
             self._snapshot_if_due()  # a failure ends the runner: it is probably misconfigured
+        usual_pause = min(self._policy.upload_seconds / 10, RETRY_SECONDS)
         while not ended.is_set():
-            started, pause = clock.monotonic(), next(pauses)
-            with self._progress.retried("snapshot", ended):
-                if started >= due:
-                    due = started + min(self._snapshot_if_due(), CHECK_SECONDS)
-                elif self._breaks or not self._has_users:
-                    self._snapshot(index=None)
-                    ended.wait(min(3 * (clock.monotonic() - started), CHECK_SECONDS))
-                pause, pauses = min(self._policy.upload_seconds / 10, RETRY_SECONDS), backoff()
+            started, pause = clock.monotonic(), usual_pause
+            if started >= due:
+                seconds = next(pauses)
+                with self._progress.retried("snapshot", ended):
+                    seconds, pauses = min(self._snapshot_if_due(), CHECK_SECONDS), backoff()
+                due = clock.monotonic() + seconds
+            else:
+                pause = next(user_pauses)
+                with self._progress.retried("users", ended):
+                    if self._breaks or not self._has_users:
+                        self._snapshot(index=None)
+                        ended.wait(min(3 * (clock.monotonic() - started), CHECK_SECONDS))
+                    pause, user_pauses = usual_pause, backoff()
             ended.wait(pause)
 
     def _snapshot_if_due(self) -> float:

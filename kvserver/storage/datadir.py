@@ -57,6 +57,8 @@ FORMAT = 3
 LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
 OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, *RECORD_NAMES, END_NAME})
+STAGING_NAME = "restoring"
+"""The directory in which a restore works. It moves `member` out of it at its end."""
 KNOWN_NAMES = frozenset({"member", "fixtures", LOST_AND_FOUND})
 DATA_FILE = re.compile(
     r"(db(\.tmp\.\d+)?|[0-9a-f]{16}(-[0-9a-f]{16})?\.(snap|snap\.db|wal))(\.broken)?(\.damaged)?"
@@ -140,6 +142,11 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
     with ExitStack() as stack:
         try:
             reject_old_format(fs, layout)
+            if fs.exists(os.path.join(layout.root, STAGING_NAME)) and not fs.exists(layout.member):
+                raise DataDirError(
+                    f"a restore into {layout.root!r} is running or was interrupted: let it finish, "
+                    "or run it again"
+                )
             stack.enter_context(etcd_excluded(fs, layout))
             wal_parent = os.path.dirname(layout.wal.rstrip(os.sep)) or layout.root
             for directory in (layout.root, layout.member, layout.snap, wal_parent):

@@ -418,6 +418,16 @@ def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypa
     assert_equal(client, read_catalog(target).find(revision=revision + 1))
 
 
+def test_users_are_copied_while_the_target_is_unavailable(client, target, monkeypatch) -> None:
+    monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.3)
+    with backing_up(client, target) as runner:
+        target.is_down = True
+        wait_until(lambda: "snapshot" in runner.progress._errors, SECONDS_MAX, "a failed check")
+        client.add_role("new")
+        wait_until(lambda: runner._writer._copied_users.tables.get("authRoles"), 60, "a copy")
+        target.is_down = False
+
+
 def test_stop_waits_for_a_watch_that_is_behind(client: Client, target, monkeypatch) -> None:
     monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
     with backing_up(client, target):

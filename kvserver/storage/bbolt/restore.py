@@ -34,13 +34,12 @@ from kvserver.storage.backend.tables import MEMBERS
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.importer import Bump, Importer
 from kvserver.storage.bbolt.tables import Contents
-from kvserver.storage.datadir import LOCK_NAME, DataDir, prepare
+from kvserver.storage.datadir import LOCK_NAME, STAGING_NAME, DataDir, prepare
 from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
 
-STAGING_NAME = "restoring"
 FIRST_TERM = 1
 
 

@@ -19,8 +19,7 @@ from kvserver.storage.backend.api import Pair as Row
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.bbolt.reader import Pair
-from kvserver.storage.bbolt.restore import STAGING_NAME
-from kvserver.storage.datadir import DataDir, DataDirError, prepare
+from kvserver.storage.datadir import STAGING_NAME, DataDir, DataDirError, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.payload import decode_metadata
@@ -402,14 +401,16 @@ def test_restore_with_invalid_cluster_flags_is_rejected(
 
 
 def test_interrupted_restore_leaves_no_usable_directory(workdir: Path) -> None:
-    """After a kill there is only the staging directory, and a log that a server rejects."""
+    """After a kill there is only the staging directory, and perhaps a log."""
     file = saved(workdir)
     assert run(["snapshot", "restore", file, "--data-dir", "d", "--wal-dir", "w"]) == 0
     os.mkdir("killed")
     os.mkdir(f"killed/{STAGING_NAME}")
     os.rename("d/member", f"killed/{STAGING_NAME}/member")
-    with pytest.raises(DataDirError, match="belongs to no Keydeck data directory"):
-        prepare(RealFileSystem(), DataDir.at("killed", "w"))
+    for wal in ("w", ""):
+        with pytest.raises(DataDirError, match="was interrupted"):
+            prepare(RealFileSystem(), DataDir.at("killed", wal))
+    assert run(["snapshot", "restore", file, "--data-dir", "killed"]) == 0
 
 
 def test_kvutl_prefers_compiled_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
