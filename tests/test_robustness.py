@@ -26,6 +26,12 @@ def error(text: str) -> str:
     return f"    main_test.go:126: {text}\n"
 
 
+def lags(*revisions: tuple[int, int]) -> str:
+    line = "clusterRevision: %d, blackholedMemberRevision: %d, minEntriesToGuarantee: 200\n"
+    failure = error("failed triggering failpoint, err: context deadline exceeded")
+    return "".join(line % pair for pair in revisions) + failure
+
+
 @pytest.mark.parametrize(
     ("output", "status", "cut_off", "verdict"),
     [
@@ -39,6 +45,9 @@ def error(text: str) -> str:
         (error(NO_EXIT) + error("watch: Failure: broke Unique"), 1, "", Verdict.INVALID),
         (error("hash mismatch, node 1 has") + CHECKED, 1, "", Verdict.INVALID),
         (error(NO_EXIT) + error("context canceled"), 1, "", Verdict.NOT_TRIGGERED),
+        (lags((9, 9), (900, 898)), 1, "", Verdict.NOT_TRIGGERED),
+        (lags((9, 9), (10, 9)), 1, "", Verdict.UNEXPLAINED),
+        (lags((9, 9), (900, 20)), 1, "", Verdict.UNEXPLAINED),
         (SLOW + error("linearization: Timeout"), 1, "", Verdict.CHECK_TIMEOUT),
         (STUCK_PROXY, 2, "member 1", Verdict.PROXY_BLOCKED),
         (STUCK_PROXY, 2, "", Verdict.UNEXPLAINED),

@@ -21,6 +21,9 @@ BLOCKED_PROXY = re.compile(
 )
 """The stack of a proxy that waits to report a failed dial. Its channel holds 16 errors and is
 never read, so the proxy accepts no more connections."""
+LAG = re.compile(r"clusterRevision: (\d+), blackholedMemberRevision: (\d+), minEntries\w+: (\d+)")
+"""The suite blocks only the connections to a member, which may still get entries through its own.
+With few writes, it then never lags enough to need a snapshot."""
 
 
 class Verdict(StrEnum):
@@ -83,4 +86,8 @@ def _verdict(output: str, status: int, cut_off: str) -> tuple[Verdict, str]:
         return Verdict.CHECK_TIMEOUT, ""
     if "member didn't exit as expected: context deadline exceeded" in first:
         return Verdict.NOT_TRIGGERED, "the history is valid" if is_checked else ""
+    lags = [[*map(int, numbers)] for numbers in LAG.findall(output)]
+    has_kept_up = lags and lags[-1][1] > lags[0][0] and all(a - b <= most for a, b, most in lags)
+    if first == "failed triggering failpoint, err: context deadline exceeded" and has_kept_up:
+        return Verdict.NOT_TRIGGERED, "the suite's blackhole didn't cut the member off"
     return Verdict.UNEXPLAINED, first[:300]
