@@ -145,7 +145,8 @@ class SelfRepair:
                 self.log.error(
                     "this member is damaged, and waits for a healthy majority to repair it",
                     damage=reason,
-                    advice=f"Start the other members if you can. {WITHOUT_MAJORITY}",
+                    advice="Start the other members if you can. If they have new addresses, list "
+                    f"those in --initial-cluster. {WITHOUT_MAJORITY}",
                 )
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -294,7 +294,7 @@ class MemberServer:
             durable: asyncio.Future[None] = self._loop.create_future()
             self._core.storage.when_durable(lambda: durable.set_result(None))
             await asyncio.wait((durable, self._fatal), return_when=asyncio.FIRST_COMPLETED)
-            await self._flush_thread.close()
+        await self._flush_thread.close()  # a running flush needs the loop, which closing blocks
         self._core.storage.authors.flush()
         self._wal_thread.stop()
         self._core.storage.read_ahead.stop()

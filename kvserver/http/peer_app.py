@@ -92,6 +92,8 @@ class PeerApp:
     async def _members(self, request: HttpRequest) -> HttpResponse:
         if request.method not in ("GET", "HEAD"):
             return text_response(405, "Method Not Allowed", Allow="GET")
+        if self._member.node.is_repairing:  # a member that joins or has lost its data asks another
+            return text_response(503, "this member is repairing itself")
         return self._member_list(self._member.membership.known_members())
 
     def _member_list(self, members: list[Member]) -> HttpResponse:

@@ -6,14 +6,17 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
 from kvserver.errors import DamagedDatabase
+from kvserver.member.disk.flush_thread import LoopPause
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.database_files import flip_bit
 from tests.support.in_process import Member, running
+from tests.support.servers import wait_until
 
 SECONDS_MAX = 60
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -57,6 +60,28 @@ async def test_call_that_reads_damage_is_unavailable_and_stops_the_member(
         await asyncio.wait_for(answer, SECONDS_MAX)
     await client.channel.close()
     assert caught.value.code() == grpc.StatusCode.UNAVAILABLE
+
+
+async def test_damaged_member_lets_a_running_flush_end_before_it_closes_the_file(
+    tmp_path: Path,
+) -> None:
+    """Closing waits for the flush's transaction, and the flush for the event loop."""
+
+    def flush(pause: LoopPause) -> None:
+        wait_until(lambda: member.log.find("closing etcd server"), SECONDS_MAX, "the stop")
+        for _ in range(1000):
+            with pause:
+                pass
+        is_closed.append(bool(member.log.find("closed etcd server")))
+
+    is_closed: list[bool] = []
+    async with running(tmp_path) as member:
+        flip_bit(await fill(member, tmp_path), b"value of b")
+        member.server._flush_thread.submit(SimpleNamespace(run=flush), lambda _: None)
+        answer = CALLS["get"](member)
+        await stops(member)
+        answer.cancel()
+    assert is_closed == [False]
 
 
 async def test_watch_that_reads_damage_is_not_cancelled_so_that_its_client_resumes_elsewhere(

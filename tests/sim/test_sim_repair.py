@@ -23,9 +23,11 @@ from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import write_file
 from kvserver.storage.member_record import read_record, write_record
+from kvserver.transport.http_message import HttpRequest
 from tests.sim import schedules
 from tests.sim.schedules import READ, add_member, begin_repair, put
 from tests.support.damage import BIT, DELETION, NOISE, ZEROED_END
+from tests.support.sim.calls import CLIENT
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.damage import SIM_KINDS, damage, data_files
 from tests.support.sim.faults import DAMAGE_SEED_MIN, profile_of
@@ -234,6 +236,18 @@ def test_repairing_member_is_no_spare_but_can_be_removed(scripted: Scripted) -> 
             assert "unhealthy cluster" in str(scripted.ask(asked.name, request))
     removed = scripted.ask(healthy.name, rpc.MemberRemoveRequest(ID=number))
     assert isinstance(removed, rpc.MemberRemoveResponse)
+
+
+def test_repairing_member_gives_no_member_list_to_a_member_that_joins(scripted: Scripted) -> None:
+    """Its list is from before the repair, and doesn't say which members have started."""
+    stall_repair(scripted, machine := scripted.followers[0].machine)
+    statuses = []
+    for process in (machine.process, scripted.leader):
+        request = HttpRequest("GET", "/members", "", {}, b"", CLIENT)
+        with pytest.raises(StopIteration) as end:
+            process._peer_app._members(request).send(None)
+        statuses.append(end.value.value.status)
+    assert statuses == [503, 200]
 
 
 def test_move_of_the_leadership_to_a_repairing_member_delays_no_write(scripted: Scripted) -> None:
