@@ -290,7 +290,8 @@ class MemberServer:
         await services.monitoring.drain(0)
         services.stop()
         self._core.stop()
-        if not self._fatal.done():
+        # Nothing is flushed before a received snapshot is installed, which the next start does.
+        if not (self._fatal.done() or self._core.storage.is_installing):
             durable: asyncio.Future[None] = self._loop.create_future()
             self._core.storage.when_durable(lambda: durable.set_result(None))
             await asyncio.wait((durable, self._fatal), return_when=asyncio.FIRST_COMPLETED)

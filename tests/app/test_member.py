@@ -302,3 +302,11 @@ async def test_error_in_a_future_that_is_never_awaited_does_not_stop_the_member(
         del abandoned
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), timeout=60)
         assert member.log.find("Future exception was never retrieved")
+
+
+async def test_stop_does_not_wait_for_a_flush_while_a_snapshot_is_saved(tmp_path: Path) -> None:
+    async with asyncio.timeout(60), running(tmp_path) as member:
+        member.server._core.storage.is_installing = True
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"k", value=b"v"))
+    async with running(tmp_path) as member:
+        assert (await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"))).kvs
