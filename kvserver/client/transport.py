@@ -93,8 +93,8 @@ SLOW_SECONDS = 60.0
 CALL_SECONDS_MIN = 0.05
 CALLS_MAX = 100
 TURN_SECONDS = 1.0
-"""For how long a call counts as in progress. Those to a silent member must not hold up the ones
-that would fail over."""
+"""For how long a call counts for `CALLS_MAX`, unless all endpoints have failed. Those to a silent
+member must not hold up the ones that would fail over."""
 CLOSE_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
@@ -226,12 +226,20 @@ class Transport:
         else:
             await gate.acquire()
         held = [gate]
+        timer: asyncio.TimerHandle
 
         def end_turn() -> None:
             if held:
                 held.pop().release()
 
-        timer = loop.call_later(TURN_SECONDS, end_turn)
+        def check_turn() -> None:
+            nonlocal timer
+            if count_max != CALLS_MAX or all(map(self._has_failed, self.config.endpoints)):
+                timer = loop.call_later(TURN_SECONDS, check_turn)  # more calls would only retry too
+            else:
+                end_turn()
+
+        timer = loop.call_later(TURN_SECONDS, check_turn)
         _has_turn.set(True)
         try:
             return await call()

@@ -352,6 +352,19 @@ async def test_unanswered_calls_do_not_hold_up_later_ones(member: Member, name: 
             task.cancel()
 
 
+async def test_calls_do_not_pile_up_while_all_members_are_down(monkeypatch) -> None:
+    """Thousands that retry at once would keep the client from recovering."""
+    monkeypatch.setattr("kvserver.client.transport.TURN_SECONDS", 0.01)
+    monkeypatch.setattr(Transport, "_has_failed", lambda *_: True)
+    async with AsyncClient("127.0.0.1:1", timeout_seconds=0.3) as etcd:
+        block = partial(etcd.transport.limited, CALLS_MAX, asyncio.Event().wait, math.inf)
+        earlier = [asyncio.create_task(block()) for _ in range(CALLS_MAX)]
+        with pytest.raises(Unavailable, match="too many earlier calls"):
+            await asyncio.create_task(etcd.get("k"))
+        for task in earlier:
+            task.cancel()
+
+
 async def test_blocking_lock_that_another_task_holds_raises(other: Client, name: str) -> None:
     with other.lock(name) as lock, pytest.raises(RuntimeError, match="reentrant"):
         Context().run(lock.__enter__)
