@@ -73,6 +73,8 @@ class MonitoringApp:
             "/debug/vars": self._debug_vars,
         }
         self._pprof = pprof
+        self._rendering = asyncio.Lock()
+        self._renderings, self._rendered = 0, b""
         self._checks: dict[str, Check] = {
             "data_corruption": self._check_corruption,
             "serializable_read": self._check_serializable,
@@ -126,7 +128,7 @@ class MonitoringApp:
         scrapes.in_flight += 1
         code = 500
         try:
-            body = self.registry.render()
+            body = await self._render()
             code = 200
         finally:
             scrapes.in_flight -= 1
@@ -136,6 +138,16 @@ class MonitoringApp:
             headers["Content-Encoding"] = "gzip"
             body = gzip.compress(body, GZIP_LEVEL)
         return HttpResponse(200, headers, body)
+
+    async def _render(self) -> bytes:
+        """Return the metrics to one request per turn. Those that have waited together share them,
+        because rendering takes tens of milliseconds with thousands of connections."""
+        earlier = self._renderings
+        async with self._rendering:
+            await self._member.scheduler.requests.next_turn()
+            if self._renderings == earlier:
+                self._renderings, self._rendered = earlier + 1, self.registry.render()
+            return self._rendered
 
     async def _debug_vars(self, request: HttpRequest) -> HttpResponse:
         status = self._member.node.status()

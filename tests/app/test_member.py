@@ -8,6 +8,7 @@ import grpc.aio
 import pytest
 
 from kvserver.errors import FatalError
+from kvserver.observability.metrics import Registry
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.storage.datadir import DataDirLocked
@@ -310,3 +311,14 @@ async def test_stop_does_not_wait_for_a_flush_while_a_snapshot_is_saved(tmp_path
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k", value=b"v"))
     async with running(tmp_path) as member:
         assert (await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"))).kvs
+
+
+async def test_simultaneous_scrapes_share_the_rendered_metrics(tmp_path: Path, monkeypatch) -> None:
+    renderings, render = [], Registry.render
+    monkeypatch.setattr(Registry, "render", lambda self: renderings.append(1) or render(self))
+    async with running(tmp_path) as member:
+        responses = await asyncio.gather(*(member.get("/metrics") for _ in range(100)))
+        shared = len(renderings)
+        assert {status for status, _ in responses} == {200} and shared < 100
+        await member.get("/metrics")
+        assert len(renderings) == shared + 1
