@@ -151,7 +151,9 @@ class _Holder:
             while True:
                 session = use.session = Session(self._client, self._ttl_seconds)
                 begin = partial(self._begin, session, answer_by)
-                found = await self._client.transport.limited(BEGINNINGS_MAX, begin, answer_by)
+                found = await self._client.transport.limits.run(
+                    Session, BEGINNINGS_MAX, begin, answer_by
+                )
                 is_held = session.is_held = await self._obtain(session, found, deadline, answer_by)
                 if is_held or not session.is_lost:
                     return is_held

@@ -82,7 +82,7 @@ class CallFailed(ClientError):
     def __init__(
         self, code: Code, message: str, endpoint: str, *, was_sent: bool, is_write: bool = False
     ) -> None:
-        super().__init__(f"{code.name} from {endpoint}: {message}")
+        super().__init__(f"{code.name}{endpoint and f' from {endpoint}'}: {message}")
         self.code = code
         self.message = message
         self.endpoint = endpoint

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import cache
+from inspect import unwrap
 from types import SimpleNamespace
 from typing import Any
 
@@ -242,7 +243,7 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
 def _keep_grpc_initialized() -> Any:
     """Open a channel that never connects or closes. After its last channel gRPC shuts down in the
     background, and a fork during that time crashes or hangs older releases."""
-    return grpc.insecure_channel("127.0.0.1:1")
+    return unwrap(grpc.insecure_channel)("127.0.0.1:1")
 
 
 def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
@@ -262,12 +263,14 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
         *([("grpc.ssl_target_name_override", name)] if (name := config.tls_server_name) else []),
     )
+    # Tracing libraries replace these functions. Their interceptors make `future` block, and return
+    # streams that can't be cancelled.
     if not endpoint.is_tls:
-        return api.insecure_channel(endpoint.target, options=options)
+        return unwrap(api.insecure_channel)(endpoint.target, options=options)
     config = config.renewed()
     credentials = grpc.ssl_channel_credentials(
         root_certificates=config.tls_ca,
         private_key=config.tls_key,
         certificate_chain=config.tls_certificate,
     )
-    return api.secure_channel(endpoint.target, credentials, options=options)
+    return unwrap(api.secure_channel)(endpoint.target, credentials, options=options)

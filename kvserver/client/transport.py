@@ -9,10 +9,7 @@ Renewals, sign-ins and the checks of a silent member are reads like any other, b
 pool, because gRPC would queue them behind large messages.
 
 The first attempt of an ordinary read is a plain call, which is cheaper but can't be left running.
-After it was slow once, reads do without it for a while.
-
-An event loop has a limited number of calls in progress. With thousands, its own backlog would look
-like a slow member, and the probes and copies would add to it."""
+After it was slow once, reads do without it for a while."""
 
 from __future__ import annotations
 
@@ -25,7 +22,6 @@ import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -33,6 +29,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from kvserver.client.call_limits import CallLimits
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
     LEADER_CHANGED,
@@ -71,7 +68,6 @@ from kvserver.client.waiting import (
     result_of,
     run,
     sleep,
-    wake_job,
 )
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -92,9 +88,7 @@ SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
 CALL_SECONDS_MIN = 0.05
 CALLS_MAX = 100
-TURN_SECONDS = 1.0
-"""For how long a call counts for `CALLS_MAX`, unless all endpoints have failed. Those to a silent
-member must not hold up the ones that would fail over."""
+"""How many calls of one method an event loop has in progress."""
 CLOSE_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
@@ -108,8 +102,6 @@ UNUSABLE_AFTER_FORK = (
     "held a lease or lock, or was in a long call: end them before the fork, or start the child "
     "with `spawn`"
 )
-
-_has_turn = ContextVar("has_turn", default=False)
 
 
 class Transport:
@@ -132,7 +124,7 @@ class Transport:
     def _begin_in_process(self) -> None:
         self._lock = threading.RLock()  # a finalizer may run while it is held
         self._pools: dict[tuple[Endpoint, Loop, bool], Pool] = {}
-        self._gates: dict[tuple[asyncio.AbstractEventLoop, int], asyncio.Semaphore] = {}
+        self.limits = CallLimits()
         self._sign_in: Future[str | None] | None = None
         self._shared = weakref.WeakValueDictionary[Callable[[Transport], Any], Any]()
 
@@ -205,49 +197,6 @@ class Transport:
 
     # Calls
 
-    async def limited(self, count_max: int, call: Callable[[], Awaitable[T]], deadline: float) -> T:
-        """Make a call when the running event loop has fewer than `count_max` others with that limit
-        in progress. Threads don't wait, nor do the calls that `call` makes. Raises `Unavailable`
-        before the deadline, because a write that is sent just then has an unknown outcome."""
-        if is_blocking.get() or wake_job.get() or _has_turn.get():
-            return await call()
-        loop = asyncio.get_running_loop()
-        if not (gate := self._gates.get((loop, count_max))):
-            with self._lock:
-                self._gates = {k: found for k, found in self._gates.items() if not k[0].is_closed()}
-                gate = self._gates[loop, count_max] = asyncio.Semaphore(count_max)
-        if gate.locked():
-            left = min(_left(deadline), SECONDS_MAX)
-            try:
-                async with asyncio.timeout(left - min(left / 2, 2 * TURN_SECONDS)):
-                    await gate.acquire()
-            except TimeoutError:
-                raise self.unavailable("too many earlier calls are unanswered") from None
-        else:
-            await gate.acquire()
-        held = [gate]
-        timer: asyncio.TimerHandle
-
-        def end_turn() -> None:
-            if held:
-                held.pop().release()
-
-        def check_turn() -> None:
-            nonlocal timer
-            if count_max != CALLS_MAX or all(map(self._has_failed, self.config.endpoints)):
-                timer = loop.call_later(TURN_SECONDS, check_turn)  # more calls would only retry too
-            else:
-                end_turn()
-
-        timer = loop.call_later(TURN_SECONDS, check_turn)
-        _has_turn.set(True)
-        try:
-            return await call()
-        finally:
-            _has_turn.set(False)
-            timer.cancel()
-            end_turn()
-
     async def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a request that may be repeated to one endpoint after another, and return the first
         response. An error that every member would return is raised at once."""
@@ -255,13 +204,21 @@ class Transport:
         send = partial(self._first_response, select_method, request, deadline)
         call = partial(self._when_ready, send, deadline)
         is_urgent = select_method in URGENT
-        return (await (call() if is_urgent else self.limited(CALLS_MAX, call, deadline)))[1]
+        return (await (call() if is_urgent else self._in_turn(request, call, deadline)))[1]
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a write to a voter that has a leader. It is executed at most once."""
         deadline = monotonic() + seconds
         send = partial(self._first_acceptance, select_method, request, deadline)
-        return await self.limited(CALLS_MAX, partial(self._when_ready, send, deadline), deadline)
+        return await self._in_turn(request, partial(self._when_ready, send, deadline), deadline)
+
+    def _in_turn(
+        self, request: Any, call: Callable[[], Awaitable[T]], deadline: float
+    ) -> Awaitable[T]:
+        """Limit each method separately, so that a call that needs no quorum never waits for one
+        that does. Calls to a silent member are overtaken by those that can fail over."""
+        kind = type(request), isinstance(request, rpc_pb2.RangeRequest) and request.serializable
+        return self.limits.run(kind, CALLS_MAX, call, deadline, self._has_working_endpoint)
 
     async def send_to(
         self,
@@ -619,6 +576,9 @@ class Transport:
 
     def _has_failed(self, endpoint: Endpoint) -> bool:
         return self._failed_until.get(endpoint, 0.0) > monotonic()
+
+    def _has_working_endpoint(self) -> bool:
+        return not all(map(self._has_failed, self.config.endpoints))
 
     def _in_order(self, skipped: Collection[Endpoint]) -> list[Endpoint]:
         """List the endpoints: the last working one first, and recently failed ones last."""

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 
 import grpc
 import pytest
@@ -90,6 +90,15 @@ def test_renewal_uses_the_open_connection_while_no_other_can_be_opened(
     assert etcd.get("k") is not None
     monkeypatch.setattr(Endpoint, "target", "127.0.0.1:1")
     assert [etcd.renew_lease(7).TTL for _ in range(3)] == [600] * 3
+
+
+def test_interceptors_of_tracing_libraries_are_bypassed(
+    member: Member, connect, monkeypatch
+) -> None:
+    for api in (grpc, grpc.aio):
+        traced = wraps(api.insecure_channel)(lambda *_, **__: None)
+        monkeypatch.setattr(api, "insecure_channel", traced)
+    assert connect(member.address).get("k") is not None
 
 
 def test_read_leaves_a_silent_connection_to_the_only_endpoint(

@@ -9,20 +9,29 @@ import sys
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
-from functools import partial
 from types import SimpleNamespace
 
 import grpc
 import pytest
 
-from kvserver.client import AsyncClient, CallFailed, Client, Code, LockLost, Unavailable
+from kvserver.client import (
+    AsyncClient,
+    CallFailed,
+    Client,
+    Code,
+    LockLost,
+    Unavailable,
+    call_limits,
+)
 from kvserver.client.concurrency import BEGINNINGS_MAX
 from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Inbox, in_thread, monotonic
+from kvserver.proto.rpc_pb2 import PutRequest, RangeRequest, TxnRequest
 from kvserver.testing import Member, running_member
 from tests.support.servers import wait_until
 
@@ -314,7 +323,7 @@ async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
             pass
 
     monkeypatch.setattr(Transport, "_call", count)
-    monkeypatch.setattr("kvserver.client.transport.TURN_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         await etcd.put(name, "")
         await asyncio.gather(*(etcd.put(name, "") for _ in range(3 * CALLS_MAX)))
@@ -323,46 +332,56 @@ async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
     assert peaks["LeaseGrantRequest"] <= BEGINNINGS_MAX
 
 
+@asynccontextmanager
+async def unanswered_calls(etcd: AsyncClient, *requests: object) -> AsyncIterator[None]:
+    """Take all turns for the methods of these requests."""
+    calls = [
+        asyncio.ensure_future(etcd.transport._in_turn(request, asyncio.Event().wait, math.inf))
+        for request in requests * CALLS_MAX
+    ]
+    await asyncio.sleep(0)
+    yield
+    for call in calls:
+        call.cancel()
+
+
 async def test_write_that_waits_for_others_until_its_deadline_is_not_sent(
-    member: Member, other: Client, name: str, monkeypatch
+    member: Member, name: str, monkeypatch
 ) -> None:
-    monkeypatch.setattr("kvserver.client.transport.TURN_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
     async with AsyncClient(member.endpoint) as etcd:
-        block = partial(etcd.transport.limited, CALLS_MAX, asyncio.Event().wait, math.inf)
-        earlier = [asyncio.create_task(block()) for _ in range(CALLS_MAX)]
-        with pytest.raises(Unavailable, match="too many earlier calls"):
-            await asyncio.create_task(etcd.with_options(timeout_seconds=0.1).put(name, ""))
-        assert other.get(name) is None
-        assert (await etcd.renew_lease(other.grant_lease(600).ID)).TTL
-        lock = etcd.lock(name)
-        assert await lock.acquire(0)
-        earlier[0].cancel()
-        await lock.release()
+        async with unanswered_calls(etcd, PutRequest()):
+            with pytest.raises(Unavailable, match="too many earlier calls"):
+                await etcd.with_options(timeout_seconds=0.1).put(name, "")
         await etcd.put(name, "")
-        for task in earlier:
-            task.cancel()
+        assert (await etcd.get(name)).version == 1
+
+
+async def test_serializable_reads_and_locks_do_not_wait_for_other_calls(
+    member: Member, name: str, monkeypatch
+) -> None:
+    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
+    requests = PutRequest(), RangeRequest(), TxnRequest()
+    async with AsyncClient(member.endpoint) as etcd, unanswered_calls(etcd, *requests):
+        assert (await etcd.range(name, serializable=True)).count == 0
+        async with etcd.lock(name, timeout_seconds=0) as lock:
+            assert (await etcd.renew_lease(lock.id)).TTL
 
 
 async def test_unanswered_calls_do_not_hold_up_later_ones(member: Member, name: str) -> None:
-    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
-        block = partial(etcd.transport.limited, CALLS_MAX, asyncio.Event().wait, math.inf)
-        earlier = [asyncio.create_task(block()) for _ in range(CALLS_MAX)]
-        await asyncio.create_task(etcd.put(name, ""))
-        for task in earlier:
-            task.cancel()
+    etcd = AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX)
+    async with etcd, unanswered_calls(etcd, PutRequest(), PutRequest()):
+        await etcd.put(name, "")
 
 
 async def test_calls_do_not_pile_up_while_all_members_are_down(monkeypatch) -> None:
     """Thousands that retry at once would keep the client from recovering."""
-    monkeypatch.setattr("kvserver.client.transport.TURN_SECONDS", 0.01)
+    monkeypatch.setattr(call_limits, "TURN_SECONDS", 0.01)
     monkeypatch.setattr(Transport, "_has_failed", lambda *_: True)
-    async with AsyncClient("127.0.0.1:1", timeout_seconds=0.3) as etcd:
-        block = partial(etcd.transport.limited, CALLS_MAX, asyncio.Event().wait, math.inf)
-        earlier = [asyncio.create_task(block()) for _ in range(CALLS_MAX)]
+    etcd = AsyncClient("127.0.0.1:1", timeout_seconds=0.3)
+    async with etcd, unanswered_calls(etcd, RangeRequest()):
         with pytest.raises(Unavailable, match="too many earlier calls"):
-            await asyncio.create_task(etcd.get("k"))
-        for task in earlier:
-            task.cancel()
+            await etcd.get("k")
 
 
 async def test_blocking_lock_that_another_task_holds_raises(other: Client, name: str) -> None:
