@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 from console.cluster_api import NoLeader, Reader, check_endpoint
 from console.models import Cluster
+from console.monitoring.revision_drop import RevisionDrop
 from kvserver.admin.diagnosis import Finding, Health, Severity, State
 from kvserver.admin.observation import Member
 
@@ -48,6 +49,7 @@ class _Slot:
     poll: Poll | None = None
     seen_at: dict[int, float] = field(default_factory=dict)
     last: dict[int, Member] = field(default_factory=dict)
+    revision_drop: RevisionDrop = field(default_factory=RevisionDrop)
     stamp: object = None
 
 
@@ -147,12 +149,19 @@ class Sampler:
         reached = [member.reached_at for member in members if member.status]
         used = set(reached) & set(map(check_endpoint, cluster.endpoint_list))
         if reached and not used:
-            health = replace(health, findings=(_endpoints_down(reached), *health.findings))
+            health = _with_finding(health, _endpoints_down(reached))
+        if dropped := slot.revision_drop.check(health, now):
+            health = _with_finding(health, dropped)
         voters = [m for m in members if m.status and not m.is_learner]
         is_direct = any(used.intersection(member.endpoints) for member in voters)
         others = [m.reached_at for m in voters if m.reached_at not in used]
         to_add = others if is_direct and len(used) == 1 else []
         return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
+
+
+def _with_finding(health: Health, finding: Finding) -> Health:
+    findings = sorted((finding, *health.findings), key=lambda each: -each.severity)
+    return replace(health, findings=tuple(findings))
 
 
 def _endpoints_down(reached: Sequence[str]) -> Finding:

@@ -14,6 +14,7 @@ LINKS = {
     "quorum": ("", ""),
     "quorum-lost": ("View recovery steps", "recovery"),
     "data-corrupt": ("Compare members", "hashes"),
+    "revision-dropped": ("View backups", "snapshots"),
     "database-full": FREE_SPACE,
     "near-quota": FREE_SPACE,
     "fragmented": FREE_SPACE,

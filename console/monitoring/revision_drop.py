@@ -1,0 +1,44 @@
+"""Detects that a cluster's revision has gone back.
+
+IDs are derived from the flags, so a cluster that is wiped or restored keeps them, and looks healthy
+in any single poll."""
+
+from __future__ import annotations
+
+from kvserver.admin.diagnosis import Finding, Health, Severity
+
+SHOWN_SECONDS = 3600
+
+
+class RevisionDrop:
+    """Compares consecutive polls of one cluster. The sampler owns it."""
+
+    def __init__(self) -> None:
+        self._revision = 0
+        self._was_lower = False
+        self._finding: Finding | None = None
+        self._found_at = 0.0
+
+    def check(self, health: Health, now: float) -> Finding | None:
+        """Add a poll, and return the finding if the revision has gone back recently."""
+        leader = health.leader.status if health.leader else None
+        if health.revision >= self._revision:
+            self._revision, self._was_lower = health.revision, False
+        elif health.has_quorum and leader and not leader.applied_lag:
+            # One poll isn't enough: a new leader may not know yet which entries are committed.
+            if self._was_lower:
+                self._finding, self._found_at = _finding(self._revision, health.revision), now
+                self._revision = health.revision
+            self._was_lower = not self._was_lower
+        return self._finding if now - self._found_at < SHOWN_SECONDS else None
+
+
+def _finding(before: int, after: int) -> Finding:
+    return Finding(
+        "revision-dropped",
+        Severity.WARN,
+        "Changes were lost",
+        f"The cluster's revision went back from {before:,} to {after:,}.",
+        "Unless you have restored it, check whether it was started with an empty or old data"
+        " directory.",
+    )
