@@ -116,7 +116,7 @@ class FreeSpace(Worker):
             self.job.result |= {"bytes_a_day": growth.bytes_a_day, "days": days}
         freed = sum(max(0, step["before"][0] - step["after"][0]) for step in self._members)
         text = f"Freed {bytesize(freed)}." if self._members else "New writes reuse the space."
-        return f"{self.job.cluster.name} accepts writes. {text}" if TEST in self._stages else text
+        return f"The cluster accepts writes. {text}" if TEST in self._stages else text
 
     @contextmanager
     def _running(self, step: JobStep) -> Iterator[None]:
@@ -198,7 +198,10 @@ class FreeSpace(Worker):
     def _defragment(self, step: JobStep, member: Member) -> None:
         if member.status is None:
             raise Stopped(f"{member.label} isn't responding.")
-        step["before"] = _sizes(member)
+        size_bytes = member.status.db_size_bytes
+        # A Keydeck member may have defragmented itself since this job's compaction.
+        if not step["before"] or step["before"][0] < size_bytes:
+            step["before"] = _sizes(member)
         command = defragment_command(self.job.cluster, member)
 
         def report(share: float) -> None:
@@ -207,7 +210,7 @@ class FreeSpace(Worker):
 
         with self._running(step), self._audited("defragment member", member.label, command) as row:
             after = self._requests.defragment(member, self._revision, report)
-            row.detail = f"{step['before'][0]} to {after.size_bytes if after else '?'} bytes, "
+            row.detail = f"{size_bytes} to {after.size_bytes if after else '?'} bytes, "
         step["after"] = after and [after.size_bytes, after.in_use_bytes]
         self.finish(step)
         if after is None:

@@ -7,6 +7,7 @@ from typing import Any
 from django.contrib import messages
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
+from django_htmx.http import HttpResponseClientRedirect
 
 from console.audit_log import etcdctl_for, note
 from console.domain.maintenance.preflight import MEANINGS, REMEDIES
@@ -63,6 +64,9 @@ def _suggestions(request: ConsoleRequest, usage: Usage, needed: int) -> list[tup
 def live(request: ConsoleRequest) -> HttpResponse:
     """Render the parts of the maintenance page that the browser refreshes by polling."""
     usage = Usage.read(request, HISTORY_AGE_SECONDS_MAX)
+    if "was_full" in request.GET and usage.reclaim and not usage.is_full:
+        # The page still proposes a compaction that is no longer needed.
+        return HttpResponseClientRedirect(page_url(request.cluster, "maintenance"))
     return render(request, "maintenance/_live.html", live_context(request, usage) | {"oob": True})
 
 
@@ -94,7 +98,8 @@ def job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = job_of(request, job)
     if found.lane in (Job.Lane.KEYS, Job.Lane.COMPARE):
         return redirect("key_job", request.cluster.slug, found.pk)
-    context = page_context("maintenance", found.get_kind_display()) | job_context(found)
+    section = "snapshots" if found.kind in (Job.Kind.SNAPSHOT, Job.Kind.OPEN) else "maintenance"
+    context = page_context(section, found.get_kind_display()) | job_context(found)
     return render(request, "maintenance/job.html", context)
 
 

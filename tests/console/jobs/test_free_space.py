@@ -122,6 +122,16 @@ def test_learners_and_followers_are_defragmented_before_the_leader(cluster, oper
     assert done.get(action="move leader").target == "m1 to m2"
 
 
+def test_space_that_a_member_frees_itself_during_the_job_is_counted(
+    cluster, operator, fake
+) -> None:
+    job = start(cluster, operator, fake)
+    job.steps[0]["before"] = [20 * MIB, 20 * MIB]  # it has 10 MiB when its turn comes
+    job.save()
+    run(job, fake)
+    assert job_context(job)["freed_bytes"] == (17 + 7 + 7) * MIB
+
+
 def test_current_leader_is_defragmented_last(cluster, operator, fake) -> None:
     fake.at[3] = lambda: setattr(fake, "leader", 2)
     run(start(cluster, operator, fake), fake)

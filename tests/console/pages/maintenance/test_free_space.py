@@ -30,7 +30,7 @@ from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import errors, fact, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
 from tests.support.clusters import CALM, running_cluster
-from tests.support.servers import ServerProcess, kinds, wait_until
+from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
 VALUE = bytes(20_000)
@@ -110,6 +110,19 @@ def test_revision_outside_the_history_is_rejected(as_operator, text: str) -> Non
     assert errors(page) == {"revision"} and not select(page, "#outcome a")
     assert as_operator.post(CONFIRMATION, {"revision": text}).status_code == 422
     assert not Job.objects.exists()
+
+
+def test_open_page_drops_its_proposal_when_the_member_recovers_by_itself(db, tmp_path) -> None:
+    with running_cluster(KEYDECK, tmp_path, flags=QUOTA) as [server]:
+        fill(server)
+        browser = operator_of(server)
+        [live] = select(browser.get(PAGE), "#live")
+        assert "HX-Redirect" not in browser.get(live["hx-get"])
+        with closing(server.client()) as client:
+            client.compact(client.range(b"/blob").header.revision)
+        wait_until(lambda: "HX-Redirect" in browser.get(live["hx-get"]), 60, "the page reloads")
+        [live] = select(browser.get(PAGE), "#live")
+        assert "HX-Redirect" not in browser.get(live["hx-get"])
 
 
 def test_history_is_measured_over_several_requests(as_operator, store, prefix, monkeypatch) -> None:
