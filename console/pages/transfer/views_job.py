@@ -80,7 +80,7 @@ def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     context = _context(request, found)
     if context["has_preview"]:
         return redirect("preview", request.cluster.slug, found.result["plan"])
-    title = f"{found.get_kind_display()} {found.pk}"
+    title = f"{found.get_kind_display()} (job {found.pk})"
     return render(request, "transfer/job.html", keys_context(title) | context)
 
 
