@@ -17,7 +17,7 @@ from console.web.layout import page_context
 from kvserver.admin.diagnosis import Health, MemberHealth
 from kvserver.admin.observation import Member
 
-PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
+PROGRAMS = (("Keydeck", "kvserver"), ("etcd", "etcd"))
 
 
 @allow(Role.VIEWER)
