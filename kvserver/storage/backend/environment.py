@@ -13,6 +13,7 @@ left-over copies are deleted at the next start. A lock file without its process 
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from glob import escape, glob
@@ -131,11 +132,11 @@ class Environment:
         return (last_page + 1) * self.page_bytes
 
     def release(self) -> None:
-        """Record that a snapshot of this file was closed. If the file has been replaced and no
-        snapshot is left, close the file."""
+        """Record that a snapshot of this file was closed. If it was the last of a replaced file,
+        close that in a thread: freeing it takes up to a second per gigabyte."""
         self.snapshots -= 1
         if self.is_retired and not self.snapshots:
-            self.close()
+            threading.Thread(target=self.close, name="close-database").start()
 
     def close(self) -> None:
         self.lmdb.close()

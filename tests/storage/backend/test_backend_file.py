@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 from itertools import chain, count, islice
 from pathlib import Path
 from random import Random
+from threading import get_ident
 
 import lmdb
 import pytest
@@ -28,6 +29,7 @@ from tests.storage.backend.backends import (
     flush,
     revision_key,
 )
+from tests.support.servers import wait_until
 
 Open = Callable[..., LmdbBackend]
 
@@ -214,7 +216,9 @@ def test_open_snapshot_prevents_the_reuse_of_freed_pages(open_lmdb: Open) -> Non
     assert backend.size_bytes == pinned
 
 
-def test_old_file_is_closed_after_a_defragmentation(open_lmdb: Open, tmp_path: Path) -> None:
+def test_old_file_is_closed_after_a_defragmentation(
+    open_lmdb: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The old file is closed immediately or with its last snapshot, which frees its disk space."""
     backend = open_lmdb()
     fill(backend, 1, 10)
@@ -226,8 +230,11 @@ def test_old_file_is_closed_after_a_defragmentation(open_lmdb: Open, tmp_path: P
     assert deleted_files(tmp_path) != []
     snapshots[0].close()
     assert deleted_files(tmp_path) != []
+    threads, close = [], Environment.close
+    monkeypatch.setattr(Environment, "close", lambda e: threads.append(get_ident()) or close(e))
     snapshots[1].close()
-    assert deleted_files(tmp_path) == []
+    wait_until(lambda: not deleted_files(tmp_path), 60, "the old file is closed")
+    assert get_ident() not in threads
 
 
 def deleted_files(directory: Path) -> list[str]:
