@@ -23,8 +23,9 @@ from kvserver.storage.filesystem import RealFileSystem, require_space
 TEMPORARY_PREFIX = "tmp-snapshot-"
 """The name prefix of a backup's temporary file, if the file system can't create unnamed files.
 Leftover files with this prefix are deleted at startup."""
-
-
+SYNC_BYTES = 8 * 1024 * 1024
+"""The temporary file is synced in pieces of this size. Otherwise the kernel would flush hundreds of
+megabytes at once and delay the WAL's syncs."""
 STEP_RECORDS = 250
 """The number of records that are copied into a backup before other requests can run. Copying them
 takes about 0.3 ms."""
@@ -106,15 +107,15 @@ class SpoolFile:
 
     def complete(self, metas: bytes) -> None:
         self._write_at(metas, 0)
+        os.fdatasync(self._file.fileno())  # reports a failed write
 
     def _write_at(self, data: bytes, offset: int) -> None:
-        # Sync each write. Otherwise the kernel would flush hundreds of megabytes at once and delay
-        # the WAL's syncs.
         descriptor = self._file.fileno()
         written = 0
         while written < len(data):
             written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
-        os.fdatasync(descriptor)
+        if offset // SYNC_BYTES != (offset + written) // SYNC_BYTES:
+            os.fdatasync(descriptor)
 
     def read(self, size: int) -> bytes:
         """Read the next `size` bytes."""
