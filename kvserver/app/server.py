@@ -281,7 +281,7 @@ class MemberServer:
         place = {"name": self._config.name, "data_dir": self._config.data_dir}
         self._log.info("closing etcd server", **place)
         if not self._fatal.done():
-            await services.member_changes.resign(grace_seconds, self._log)
+            await services.member_changes.transfer_leadership(grace_seconds, self._log)
         left = ends_at - self._clock.monotonic()
         await services.clients.drain(max(left, min(grace_seconds, SHUTDOWN_GRACE_SECONDS_MIN)))
         self._core.cluster.stop()

@@ -270,7 +270,9 @@ def test_stopping_leader_is_not_succeeded_by_a_repairing_member(
     leader, followers = scripted.leader, scripted.followers
     stall_repair(scripted, followers.pop(position).machine)
     changes = MemberChanges(leader.core.member, leader.network, leader.clock, True)
-    scripted.world.call_soon(leader.loop, leader.loop.create_task, changes.resign(1, NULL_LOGGER))
+    scripted.world.call_soon(
+        leader.loop, leader.loop.create_task, changes.transfer_leadership(1, NULL_LOGGER)
+    )
     scripted.run(0.2)
     assert followers[0].core.member.is_leader
 

@@ -103,7 +103,7 @@ class MemberChanges:
         """Transfer the leadership once `target` is ready, because a transfer blocks writes."""
         await self._member.move_leader(await self._first_ready([target]))
 
-    async def resign(self, seconds_max: float, log: Logger) -> None:
+    async def transfer_leadership(self, seconds_max: float, log: Logger) -> None:
         """Transfer the leadership, if any, before this member stops (spec/cluster.md §4). Errors
         are only logged."""
         member, voters = self._member, self._membership.voters()
