@@ -11,6 +11,7 @@ import ctypes
 import os
 import random
 import shutil
+import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -31,6 +32,7 @@ from kvserver.client import CallFailed, Client, ClientError, Compare, Put
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.rpc_pb2_grpc import KVStub
 from kvserver.testing.process import form_cluster
+from tests.support.etcd_binaries import source_tool
 from tests.support.servers import ETCD, KEYDECK, ServerProcess, wait_until
 
 GIGABYTES = (1, 4, 8)
@@ -49,6 +51,7 @@ def compare(rounds: int, scale: float) -> str:
     """Measure with `scale` times 1, 4 and 8 GB, and return the table."""
     if os.geteuid():
         raise WrongResult("Emptying the page cache needs root.")
+    source_tool("benchmark")  # or the first load would include its installation
     times: defaultdict[str, Rounds] = defaultdict(Rounds)
     puts: defaultdict[str, Rounds] = defaultdict(Rounds)
     sizes = dict.fromkeys(max(round(n * scale * 1e9 / VALUE_BYTES), KEYS_MIN) for n in GIGABYTES)
@@ -58,6 +61,10 @@ def compare(rounds: int, scale: float) -> str:
             for kind in in_turn(number):
                 with tempfile.TemporaryDirectory() as directory:
                     for name, seconds, put_seconds in run(kind, Path(directory)):
+                        print(
+                            f"{kind}, {name}: {seconds:.2f} s, put {put_seconds:.2f} s",
+                            file=sys.stderr,
+                        )
                         times[name].add(kind, seconds)
                         puts[name].add(kind, put_seconds)
 
