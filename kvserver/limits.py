@@ -147,11 +147,14 @@ PEER_SNAPSHOTS_MAX: Final = 16
 SNAPSHOT_RESPONSE_SECONDS: Final = 300.0
 """How long the leader waits for a member's response after sending it a database. The member
 converts the database before it responds."""
+SNAPSHOT_CONVERTED_BYTES_PER_SECOND: Final = 5 * 1024 * 1024
+"""The leader waits longer if the conversion would need that at this speed."""
 SNAPSHOT_STALL_SECONDS: Final = 30.0
 """Sender and receiver abort a database transfer that makes no progress for this long. TCP alone
 would take 15 minutes to detect lost packets."""
 SNAPSHOT_LOG_HOLD_SECONDS: Final = 30.0
-"""How long the log is kept after a database was sent, so that the receiver can catch up from it."""
+"""How long the log is kept after a database was sent, so that the receiver can catch up from it.
+After a longer transfer, it is kept for as long as that took."""
 PEER_IDLE_SECONDS_MAX: Final = 4.0
 PEER_IDLE_PER_URL_MAX: Final = 8
 """Idle connections kept for short requests to other members, such as lease renewals."""
@@ -163,10 +166,12 @@ PEER_READY_SECONDS: Final = 2.0
 PEER_HASH_SECONDS: Final = 60.0
 """Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
-LOG_HELD_ENTRIES_MAX: Final = 200_000
-"""The maximum size, in bytes and in entries, of the raft log that the leader keeps for a follower
-that is receiving a snapshot. A longer log is compacted, and the follower then needs a new
-snapshot."""
+"""The raft log that the leader keeps for a slow follower. While that receives a snapshot, a larger
+database raises the limit to its own size, but not above `LOG_HELD_MEMORY_SHARE`. A longer log is
+compacted, and the follower then needs a new snapshot."""
+LOG_HELD_MEMORY_SHARE: Final = 0.25
+LOG_HELD_ENTRY_BYTES: Final = 1024
+"""What an entry counts in addition to its data. This also bounds the time for freeing them all."""
 PEER_APPLIED_WAIT_SECONDS: Final = 1.0
 """How long a forwarded lease request waits for this member to apply its committed entries."""
 REMOVED_STOP_SECONDS: Final = 1.0

@@ -19,7 +19,7 @@ from contextlib import closing
 from typing import Any, Protocol, TypeVar
 
 from kvserver.errors import KeydeckError
-from kvserver.limits import SNAPSHOT_READ_BYTES
+from kvserver.limits import SNAPSHOT_CONVERTED_BYTES_PER_SECOND, SNAPSHOT_READ_BYTES
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
@@ -114,7 +114,7 @@ class SnapshotSender:
         else:
             is_sent = True
             del self._failures[peer.id]
-            hold_seconds = self._limits.log_hold_seconds
+            hold_seconds = max(self._limits.log_hold_seconds, self._loop.time() - started)
             peer.up()
             self._raft.report_snapshot(peer.id, True)
         finally:
@@ -185,7 +185,7 @@ class SnapshotSender:
             "/raft/snapshot",
             headers,
             _prepend(envelope, image),
-            self._limits.response_seconds,
+            max(self._limits.response_seconds, size_bytes / SNAPSHOT_CONVERTED_BYTES_PER_SECOND),
             self._limits.stall_seconds,
         )
         if response.status != 204:

@@ -12,6 +12,7 @@ from kvserver.errors import FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rafthttp import snapshot_sender
 from tests.sim.schedules import has_received, send_database
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import DATABASE, focused, profile_of
@@ -100,6 +101,17 @@ def test_leader_resends_the_database_if_the_receiver_does_not_respond(scripted: 
     assert ended == {False: 1}
     scripted.heal()
     wait_until_caught_up(scripted, process.name)
+
+
+def test_leader_waits_longer_for_the_conversion_of_a_large_database(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot_sender, "SNAPSHOT_CONVERTED_BYTES_PER_SECOND", 100)
+    process = lag(scripted)
+    scripted.until(lambda: has_received(process))
+    scripted.fabric.set_cut({(process.name, scripted.leader.name)})
+    scripted.run(2 * LIMITS.response_seconds)
+    assert not scripted.cluster.invariants.transfers.ended[False]
 
 
 def test_concurrent_database_transfers_are_limited(scripted: Scripted) -> None:

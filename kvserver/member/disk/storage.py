@@ -19,7 +19,8 @@ from kvserver.limits import (
     FLUSH_RECORDS_MAX,
     LOG_BYTES_PER_ENTRY,
     LOG_HELD_BYTES_MAX,
-    LOG_HELD_ENTRIES_MAX,
+    LOG_HELD_ENTRY_BYTES,
+    LOG_HELD_MEMORY_SHARE,
     SNAPSHOT_CATCH_UP_ENTRIES,
     SNAPSHOT_ENTRIES,
     UNFLUSHED_BYTES_MAX,
@@ -33,6 +34,7 @@ from kvserver.membership.membership import Membership
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
+from kvserver.platform.process_limits import available_memory_bytes
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
@@ -43,15 +45,16 @@ INSTALL_RETRY_SECONDS: Final = 0.005
 DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
 
-def may_hold(log: MemoryStorage, last: int) -> bool:
+def may_hold(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: int) -> bool:
     """Whether the raft entries up to index `last`, which are due for compaction, are small enough
     to be kept in memory for a follower that is receiving a snapshot."""
     if last < log.first_index:
         return True
-    if last - log.first_index >= LOG_HELD_ENTRIES_MAX:
-        return False
-    entries = log.slice(log.first_index, last)
-    return sum([len(entry.data) for entry in entries]) <= LOG_HELD_BYTES_MAX
+    held_bytes = 0
+    for entry in log.slice(log.first_index, last):
+        held_bytes += len(entry.data) + LOG_HELD_ENTRY_BYTES
+    affordable_bytes = int(memory_bytes * LOG_HELD_MEMORY_SHARE)
+    return held_bytes <= max(LOG_HELD_BYTES_MAX, min(database_bytes, affordable_bytes))
 
 
 def database_sizes(backend: FileBackend) -> dict[str, int]:
@@ -136,6 +139,7 @@ class MemberStorage:
         self._defragment_started = 0.0
         self._is_snapshot_under_way = False
         self._log_holds = 0
+        self._memory_bytes = available_memory_bytes()
         self._is_flush_wanted = False
         self._timer: asyncio.TimerHandle | None = None
         self._flush_started = 0.0
@@ -364,7 +368,9 @@ class MemberStorage:
             if room < 0:
                 break
             last -= 1
-        if last > log.offset and not (self._log_holds and may_hold(log, last)):
+        if self._log_holds and may_hold(log, last, self.database_bytes, self._memory_bytes):
+            return
+        if last > log.offset:
             log.compact(last)
             self._log.info("compacted Raft logs", compact_index=last)
 

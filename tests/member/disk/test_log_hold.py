@@ -18,8 +18,8 @@ from tests.support.in_process import running
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> MemoryStorage:
     """A log of entries 1 to 20, of 100 bytes each, whose first 5 are compacted."""
-    monkeypatch.setattr(storage_module, "LOG_HELD_BYTES_MAX", 1000)
-    monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 1000)
+    monkeypatch.setattr(storage_module, "LOG_HELD_BYTES_MAX", 2000)
+    monkeypatch.setattr(storage_module, "LOG_HELD_ENTRY_BYTES", 100)
     log = MemoryStorage(
         entries=[Entry(index, 1, EntryType.NORMAL, bytes(100)) for index in range(1, 21)]
     )
@@ -29,20 +29,14 @@ def log(monkeypatch: pytest.MonkeyPatch) -> MemoryStorage:
 
 
 @pytest.mark.parametrize(
-    ("last", "expected"), [(3, True), (5, True), (6, True), (15, True), (16, False)]
+    ("database_bytes", "memory_bytes", "last_held"),
+    [(0, 10**9, 15), (2600, 10**9, 18), (10**9, 9600, 17), (10**9, 1, 15)],
 )
-def test_raft_log_retained_for_a_follower_receiving_a_snapshot_is_limited_in_bytes(
-    log: MemoryStorage, last: int, expected: bool
+def test_log_held_during_a_transfer_grows_with_the_database_within_the_memory(
+    log: MemoryStorage, database_bytes: int, memory_bytes: int, last_held: int
 ) -> None:
-    assert may_hold(log, last) is expected
-
-
-@pytest.mark.parametrize(("last", "expected"), [(5, True), (8, True), (9, False)])
-def test_raft_log_retained_for_a_follower_receiving_a_snapshot_is_limited_in_entries(
-    log: MemoryStorage, monkeypatch: pytest.MonkeyPatch, last: int, expected: bool
-) -> None:
-    monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 3)
-    assert may_hold(log, last) is expected
+    held = [last for last in range(21) if may_hold(log, last, database_bytes, memory_bytes)]
+    assert held == [*range(last_held + 1)]
 
 
 async def test_large_refused_writes_stay_neither_in_the_log_nor_come_back_at_a_restart(
