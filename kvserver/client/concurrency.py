@@ -15,7 +15,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from contextvars import ContextVar
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, ParamSpec, Self, TypeVar
 
 from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
@@ -146,13 +146,20 @@ class _Holder:
 
     async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
-        seconds, is_held = GIVE_UP_SECONDS, False
+        # A single try has no deadline, so the client's timeout bounds its wait for a turn.
+        queued_until = deadline_in(self._client._seconds if monotonic() >= deadline else 0.0)
+        limits, seconds, is_held = self._client.transport.limits, GIVE_UP_SECONDS, False
+
+        async def begin() -> Any:
+            nonlocal answer_by
+            answer_by = max(answer_by, min(monotonic() + ATTEMPT_SECONDS, queued_until))
+            return await self._begin(session, answer_by)
+
         try:
             while True:
                 session = use.session = Session(self._client, self._ttl_seconds)
-                begin = partial(self._begin, session, answer_by)
-                found = await self._client.transport.limits.run(
-                    Session, BEGINNINGS_MAX, begin, answer_by
+                found = await limits.run(
+                    Session, BEGINNINGS_MAX, begin, max(answer_by, queued_until)
                 )
                 is_held = session.is_held = await self._obtain(session, found, deadline, answer_by)
                 if is_held or not session.is_lost:

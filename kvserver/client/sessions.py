@@ -80,7 +80,10 @@ def _attempt_seconds(client: KeyCalls, failures: int) -> float:
 
 class Session:
     """One lease from its grant to its revocation, and the key of a lock on it. The client chooses
-    the ID, so that it can repeat the grant and revoke a lease whose grant it never saw."""
+    the ID, so that it can repeat the grant.
+
+    A lease whose grant was never confirmed has no keys, and is left to expire. Otherwise each
+    attempt during an outage would leave a revocation to repeat."""
 
     def __init__(self, client: KeyCalls, ttl_seconds: int) -> None:
         self.id = secrets.randbelow(2**63 - 1) + 1
@@ -97,7 +100,7 @@ class Session:
         self._client = client
         self._keeper = client.transport.shared(Keeper)
         self._process = os.getpid()
-        self._may_exist = self._must_check_key = False
+        self._must_check_key = False
         self._caller_gave_up = Inbox[None]()
         self._watch: ResumableWatch | None = None
 
@@ -120,13 +123,11 @@ class Session:
 
     async def grant(self, deadline: float) -> None:
         async def request(client: KeyCalls) -> None:
-            sent_at, existed = monotonic(), self._may_exist
-            self._may_exist = True  # also if the task is cancelled
+            sent_at = monotonic()
             try:
                 ttl = (await client.grant_lease(self.ttl_seconds, self.id)).TTL
             except CallFailed as failure:
-                self._may_exist = existed or isinstance(failure, OutcomeUnknown)
-                if not (existed and failure.message.endswith("lease already exists")):
+                if not failure.message.endswith("lease already exists"):
                     raise
                 ttl = 0
             if monotonic() - sent_at > ttl / 3:  # it was granted at an unknown time
@@ -171,7 +172,8 @@ class Session:
         if self._process != os.getpid() or sys.is_finalizing():
             return
         self.end()
-        if self._may_exist and not self.revoked.items and not self._client.transport.is_closed:
+        is_granted = self.expires_at < math.inf
+        if is_granted and not self.revoked.items and not self._client.transport.is_closed:
             self.released_at = monotonic()
             self._keeper.start(self._keep_revoking)
             try:

@@ -203,8 +203,7 @@ class Transport:
         deadline = monotonic() + seconds
         send = partial(self._first_response, select_method, request, deadline)
         call = partial(self._when_ready, send, deadline)
-        is_urgent = select_method in URGENT
-        return (await (call() if is_urgent else self._in_turn(request, call, deadline)))[1]
+        return (await self._in_turn(request, call, deadline))[1]
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a write to a voter that has a leader. It is executed at most once."""

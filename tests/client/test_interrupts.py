@@ -11,6 +11,7 @@ import pytest
 
 import kvserver.client
 from kvserver.client import Client, Put
+from kvserver.client.sessions import Keeper
 from kvserver.testing import running_member
 from tests.support.servers import wait_until
 
@@ -85,5 +86,6 @@ def test_interrupted_lock_is_not_left_held(etcd: Client) -> None:
     while not interrupter.call(lock.__enter__):
         assert lock.is_lost
     lock.__exit__(None, None, None)
-    wait_until(lambda: not etcd.list_leases().leases, SECONDS_MAX, "all leases are revoked")
+    wait_until(lambda: not etcd.range("lock/", prefix=True).count, SECONDS_MAX, "no key is left")
+    assert all(session.is_lost for session in etcd.transport.shared(Keeper)._sessions())
     assert len(interrupter.places) > 30

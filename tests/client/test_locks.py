@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
+from functools import partial
 from types import SimpleNamespace
 
 import grpc
@@ -31,7 +32,7 @@ from kvserver.client.concurrency import BEGINNINGS_MAX
 from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Inbox, in_thread, monotonic
-from kvserver.proto.rpc_pb2 import PutRequest, RangeRequest, TxnRequest
+from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest
 from kvserver.testing import Member, running_member
 from tests.support.servers import wait_until
 
@@ -366,6 +367,36 @@ async def test_serializable_reads_and_locks_do_not_wait_for_other_calls(
         assert (await etcd.range(name, serializable=True)).count == 0
         async with etcd.lock(name, timeout_seconds=0) as lock:
             assert (await etcd.renew_lease(lock.id)).TTL
+
+
+async def test_renewals_of_tasks_are_limited_too(member: Member, monkeypatch) -> None:
+    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
+    etcd = AsyncClient(member.endpoint, timeout_seconds=0.1)
+    async with etcd, unanswered_calls(etcd, LeaseKeepAliveRequest()):
+        with pytest.raises(Unavailable, match="too many earlier calls"):
+            await etcd.renew_lease(7)
+
+
+async def test_lock_that_is_tried_once_waits_for_its_turn(
+    member: Member, name: str, monkeypatch
+) -> None:
+    async def slow() -> None:
+        await asyncio.sleep(0.1)
+        monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", SECONDS_MAX)
+
+    monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.0)
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        earlier = partial(etcd.transport.limits.run, Session, BEGINNINGS_MAX, slow, math.inf)
+        lock = etcd.lock(name)
+        await asyncio.gather(*(earlier() for _ in range(BEGINNINGS_MAX)), lock.acquire(0))
+        assert await lock.release()
+
+
+async def test_lock_that_is_cancelled_during_an_outage_leaves_no_job() -> None:
+    async with AsyncClient("127.0.0.1:1", timeout_seconds=1) as etcd:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(etcd.lock("k").acquire(), 0.05)
+        assert not etcd.transport.shared(Keeper).jobs
 
 
 async def test_unanswered_calls_do_not_hold_up_later_ones(member: Member, name: str) -> None:
