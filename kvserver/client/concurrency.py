@@ -159,7 +159,10 @@ class _Holder:
             while True:
                 session = use.session = Session(self._client, self._ttl_seconds)
                 found = await limits.run(
-                    Session, BEGINNINGS_MAX, begin, max(answer_by, queued_until)
+                    (Session, self._client._endpoint),
+                    BEGINNINGS_MAX,
+                    begin,
+                    max(answer_by, queued_until),
                 )
                 is_held = session.is_held = await self._obtain(session, found, deadline, answer_by)
                 if is_held or not session.is_lost:

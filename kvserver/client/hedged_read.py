@@ -29,6 +29,8 @@ StartCall = Callable[[Endpoint], Any]
 
 RETRY_SECONDS = 2.0
 NEVER = float("inf")
+GRACE_SECONDS = 0.2
+"""How long after the deadline the calls may still end by themselves, with a more telling error."""
 
 
 @dataclass(slots=True)
@@ -41,7 +43,8 @@ class _Attempt:
 class HedgedRead:
     """One read that is sent to several endpoints. Take results in one thread, and close it at the
     first usable one. `probe` starts a reachability check. If that fails, the read on that member is
-    cancelled, unless `is_patient` is set: on a slow link the check can be late too."""
+    cancelled, unless `is_patient` is set: on a slow link the check can be late too. Only the
+    first call may begin after the `deadline`."""
 
     def __init__(
         self,
@@ -52,8 +55,10 @@ class HedgedRead:
         probe: StartCall | None = None,
         pauses: Iterable[float] = (),
         is_patient: bool = False,
+        deadline: float = NEVER,
     ) -> None:
-        self._is_patient = is_patient
+        self._is_patient, self._deadline = is_patient, max(deadline, monotonic())
+        self._has_begun = False
         self._start_call = start_call
         self._probe = probe
         self._hedge_seconds = hedge_seconds
@@ -69,11 +74,18 @@ class HedgedRead:
         self._next_at = monotonic()
 
     async def next(self) -> tuple[Endpoint, Any] | None:
-        """Return the next (endpoint, finished call), or None when all have finished. For a member
-        that fails its reachability check, the failed check takes the place of the read."""
+        """Return the next (endpoint, finished call), or None when all have finished or the time is
+        up. A failed reachability check takes the place of its member's read."""
         while self._waiting or self._running or self._retries.keys() - self._optional:
-            self._start_due_calls()
-            if outcome := self._outcome(await self._ended.take(self._next_event_at())):
+            if self._has_begun and monotonic() >= self._deadline:
+                ended = self._running and await self._ended.take(self._deadline + GRACE_SECONDS)
+                if not ended:
+                    break
+            else:
+                self._has_begun = True
+                self._start_due_calls()
+                ended = await self._ended.take(self._next_event_at())
+            if outcome := self._outcome(ended):
                 return outcome
         return None
 
@@ -139,7 +151,7 @@ class HedgedRead:
 
     def _next_event_at(self) -> float:
         """Return the time at which the next call or probe is due."""
-        due = [self._next_at, *self._retries.values()]
+        due = [self._deadline, self._next_at, *self._retries.values()]
         if self._probe is not None:
             due += [attempt.probe_at for attempt in self._running.values()]
         return min(due)

@@ -90,7 +90,7 @@ class KeyCalls(Calls):
 
     async def revision(self, key: Text = b"\0", end: Text = b"") -> int:
         """Return the cluster's current revision. The user must be allowed to read the keys."""
-        return (await self.range(key, end, count_only=True)).header.revision
+        return (await self.range(key or b"\0", end, count_only=True)).header.revision
 
     async def put(
         self, key: Text, value: Text, *, lease: int = 0, prev_kv: bool = False

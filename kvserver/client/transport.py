@@ -87,6 +87,7 @@ don't notice it."""
 SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
 CALL_SECONDS_MIN = 0.05
+COPY_SECONDS_MIN = 0.2
 CALLS_MAX = 100
 """How many calls of one method an event loop has in progress."""
 CLOSE_SECONDS = 2.0
@@ -405,6 +406,7 @@ class Transport:
             probe=partial(self._probe, loop=loop) if needs_probes else None,
             pauses=self._pauses(select_method, deadline),
             is_patient=is_patient,
+            deadline=deadline,
         )
         try:
             while not (failures and monotonic() >= deadline) and (outcome := await read.next()):
@@ -440,7 +442,7 @@ class Transport:
             return ()
         if select_method in CHEAP:
             seconds = min(_left(deadline) / 4, RETRY_SECONDS) / len(self.config.endpoints)
-            return (seconds * 1.1**number for number in count())
+            return (max(seconds, COPY_SECONDS_MIN) * 1.1**number for number in count())
         seconds = min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)
         # A lease may depend on a later sign-in. Copies of the first would add to a mass start.
         if select_method is _authenticate and self._has_signed_in:

@@ -67,6 +67,12 @@ def test_hedged_read_tries_the_next_member_and_cancels_the_unanswered_call() -> 
     assert members.calls[0].cancelled()
 
 
+def test_hedged_read_sends_no_copy_and_ends_after_its_deadline() -> None:
+    members = Members()
+    assert [*HedgedRead([A, B], members.begin, hedge_seconds=0.0, pauses=[0.0], deadline=0.0)] == []
+    assert members.called == [A] and members.calls[0].cancelled()
+
+
 def test_next_member_is_asked_at_once_after_a_failure() -> None:
     members = Members(a=Failed(), b=Failed(), c="from c")
     read = HedgedRead([A, B, C], members.begin, hedge_seconds=FOREVER)

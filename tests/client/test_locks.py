@@ -386,7 +386,9 @@ async def test_lock_that_is_tried_once_waits_for_its_turn(
 
     monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.0)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
-        earlier = partial(etcd.transport.limits.run, Session, BEGINNINGS_MAX, slow, math.inf)
+        earlier = partial(
+            etcd.transport.limits.run, (Session, None), BEGINNINGS_MAX, slow, math.inf
+        )
         lock = etcd.lock(name)
         await asyncio.gather(*(earlier() for _ in range(BEGINNINGS_MAX)), lock.acquire(0))
         assert await lock.release()
