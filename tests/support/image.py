@@ -13,6 +13,7 @@ import subprocess
 import tempfile
 
 from tests.support.etcd_binaries import REPOSITORY
+from tests.support.installation import installed_wheel
 from tests.support.tiers import require_root
 from tests.support.tools import cache_directory, system_program
 
@@ -58,20 +59,25 @@ class Builder:
         }
 
     def build(self) -> str:
-        """Run `make image` and return the image's name, which differs between checkouts."""
+        """Build the image from a compiled wheel, as a release does. Return the image's name, which
+        differs between checkouts."""
         name = f"localhost/keydeck:{hashlib.sha256(bytes(REPOSITORY)).hexdigest()[:12]}"
-        self.make("image", f"IMAGE={name}")
+        wheel = installed_wheel()
+        # The cache of layers compares only the path of a mounted file.
+        path = f"/{hashlib.sha256(wheel.read_bytes()).hexdigest()}/{wheel.name}"
+        options = f"--volume={wheel}:{path}:ro --build-arg=PACKAGE={path}"
+        self.make("image", f"IMAGE={name}", options=options)
         return name
 
-    def make(self, *arguments: str) -> None:
-        """Run a target of the Makefile that builds the image."""
+    def make(self, *arguments: str, options: str = "") -> None:
+        """Run a target of the Makefile that builds the image. `options` are for buildah."""
         with open(self._directory / "lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # another test process may be building the same layers
             if len(self.run("buildah", "images", "--all", "--quiet").split()) > CACHED_LAYERS_MAX:
                 self.run("buildah", "rmi", "--all", "--force")
             if BASE not in self.run("buildah", "images", "--format={{.Name}}").split():
                 self._build_base()
-            self.run("make", *arguments, f"ARGS={' '.join(BUILD_OPTIONS)}")
+            self.run("make", *arguments, f"ARGS={' '.join(BUILD_OPTIONS)} {options}")
 
     def run(self, *command: str) -> str:
         """Run a command that uses buildah, and return its output."""

@@ -40,6 +40,12 @@ def installed_programs() -> Path:
     return DIRECTORY / "bin"
 
 
+def installed_wheel() -> Path:
+    """The wheel from which the installation was made."""
+    [wheel] = installed_programs().parent.glob("*.whl")
+    return wheel
+
+
 @functools.cache
 def _update() -> str:
     """Install Keydeck if necessary. Return the error, so that later tests don't compile again."""
@@ -115,3 +121,6 @@ def _install(wheel: Path) -> None:
     except (AssertionError, FileNotFoundError):
         venv.create(DIRECTORY, symlinks=True, clear=True)
         run(sys.executable, "-m", "pip", python, "install", *packages, directory=DIRECTORY)
+    for earlier in DIRECTORY.glob("*.whl"):
+        earlier.unlink()
+    shutil.copy(wheel, DIRECTORY)
