@@ -82,14 +82,17 @@ def test_emptied_founder_does_not_start_and_its_past_splits_the_cluster_without_
     assert others < set(members(kubernetes)) and first in kubernetes.names("pvc", NAME)
 
 
-def test_corrupt_member_is_replaced_and_its_volume_kept(kubernetes: Kubernetes) -> None:
+def test_corrupt_member_is_replaced_its_alarms_disarmed_and_its_volume_kept(
+    kubernetes: Kubernetes,
+) -> None:
     name = members(kubernetes)[0]
     (member,) = (found for found in kubernetes.status(NAME)["members"] if found["name"] == name)
-    alarm = rpc_pb2.AlarmRequest(
-        action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=int(member["id"], 16), alarm=rpc_pb2.CORRUPT
-    )
     with closing(kubernetes.etcd_client(NAME, **ROOT)) as client:
-        client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 30)
+        for kind in (rpc_pb2.NOSPACE, rpc_pb2.CORRUPT):
+            alarm = rpc_pb2.AlarmRequest(
+                action="ACTIVATE", memberID=int(member["id"], 16), alarm=kind
+            )
+            client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 30)
     wait_replaced(kubernetes, name)
     kubernetes.put(NAME, b"k", b"v", **ROOT)
     assert RETIRED in kubernetes.get("pvc", name)["metadata"]["labels"]

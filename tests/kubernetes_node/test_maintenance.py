@@ -161,13 +161,13 @@ def create_bucket(kubernetes: Kubernetes) -> bool:
         return False
 
 
-def test_operator_reclaims_space_in_a_full_database_and_enables_authentication(
+def test_full_database_is_reported_keeps_its_history_and_recovers_after_a_compaction(
     kubernetes: Kubernetes,
 ) -> None:
     options = {"quota-backend-bytes": "20M"}
     spec = {"replicas": 1, "auth": {"rootSecret": "root"}, "options": options}
     kubernetes.node.apply(secret("root", "small", password="p"), cluster("small", **spec))
-    status = kubernetes.wait_settled("small", 1)
+    kubernetes.wait_settled("small", 1)
     put = rpc_pb2.PutRequest(key=b"k", value=bytes(1_000_000))
     with (
         closing(kubernetes.etcd_client("small")) as client,
@@ -180,12 +180,12 @@ def test_operator_reclaims_space_in_a_full_database_and_enables_authentication(
     ):
         for _ in range(2 * QUOTA_BYTES // len(put.value)):
             client.write(lambda stubs: stubs.kv.Put, put, 10)
-    kubernetes.wait(
-        "the alarm is disarmed",
-        lambda: "Discarded all old revisions" in kubernetes.node.kubectl("get", "events"),
-    )
-    login = ("--user=root", "--password=p")
-    kubernetes.run_in(status["leader"], "kvctl", *login, "put", "a", "1")
+    kubernetes.wait("NOSPACE", lambda: "compact the" in kubernetes.status("small")["reason"])
+    with closing(kubernetes.etcd_client("small", "root", "p")) as client:
+        assert client.get(b"k", revision=2)
+        client.compact(client.revision())
+    kubernetes.wait("the alarm is cleared", lambda: not kubernetes.status("small")["reason"])
+    kubernetes.put("small", b"a", b"1", user="root", password="p")
     kubernetes.node.kubectl("delete", "ec", "small")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -11,18 +10,12 @@ from kvserver.admin.diagnosis import Health, diagnose
 from kvserver.admin.metrics import read_metrics
 from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.admin.observer import Observer
-from kvserver.client import CallFailed, Client, ClientConfig, Compacted, Endpoint
+from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
-from kvserver.proto import rpc_pb2
 from kvserver.tools.operator.spec import ClusterSpec
 
 CALL_SECONDS = 5.0
-LONG_CALL_SECONDS = 600.0
-FREED_POLL_SECONDS, FREED_POLLS_MAX = 0.25, 40
 IS_LEADER = "etcd_server_is_leader"
-FREEABLE_SHARE = 0.8
-"""If a member's live data is below this fraction of its quota, defragmenting can resolve a NOSPACE
-alarm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +24,6 @@ class Report:
 
     health: Health
     cluster_id: int
-    has_history: bool
-    """Whether a cluster that is over its quota has old revisions that can be compacted."""
     has_auth: bool
 
     @property
@@ -44,15 +35,6 @@ class Report:
         """The lowest version among the running members, which determines the allowed upgrades."""
         versions = [status.version for status in self.statuses]
         return min(versions, key=lambda text: [int(part) for part in text.split(".")[:2]])
-
-    @property
-    def is_full(self) -> bool:
-        return self.health.has_finding("database-full")
-
-    def can_free_space(self, quota_bytes: int) -> bool:
-        """Whether compaction and defragmentation may shrink the database to below its quota."""
-        used_bytes = max(status.db_in_use_bytes for status in self.statuses)
-        return self.has_history or used_bytes < FREEABLE_SHARE * quota_bytes
 
 
 class Members:
@@ -115,19 +97,11 @@ class Members:
         if not (health.has_quorum and health.leader) or observation.list_failure:
             return None
         try:
-            has_history = health.has_finding("database-full") and self._has_history()
-            return Report(health, observation.cluster_id, has_history, self._has_auth())
+            return Report(health, observation.cluster_id, self._has_auth())
         except CallFailed as error:
             if error.code not in FAILOVER_CODES:
                 raise
             return None
-
-    def _has_history(self) -> bool:
-        try:
-            self._client.get(b"\0", revision=self._client.revision() - 1)
-        except Compacted:
-            return False
-        return True
 
     def _has_auth(self) -> bool:
         is_enabled = False
@@ -146,8 +120,10 @@ class Members:
     def remove(self, member_id: int) -> None:
         self._client.remove_member(member_id)
 
-    def disarm_corrupt(self, member_id: int) -> None:
-        self._client.disarm_alarm(member_id, rpc_pb2.CORRUPT)
+    def disarm_alarms(self, member_id: int) -> None:
+        for alarm in self._client.list_alarms().alarms:
+            if alarm.memberID == member_id:
+                self._client.disarm_alarm(member_id, alarm.alarm)
 
     def move_leader(self, leader: str, target: int) -> None:
         """Transfer the leadership to `target`. `leader` is the name of the current leader."""
@@ -172,30 +148,6 @@ class Members:
             self._client.add_role("root")
         self._client.grant_role("root", "root")
         self._client.enable_auth()
-
-    def free_space(self, leader: str, quota_bytes: int) -> None:
-        """Resolve a NOSPACE alarm: compact the history, defragment each member, and disarm the
-        alarm. The leader is defragmented last."""
-        patient = self._client.with_options(timeout_seconds=LONG_CALL_SECONDS)
-        with suppress(Compacted):
-            patient.compact(self._client.revision(), physical=True)
-        self._wait_until_freed(quota_bytes)
-        for name in sorted(self._endpoints, key=lambda name: name == leader):
-            patient.with_options(endpoint=self._endpoints[name]).defragment()
-        for alarm in self._client.list_alarms().alarms:
-            if alarm.alarm == rpc_pb2.NOSPACE:
-                self._client.disarm_alarm(alarm.memberID, alarm.alarm)
-
-    def _wait_until_freed(self, quota_bytes: int) -> None:
-        """Wait briefly for a compaction to free enough pages, which can happen after its
-        response."""
-        for _ in range(FREED_POLLS_MAX):
-            used = [
-                member.status.db_in_use_bytes for member in self.observe().members if member.status
-            ]
-            if used and max(used) < FREEABLE_SHARE * quota_bytes:
-                return
-            threading.Event().wait(FREED_POLL_SECONDS)
 
 
 @contextmanager

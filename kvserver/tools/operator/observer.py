@@ -102,7 +102,7 @@ class ClusterObserver:
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
         is_outage = is_down and is_formed and spec.replicas > 0
         has_auth = report is not None and report.has_auth
-        corrupt = {alarm.member_id for alarm in health.alarms if alarm.kind == "CORRUPT"}
+        alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         is_unclear = len(ready) > 1 and not ready <= {
             m.name for m in members if report and m.leader
@@ -124,11 +124,9 @@ class ClusterObserver:
             is_paused=spec.is_paused,
             deletes_volumes=spec.deletes_volumes,
             last_disagreement=condition_message(last, "Split"),
-            stale_alarms=tuple(sorted(corrupt - {0, *(member.id for member in members)})),
+            stale_alarms=tuple(sorted(alarmed - {0, *(member.id for member in members)})),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
-            is_full=report is not None and report.is_full,
-            can_free_space=report is not None and report.can_free_space(spec.quota_bytes),
             missing="" if passwords.wanted or not spec.root_secret else _missing_password(spec),
             wants_auth=bool(spec.root_secret) and not has_auth,
             wants_new_password=has_auth and passwords.wanted not in ("", self.password),

@@ -22,7 +22,6 @@ from kvserver.tools.operator.steps import (
     DeleteVolume,
     DisarmAlarm,
     EnableAuth,
-    FreeSpace,
     MoveLeader,
     NoteFormed,
     NoteJoined,
@@ -448,19 +447,6 @@ def _replace_pods(state: ClusterState) -> Step | None:
     return UpdatePod(next_instance.name)
 
 
-def _free_space(state: ClusterState) -> Step | None:
-    return FreeSpace() if state.is_full and state.can_free_space else None
-
-
-def _report_full(state: ClusterState) -> Step | None:
-    if not state.is_full:
-        return None
-    text = (
-        "The database is full of current keys. Delete some (`kvctl top` shows the largest prefixes)"
-    )
-    return Wait(f"{text} or raise the option quota-backend-bytes", True)
-
-
 def _report_unhealthy(state: ClusterState) -> Step | None:
     for member in state.voters:
         if not (member.is_healthy and _is_running(state.instance(member.name))):
@@ -485,12 +471,10 @@ RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _clean_up,
     _repair_pods,
     _replace_lost,
-    _free_space,
     _join,
     _scale,
     _announce_downgrade,
     _replace_pods,
-    _report_full,
     _report_unhealthy,
     _cancel_removal,
 )

@@ -238,7 +238,7 @@ class Reconciler:
             case steps.RemoveMember(_, member_id):
                 members.remove(member_id)
             case steps.DisarmAlarm(member_id):
-                members.disarm_corrupt(member_id)
+                members.disarm_alarms(member_id)
             case steps.MoveLeader(member_id):
                 members.move_leader(leader, member_id)
             case steps.AnnounceDowngrade(version):
@@ -250,8 +250,6 @@ class Reconciler:
                 self._record_passwords(spec, observed)
                 members.change_password(password)
                 self._observer.password = password
-            case steps.FreeSpace():
-                members.free_space(leader, spec.quota_bytes)
             case _:
                 raise AssertionError(step)
 
@@ -311,8 +309,7 @@ class Reconciler:
                 if pod and pod.is_ready and volume and _is_smaller(volume, spec.storage_size):
                     size = {"resources": {"requests": {"storage": spec.storage_size}}}
                     objects.patch(PersistentVolumeClaim, name, {"spec": size})
-        size_bytes = to_integer(spec.storage_size)
-        if "quota-backend-bytes" in spec.options and spec.quota_bytes > size_bytes:
+        if int(spec.options.get("quota-backend-bytes", 0)) > to_integer(spec.storage_size):
             self._errors.append("The option quota-backend-bytes is larger than storage.size")
 
     # Reporting

@@ -10,8 +10,6 @@ from typing import Any
 from kvserver.kubernetes.quantity import to_integer
 from kvserver.tools.operator.state import Recovery
 
-QUOTA_BYTES_DEFAULT = 2 * 1024**3
-"""The default backend quota of both etcd and Keydeck."""
 RESOURCES_DEFAULT = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 """Without requests, the members would be the first pods that a node evicts."""
 COMPACTION_DEFAULT = {"auto-compaction-retention": "1h"}
@@ -141,11 +139,6 @@ class ClusterSpec:
     def member_of(self, peer_url: str) -> str:
         """Return the name of the member with this peer URL."""
         return peer_url.partition("://")[2].partition(".")[0].partition(":")[0]
-
-    @property
-    def quota_bytes(self) -> int:
-        text = self.options.get("quota-backend-bytes", "0")
-        return (int(text) if text.isdigit() else 0) or QUOTA_BYTES_DEFAULT
 
     @property
     def resources(self) -> Mapping[str, Any]:

@@ -147,13 +147,10 @@ class ClusterState:
     last_disagreement: str = ""
     """What the members disagreed about when the member list was last read."""
     stale_alarms: tuple[int, ...] = ()
-    """The IDs of former members that still have a CORRUPT alarm."""
+    """The IDs of former members that still have an alarm."""
     replace_after_seconds: float = 300.0
     """How long to wait before replacing a member that has lost its data (spec/operator.md R6)."""
     recovery: Recovery | None = None
-    is_full: bool = False
-    """Whether there is a NOSPACE alarm."""
-    can_free_space: bool = False
     missing: str = ""
     """A message that asks the user to create a missing Kubernetes object, such as a Secret."""
     wants_auth: bool = False

@@ -20,6 +20,10 @@ PASSWORD_ADVICE = (
     "The members reject the operator's password for user root. Put the current one into the Secret"
     " that spec.auth.rootSecret names."
 )
+FULL_ADVICE = (
+    "Delete keys and compact the history, or raise the option quota-backend-bytes. Keydeck then"
+    " recovers by itself; etcd needs `etcdctl defrag --cluster` and `etcdctl alarm disarm`"
+)
 SPLIT_ADVICE = (
     "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
     f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
@@ -209,6 +213,8 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
         for finding in health.problems:
             if finding.severity is Severity.DANGER or finding.id in ("near-quota", "member-errors"):
                 yield finding.summary
+            if finding.id == "database-full":
+                yield FULL_ADVICE
 
 
 def _sentences(texts: Iterable[str]) -> str:

@@ -182,7 +182,7 @@ class RemoveMember(Step):
 class DisarmAlarm(Step):
     member_id: int
 
-    EVENT = "Disarmed the CORRUPT alarm of {member_id:x}, which is no longer a member"
+    EVENT = "Disarmed the alarms of {member_id:x}, which is no longer a member"
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,10 +208,3 @@ class AnnounceDowngrade(Step):
     version: str
 
     EVENT = "Announced the downgrade to {version}"
-
-
-@dataclass(frozen=True, slots=True)
-class FreeSpace(Step):
-    """An operator step that compacts, defragments and disarms NOSPACE (spec/operator.md R12)."""
-
-    EVENT = "Discarded all old revisions, defragmented, and disarmed the NOSPACE alarm"
