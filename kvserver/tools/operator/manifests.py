@@ -43,6 +43,7 @@ DATA = "/var/lib/etcd"
 CERTIFICATES, PEER_CERTIFICATES = "/etc/etcd/tls", "/etc/etcd/peer-tls"
 USER = 65532
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
+FAULT_TOLERANT_MIN = 3
 PLACEHOLDER = "member"
 VERSION_LIMITS = {"cpu": "1", "memory": "256Mi"}
 CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
@@ -304,8 +305,11 @@ def shared_objects(spec: ClusterSpec, voters: int) -> list[Manifest]:
         "selector": {CLUSTER: spec.name, VOTER: "true"},
         "ports": [_port("client", CLIENT_PORT)],
     }
+    # A cluster that grows, or replaces a member, briefly has no voter to spare. One that stays that
+    # small must not block the draining of its nodes.
+    is_growing = voters < FAULT_TOLERANT_MIN <= spec.replicas
     budget = {
-        "minAvailable": max(voters - 1, 0),
+        "minAvailable": voters if is_growing else max(voters - 1, 0),
         "selector": {"matchLabels": clients["selector"]},
     }
     return [

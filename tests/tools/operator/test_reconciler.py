@@ -39,14 +39,19 @@ def test_member_restarts_although_secrets_are_unreadable_and_the_image_check_fai
     assert "xff" not in json.dumps(api.status("EtcdCluster", "c"))
 
 
-@pytest.mark.parametrize(("replicas", "voters"), [(3, 5), (5, 3)])
-def test_disruption_budget_follows_the_actual_voters(replicas: int, voters: int) -> None:
+@pytest.mark.parametrize(
+    ("replicas", "voters", "needed"),
+    [(3, 5, 4), (5, 3, 2), (3, 2, 2), (3, 1, 1), (2, 2, 1), (1, 1, 0)],
+)
+def test_disruption_budget_follows_the_actual_voters(
+    replicas: int, voters: int, needed: int
+) -> None:
     api = FakeApi()
     members = [{"name": f"c-{n}", "id": f"{n + 1}", "learner": n == 0} for n in range(voters + 1)]
     api.add_cluster("c", {"formed": True, "members": members}, replicas=replicas)
     api.reconcile_cluster("c")
     budget = api.stored["PodDisruptionBudget", "c"]["spec"]
-    assert budget["minAvailable"] == voters - 1 and VOTER in budget["selector"]["matchLabels"]
+    assert budget["minAvailable"] == needed and VOTER in budget["selector"]["matchLabels"]
 
 
 def test_quota_above_the_volume_size_is_reported_in_the_status_and_the_metrics() -> None:
