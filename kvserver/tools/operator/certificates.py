@@ -92,12 +92,12 @@ def certify(
 
 def create_authorities(objects: Objects, spec: ClusterSpec, now: float, *, is_new: bool) -> None:
     """Create the CAs of a new cluster. An existing one gets new CAs only if the user asks for them
-    with an empty Secret, because its members and clients trust the old ones."""
+    with an empty Secret and has stopped it, because its members and clients trust the old ones."""
     name = manifests.authority_name(spec)
     found = objects.find(Secret, name)
     is_requested = (
         found and not found.data and found.metadata.labels == {manifests.CLUSTER: spec.name}
-    )
+    ) and not objects.pods(spec)
     if not (is_requested or (is_new and not objects.secret(spec, name))):
         return
     content: dict[str, bytes] = {}

@@ -74,13 +74,16 @@ def test_certificate_is_issued_again_only_for_new_names_or_after_damage(tmp_path
     connect(api, tmp_path, "c-client-tls", f"{member}-tls")
 
 
-def test_existing_cluster_gets_new_authorities_only_on_request() -> None:
-    api, _ = founded()
+def test_existing_cluster_gets_new_authorities_only_on_request_and_while_it_is_stopped() -> None:
+    api, member = founded()
     before = content(api, "c-client-tls", "ca.crt")
     del api.stored["Secret", "c-ca"]
     api.reconcile_cluster("c")
     assert "Secret c-ca is missing" in api.status("EtcdCluster", "c")["reason"]
     assert "c-ca" not in api.names("Secret")
     api.add("Secret", "c-ca", {CLUSTER: "c"})
+    api.reconcile_cluster("c")
+    assert content(api, "c-client-tls", "ca.crt") == before
+    del api.stored["Pod", member]
     api.reconcile_cluster("c")
     assert before != content(api, "c-client-tls", "ca.crt") == content(api, "c-ca", "client.crt")
