@@ -113,7 +113,9 @@ spec:
             - |
               trap exit TERM
               request=/tmp/initial-cluster-state
-              has_data() { [ -d /var/lib/etcd/data/member ]; }
+              rm -f $request # it was made while the previous server ran
+              member=/var/lib/etcd/data/member
+              has_data() { [ -d $member/wal ] || [ -e $member/keydeck.member ]; }
               has_data || echo "This member has no data. It waits for $request; see docs/guides/kubernetes.md."
               until has_data || [ -s $request ]; do sleep 1; done
               state=existing members=$POD_NAME=https://$POD_NAME.keydeck-members.keydeck.svc:2380

@@ -187,7 +187,9 @@ def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
     node.helm(*upgrade)
     assert node.kubectl(*certificate) == before
 
-    node.kubectl("delete", "pods", "--selector=app.kubernetes.io/name=keydeck")
+    node.helm("uninstall", "keydeck", "--wait", "--cascade=foreground")
+    shell.run(install)  # which repeats the request to found a cluster
+    assert node.kubectl(*certificate) == before
     get = "etcdctl get greeting --endpoints=https://keydeck:2379"
     output = shell.run(f"until kubectl exec keydeck-2 -- {get}; do sleep 2; done")
     assert output.split() == ["greeting", "hello"]
@@ -197,7 +199,8 @@ def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
     data = kubernetes.data_directory("data-keydeck-2")
     data.rename(data.with_name("lost"))
     kubernetes.kill_container("keydeck-2")
-    shell.run("until kubectl logs keydeck-2 | grep 'has no data'; do sleep 2; done", replace_member)
+    waits = "until kubectl logs keydeck-2 --tail=1 | grep 'has no data'; do sleep 2; done"
+    shell.run(waits, replace_member)
     output = shell.run("until kubectl exec keydeck-2 -- etcdctl get greeting; do sleep 2; done")
     assert output.split() == ["greeting", "hello"]
 

@@ -36,6 +36,7 @@ metadata:
   name: keydeck-{{ $kind }}
   namespace: {{ $.Release.Namespace }}
   labels: {{- include "keydeck.labels" $labels | nindent 4 }}
+  annotations: {helm.sh/resource-policy: keep} # like the volumes
 {{- if $found }}
 data: {{ toJson $found.data }}
 {{- else }}
@@ -117,7 +118,9 @@ spec:
             - |
               trap exit TERM
               request=/tmp/initial-cluster-state
-              has_data() { [ -d /var/lib/etcd/data/member ]; }
+              rm -f $request # it was made while the previous server ran
+              member=/var/lib/etcd/data/member
+              has_data() { [ -d $member/wal ] || [ -e $member/keydeck.member ]; }
               has_data || echo "This member has no data. It waits for $request; see docs/guides/kubernetes.md."
               until has_data || [ -s $request ]; do sleep 1; done
               state=existing members=$POD_NAME=https://$POD_NAME.{{ $domain }}:2380
