@@ -111,6 +111,11 @@ def test_password_and_data_survive_deleting_and_applying_with_an_old_recovery_re
 
     kubernetes.node.apply(secret("config-root", NAME, password="third"))
     assert_intact(kubernetes, member, "--user=root:third")
+
+    kubernetes.node.apply(secret("config-root", NAME, password="too long" * 10))
+    wait_reason(kubernetes, "ChangePassword failed")
+    edit(kubernetes, auth={"rootSecret": "config-root"}, options={"log-level": "warn"})
+    kubernetes.wait("the option is applied", lambda: "level=warn" in str(kubernetes.all("pod")))
     edit(kubernetes)
     kubernetes.wait_settled(NAME, 1)
     kubernetes.run_in(member, "etcdctl", "--user=root:third", "auth", "disable")

@@ -90,7 +90,8 @@ def serving(state: ClusterState) -> set[str]:
     if state.members is None:
         # Clients may work although the operator's requests fail, so restarted voters are added.
         names = {name for name, pod in pods.items() if pod.has_clients}
-        names |= set() if state.last_disagreement else state.known_voters
+        ready = {name for name, pod in pods.items() if pod.is_ready}
+        names |= set() if state.last_disagreement else state.known_voters & ready
         names -= set(state.leaders) if len(state.leaders) > 1 else set()
     elif disagreement(state):
         # Only a majority of all members serves: those with one leader, or those outside the list.
@@ -120,6 +121,8 @@ def _form(state: ClusterState) -> Step:
     if first.pod is None:
         return _start(state, first, founds_cluster=True) or _wait_for_image(state)
     if any(member.name == first.name and member.is_healthy for member in state.members or ()):
+        if state.wants_auth and state.missing:
+            return Wait(state.missing, True)
         return _secure(state) or NoteFormed(first.name)
     return _restart(state, first) or Wait(f"Waiting for {first.name}, the first member")
 
@@ -286,8 +289,8 @@ def _need_quorum(state: ClusterState) -> Step | None:
 
 
 def _secure(state: ClusterState) -> Step | None:
-    if state.wants_auth:
-        return Wait(state.missing, True) if state.missing else EnableAuth()
+    if state.wants_auth and not state.missing:
+        return EnableAuth()
     return ChangePassword() if state.wants_new_password else None
 
 

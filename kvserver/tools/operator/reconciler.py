@@ -175,14 +175,19 @@ class Reconciler:
 
     def _attempt(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> Step:
         """Execute a step and return it. If it fails, return a `Wait` with the error, so that the
-        status is still updated."""
+        status is still updated. A password that the members reject doesn't delay other steps."""
         try:
             self._execute(spec, observed, step)
         except (ApiError, CallFailed, Refused) as error:
             if any(text in str(error) for text in TOO_EARLY):
                 return Wait("Waiting for the cluster to accept the next membership change")
             FAILURES.labels(spec.namespace, spec.name).inc()
-            return Wait(f"{type(step).__name__} failed: {error}", True)
+            text, state = f"{type(step).__name__} failed: {error}", observed.state
+            if not (isinstance(step, steps.EnableAuth | steps.ChangePassword) and state.is_formed):
+                return Wait(text, True)
+            self._errors.append(text)
+            step = plan(replace(state, wants_auth=False, wants_new_password=False))
+            return self._attempt(spec, observed, step) if step.is_action else step
         return step
 
     def _execute(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> None:

@@ -197,6 +197,7 @@ def _set_recovery(conditions: _Conditions, state: ClusterState, recovered_outage
 
 def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
     """Yield what needs the user's attention. Causes come before their effects."""
+    yield state.missing
     if state.image.problem:
         yield f"Image {state.image.name} is not used: {state.image.problem}"
     for instance in state.instances:

@@ -334,3 +334,22 @@ def test_no_other_member_is_taken_down_while_one_repairs_itself_or_is_behind(
     assert isinstance(plan(replace(state, revision="another")), Wait)
     step = plan(replace(state, replicas=2))
     assert isinstance(step, Wait) or step.name == behind.name
+
+
+def test_lost_member_is_replaced_although_the_password_for_new_authentication_is_missing() -> None:
+    world = settled()
+    world.lose_volume(next(iter(world.pods)))
+    actions(world, 5)
+    world.now += REPLACE_AFTER_SECONDS
+    state = replace(world.observe(), wants_auth=True, missing="no Secret")
+    assert isinstance(plan(state), steps.RemoveMember)
+    assert plan(replace(settled().observe(), wants_auth=True, missing="no")) == Wait("no", True)
+
+
+def test_restarted_pod_gets_no_clients_before_it_was_asked_whether_it_leads() -> None:
+    """Only ready pods are asked. This one may be about to start with the cluster's past."""
+    world = settled()
+    first, *others = world.pods
+    world.kill_container(first, inf)
+    actions(world, 2)
+    assert serving(replace(world.observe(), members=None)) == set(others)
