@@ -35,6 +35,8 @@ LAST_IMAGE = "keydeck.dev/last-image"
 """The volume annotation that names the container image which last wrote to the volume."""
 LAST_SETTINGS = "keydeck.dev/last-settings"
 """The volume annotation with the `ClusterSpec.settings` of the member's last pod."""
+READY_REVISION = "keydeck.dev/ready-revision"
+"""The volume annotation with the `REVISION` of the member's last pod that was ready."""
 INITIAL_CLUSTER, INITIAL_STATE = "keydeck.dev/initial-cluster", "keydeck.dev/initial-cluster-state"
 """The pod annotations that hold these two flags. Unlike a pod's command, they can be changed, and
 the kubelet reads them at each start of the container."""

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvserver.admin.diagnosis import quorum
+from kvserver.tools.operator.manifests import RETIRED
 from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member, Pod
 from kvserver.tools.operator.steps import (
     AddLearner,
@@ -148,11 +149,11 @@ def recovery_refusal(state: ClusterState) -> str:
         found.name
         for found in state.instances
         if found.name in state.known_voters and _has_member_data(found)
-        if not (found.pod and found.pod.is_overdue)
+        if not (found.pod and (found.pod.is_overdue or found.pod.problem))
     ]
     if state.recovery.member not in usable:
         names = ", ".join(usable) or "there is none"
-        return f"fromMember must be a voter that has data and a working node: {names}"
+        return f"fromMember must be a voter that has data and whose pod can run: {names}"
     return ""
 
 
@@ -191,7 +192,12 @@ def _recover(state: ClusterState) -> Step | None:
         return _start(state, chosen, forces_new_cluster=True) or _wait_for_image(state)
     if pod.forces_new_cluster and [member.name for member in state.members or ()] == [name]:
         return NoteRecovered(name)
-    return _restart(state, chosen) or Wait(f"Waiting for {name} to start as the only member")
+    # Its data may already be that of a separate cluster, so it can't return to the others.
+    text = (
+        f"Waiting for {name} to start as the only member. To continue without it, give its"
+        f" PersistentVolumeClaim the label {RETIRED}=true"
+    )
+    return _restart(state, chosen) or Wait(text, pod.is_stuck or bool(pod.problem))
 
 
 def _hold(state: ClusterState) -> Step | None:
@@ -256,17 +262,22 @@ def _restart(state: ClusterState, instance: Instance | None) -> Step | None:
 
 
 def _may_update(state: ClusterState, pod: Pod) -> bool:
-    """Whether an unready pod gets the spec's settings. It may merely be restarting or lack a
-    quorum, so it gets none with which another member crashes (spec/operator.md R8)."""
+    """Whether an unready pod gets the spec's settings. Settings that have worked are exchanged for
+    untried ones only on pods that fail, and on no more than a trial needs (spec/operator.md R8)."""
     if pod.revision == state.revision or not state.image.is_usable:
         return False
-    if pod.is_stuck and pod.problem and not pod.has_ended:  # it has nothing to lose
-        return True
-    pods = [found.pod for found in state.instances if found.pod and not found.pod.is_terminating]
-    updated = [other for other in pods if other.revision == state.revision]
-    if not updated or any(other.is_ready for other in updated):
+    if not state.has_worked(pod.revision) or state.has_worked(state.revision):
         return pod.is_stuck or bool(pod.problem)
-    return pod.is_stuck and any(other.is_stuck and not other.problem for other in updated)
+    pods = [(found, found.pod) for found in _expected(state) if found.pod]
+    updated = [
+        other
+        for found, other in pods
+        if other.revision == state.revision or (other.is_terminating and not found.settings)
+    ]
+    running = [other for _, other in pods if not (other.problem or other.is_terminating)]
+    lacks_peers = len(running) < quorum(len(state.known_voters))
+    are_waiting = lacks_peers and all(other in running and other.is_stuck for other in updated)
+    return bool(pod.problem) and (not updated or (pod.is_stuck and are_waiting))
 
 
 def _wait_for_image(state: ClusterState) -> Wait:

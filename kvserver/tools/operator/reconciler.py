@@ -24,6 +24,7 @@ from kvserver.tools.operator.manifests import (
     LAST_IMAGE,
     LAST_SETTINGS,
     LEAVING,
+    READY_REVISION,
     RECOVERING,
     REMOVED,
     RETIRED,
@@ -307,6 +308,8 @@ class Reconciler:
             with self._isolated(spec), _unless_gone():
                 if pod and pod.has_clients != (name in voters):
                     objects.label(Pod, name, {VOTER: "true" if name in voters else None})
+                if pod and pod.is_ready and instance.ready_revision != pod.revision:
+                    objects.annotate(PersistentVolumeClaim, name, {READY_REVISION: pod.revision})
                 if pod and pod.is_ready and instance.image == SEVERAL_IMAGES:
                     image = observed.pods[name].spec.containers[0].image
                     objects.annotate(PersistentVolumeClaim, name, {LAST_IMAGE: image})

@@ -80,6 +80,8 @@ class Instance:
     """The image that last used the volume, or `SEVERAL_IMAGES`; empty if no pod has used it."""
     settings: str = ""
     """The options and pod template with which the member restarts; empty for those of the spec."""
+    ready_revision: str = ""
+    """The `Pod.revision` with which the member was last ready."""
     has_joined: bool = True
     """Whether the member has ever been in the member list."""
     is_leaving: bool = False
@@ -164,6 +166,10 @@ class ClusterState:
 
     def instance(self, name: str) -> Instance | None:
         return self._by_name.get(name)
+
+    def has_worked(self, revision: str) -> bool:
+        """Whether a member had this pod template when it was last ready."""
+        return any(i.ready_revision == revision and not i.is_retired for i in self.instances)
 
     @property
     def voters(self) -> tuple[Member, ...]:

@@ -203,6 +203,9 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
     for instance in state.instances:
         if instance.pod and instance.pod.problem and not instance.is_retired:
             yield f"{instance.name}: {instance.pod.problem}"
+        pod = instance.pod
+        if pod and pod.is_stuck and instance.ready_revision not in ("", pod.revision):
+            yield f"{instance.name} hasn't been ready since its settings changed"
     for member in state.voters:
         if why := loss(state, member):
             due = (member.unhealthy_since or 0) + state.replace_after_seconds

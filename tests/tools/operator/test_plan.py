@@ -16,6 +16,7 @@ from tests.tools.operator.histories import settle
 from tests.tools.operator.world import (
     BAD_SETTINGS,
     ETCD,
+    ISOLATING_SETTINGS,
     KEYDECK,
     MISSING,
     REPLACE_AFTER_SECONDS,
@@ -210,11 +211,28 @@ def test_bad_settings_stay_on_one_member_although_the_others_restart(
         assert len(world.serving(world.cluster)) == 2
 
 
+@pytest.mark.parametrize("settings", [BAD_SETTINGS, ISOLATING_SETTINGS])
+@pytest.mark.parametrize("is_crashing", [False, True])
+def test_bad_settings_stay_on_one_member_although_another_is_down_for_long(
+    settings: str, is_crashing: bool
+) -> None:
+    world = settled()
+    world.settings = settings
+    actions(world)
+    name = world.serving(world.cluster)[0]
+    world.kill_container(name, 200)
+    world.pods[name].is_crashing = is_crashing
+    assert not actions(world) and world.has_quorum()
+    world.settings = "s1"
+    settle(world)
+
+
 def test_new_settings_reach_all_members_of_a_cluster_that_is_down() -> None:
     """For example a higher memory limit, with which one member alone still isn't ready."""
     world = settled()
     for name in world.pods:
         world.kill_container(name, inf)
+        world.pods[name].is_crashing = True
     world.settings = "s2"
     settle(world)
 
@@ -300,6 +318,23 @@ def test_recovery_from_a_member_on_a_failed_node_can_be_corrected() -> None:
     assert not actions(world)
     world.request_recovery(others[0])
     actions(world)
+    world.request_recovery(kept)
+    settle(world)
+
+
+def test_recovery_from_a_member_that_cannot_start_is_refused_or_can_be_given_up() -> None:
+    world = settled(5)
+    kept, late, *emptied = world.pods
+    for name in emptied:
+        world.empty_volume(name)
+    actions(world)
+    world.request_recovery(emptied[0])
+    assert not actions(world)
+    world.request_recovery(late)
+    world.volumes[late].settings = world.settings = BAD_SETTINGS
+    actions(world)
+    assert "retired=true" in str(world.tick())
+    world.volumes[late].is_retired, world.settings = True, "s1"
     world.request_recovery(kept)
     settle(world)
 

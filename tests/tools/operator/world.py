@@ -35,6 +35,8 @@ GRACE_SECONDS = 30.0
 REPLACE_AFTER_SECONDS = STUCK_SECONDS = 40.0
 BAD_SETTINGS = "bad"
 """Pods with these settings are OOM-killed at every start."""
+ISOLATING_SETTINGS = "isolating"
+"""Pods with these settings run, but reach no other member."""
 KEYDECK, ETCD, MISSING = "keydeck:1", "etcd:3.7", "missing:1"
 PROGRAMS = {KEYDECK: "keydeck", "store:2": "keydeck", ETCD: "etcd", "keydeck/etcd:3.7": "etcd"}
 """The server in each image that can be pulled."""
@@ -71,6 +73,7 @@ class Volume:
     is_recovering: bool = False
     image: str = ""
     settings: str = ""
+    ready_revision: str = ""
     is_deleted: bool = False
     """Whether the volume disappears as soon as no pod uses it."""
     node_down_until: float = 0.0
@@ -150,6 +153,7 @@ class World:
             name
             for name, pod in self.pods.items()
             if pod.is_running and name in cluster.members and self.volumes[name].cluster is cluster
+            if pod.settings != ISOLATING_SETTINGS
         ]
         voters = {name for name, entry in cluster.members.items() if not entry.is_learner}
         return running if len(voters.intersection(running)) >= quorum(len(voters)) else []
@@ -360,6 +364,7 @@ class World:
         if pod is not None:
             if is_ready:
                 volume.image, pod.ready_at = pod.step.image, self.now
+                volume.ready_revision = f"{pod.settings} {pod.step.image}"
             seen = Pod(
                 revision=f"{pod.settings} {pod.step.image}",
                 is_ready=is_ready,
@@ -381,6 +386,7 @@ class World:
             image=volume.image,
             has_joined=volume.has_joined,
             settings=volume.settings,
+            ready_revision=volume.ready_revision,
             is_leaving=volume.is_leaving,
             is_retired=volume.is_retired,
             is_removed=volume.is_removed,
