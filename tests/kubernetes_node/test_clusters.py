@@ -8,8 +8,11 @@ from typing import Any
 
 import pytest
 
+from kvserver.proto import rpc_pb2
+from kvserver.tools.operator.manifests import RETIRED
 from tests.kubernetes_node.deployment import Kubernetes, cluster, member_ids
 from tests.support.etcd_binaries import REPOSITORY
+from tests.support.kubernetes_node import ETCD
 
 
 def edit(kubernetes: Kubernetes, **spec: Any) -> None:
@@ -92,3 +95,20 @@ def test_deleted_cluster_keeps_its_volumes(kubernetes: Kubernetes) -> None:
     kubernetes.wait("its volume is deleted", lambda: not kubernetes.names("pvc", "gone"))
     (claim,) = kubernetes.all("pvc", "kept")
     assert "deletionTimestamp" not in claim["metadata"]
+
+
+def test_member_that_restarts_with_other_data_splits_the_cluster(kubernetes: Kubernetes) -> None:
+    """etcd's database has no checksums, so a value can be changed in the file."""
+    kubernetes.node.apply(cluster("forked", image=ETCD))
+    name, *others = (member["name"] for member in kubernetes.wait_settled("forked", 3)["members"])
+    kubernetes.put("forked", b"a", b"right value")
+    kubernetes.read("forked", lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"a"), pod=name)
+    kubernetes.node.kubectl("scale", "ec/forked", "--replicas=0")
+    kubernetes.wait("the pods have ended", lambda: not kubernetes.names("pod", "forked"))
+    file = kubernetes.data_directory(name) / "member/snap/db"
+    file.write_bytes(file.read_bytes().replace(b"right value", b"wrong value"))
+    kubernetes.node.kubectl("scale", "ec/forked", "--replicas=3")
+    kubernetes.wait("Split", lambda: "hashes" in kubernetes.condition("forked", "Split")["message"])
+    kubernetes.wait("the majority serves", lambda: kubernetes.serving("forked") == set(others))
+    kubernetes.node.kubectl("label", "pvc", name, f"{RETIRED}=true")
+    kubernetes.wait("no Split", lambda: not kubernetes.condition("forked", "Split")["message"])

@@ -95,7 +95,7 @@ def test_corrupt_member_is_replaced_its_alarms_disarmed_and_its_volume_kept(
             client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 30)
     wait_replaced(kubernetes, name)
     kubernetes.put(NAME, b"k", b"v", **ROOT)
-    assert RETIRED in kubernetes.get("pvc", name)["metadata"]["labels"]
+    assert kubernetes.get("pvc", name)["metadata"]["labels"][RETIRED] == "true"
 
 
 def test_member_whose_pod_stays_terminating_is_replaced(kubernetes: Kubernetes) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from lightkube.resources.core_v1 import Pod
@@ -14,6 +15,7 @@ from kvserver.admin.observation import Observation
 from kvserver.client import CallFailed, Endpoint
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
+from kvserver.tools.operator.hashes import HashCheck
 from kvserver.tools.operator.images import ImageCheck
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, is_rejected, name_of
 from kvserver.tools.operator.objects import Objects, address_of
@@ -78,6 +80,7 @@ class ClusterObserver:
         self._objects = objects
         self._clock = clock
         self._outage = Outage()
+        self._hash_check = HashCheck()
         self._image_check = ImageCheck(objects, clock)
         self._members_key: object = None
         self.members: Members | None = None
@@ -119,6 +122,7 @@ class ClusterObserver:
             known_voters=frozenset(member.name for member in members if not member.is_learner),
             leader=health.leader.id if report and health.leader else 0,
             leaders=self.members.leaders(ready) if self.members and is_unclear else (),
+            hashes=self._hashes(pods, found, members, report) if report else {},
             problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             is_paused=spec.is_paused,
@@ -127,16 +131,15 @@ class ClusterObserver:
             stale_alarms=tuple(sorted(alarmed - {0, *(member.id for member in members)})),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
-            missing="" if passwords.wanted or not spec.root_secret else _missing_password(spec),
+            missing=missing_password(spec, passwords.wanted),
             wants_auth=bool(spec.root_secret) and not has_auth,
             wants_new_password=has_auth and passwords.wanted not in ("", self.password),
         )
         return ObservedCluster(state, health, report, pods, volumes, passwords)
 
     def _passwords(self, spec: ClusterSpec) -> Passwords:
-        wanted = self._objects.secret(spec, spec.root_secret) if spec.root_secret else {}
         recorded = self._objects.secret(spec, manifests.passwords_name(spec))
-        return Passwords(_password(wanted.get("password", b"")), recorded)
+        return Passwords(wanted_password(self._objects, spec), recorded)
 
     def _diagnose(
         self,
@@ -176,6 +179,26 @@ class ClusterObserver:
         except CallFailed as error:
             return health, None, f"The members refuse the operator's requests: {error}"
 
+    def _hashes(
+        self,
+        pods: Mapping[str, Any],
+        found: Sequence[Instance],
+        members: Sequence[Member],
+        report: Report,
+    ) -> Mapping[str, int]:
+        assert self.members is not None
+        used = {i.name for i in found if i.has_data and not i.is_retired}
+        voters = [m for m in members if m.name in used and not (m.is_learner or m.is_corrupt)]
+        containers = {
+            member.name: " ".join(each.containerID or "" for each in pod.status.containerStatuses)
+            for member in voters
+            if member.leader and (pod := pods.get(member.name)) and is_ready(pod)
+        }
+        revision = min((s.revision for s in report.statuses if not s.is_learner), default=0)
+        read = partial(self.members.hashes, containers, revision)
+        names = [member.name for member in voters]
+        return self._hash_check.differences(names, containers, read, self._clock.monotonic())
+
     def _image(
         self,
         spec: ClusterSpec,
@@ -213,7 +236,15 @@ def _new_suffix() -> str:
     return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
 
 
-def _missing_password(spec: ClusterSpec) -> str:
+def wanted_password(objects: Objects, spec: ClusterSpec) -> str:
+    found = objects.secret(spec, spec.root_secret) if spec.root_secret else {}
+    return _password(found.get("password", b""))
+
+
+def missing_password(spec: ClusterSpec, wanted: str) -> str:
+    """Return what the user must do if `spec.auth` lacks its password, otherwise ""."""
+    if wanted or not spec.root_secret:
+        return ""
     label = f"{manifests.CLUSTER}={spec.name}"
     return (
         f"Secret {spec.root_secret} needs UTF-8 text under the key password, and the label {label}"

@@ -82,6 +82,9 @@ def disagreement(state: ClusterState) -> str:
         names = {member.id: member.name for member in state.members}
         pairs = (f"{m.name}: {names.get(m.leader, 'unknown')}" for m in state.members if m.leader)
         return f"The members report different leaders ({', '.join(pairs)})"
+    if state.hashes:
+        pairs = (f"{name}: {found}" for name, found in sorted(state.hashes.items()))
+        return f"The members' data has different hashes ({', '.join(pairs)})"
     return ""
 
 
@@ -95,13 +98,16 @@ def serving(state: ClusterState) -> set[str]:
         names |= set() if state.last_disagreement else state.known_voters & ready
         names -= set(state.leaders) if len(state.leaders) > 1 else set()
     elif disagreement(state):
-        # Only a majority of all members serves: those with one leader, or those outside the list.
+        # Only a majority of all members serves: those with one leader or hash, or the unlisted.
         expected = _expected(state)
         groups = {found.name: UNLISTED for found in expected if _is_running(found)}
         groups |= {m.name: 0 if m.is_learner else m.leader for m in state.members}
+        groups |= {name: found for name, found in state.hashes.items() if groups.get(name)}
         sizes = Counter(groups.values())
         voters = {*groups, *(i.name for i in expected)} - {m.name for m in state.learners}
         names = {name for name, id_ in groups.items() if id_ and sizes[id_] >= quorum(len(voters))}
+    elif state.wants_auth and not any(pod.has_clients for pod in pods.values()):
+        names = set()  # as after the restore of data that has no authentication
     else:
         names = {member.name for member in state.voters if member.is_healthy}
     return {name for name in names if name in pods and not pods[name].may_start_empty}

@@ -228,7 +228,9 @@ class Reconciler:
                 label(name, {LEAVING: "true"})
                 self._change_members(spec, observed, step)
                 if (instance := observed.state.instance(name)) and not instance.is_retired:
-                    label(name, {RETIRED: REMOVED, LEAVING: None})
+                    # A corrupt member differs from the majority, and may be the one that is right.
+                    differs = any(m.name == name and m.is_corrupt for m in observed.state.voters)
+                    label(name, {RETIRED: "true" if differs else REMOVED, LEAVING: None})
             case _:
                 self._change_members(spec, observed, step)
 

@@ -19,6 +19,7 @@ from kvserver.tools.operator import manifests, tasks
 from kvserver.tools.operator.certificates import create_authorities
 from kvserver.tools.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAGED, Manifest
 from kvserver.tools.operator.objects import INVALID, EtcdBackup, EtcdCluster, EtcdRestore, Objects
+from kvserver.tools.operator.observer import missing_password, wanted_password
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES
 from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, RUNNING, Task, Unfinished
@@ -87,6 +88,8 @@ def _admit(
             f" {', '.join(sorted(volumes))} were not replaced. To continue with their data, apply"
             f" EtcdCluster {name}. To replace them, create an EtcdRestore with a new name",
         )
+    if text := missing_password(spec, wanted_password(objects, spec)):
+        raise Unfinished(PENDING, text)  # the backup may have no authentication
     return spec
 
 

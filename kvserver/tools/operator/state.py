@@ -7,6 +7,7 @@ there are, and what the user wants (spec/operator.md R2).
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 SEVERAL_IMAGES = "*"
@@ -138,6 +139,8 @@ class ClusterState:
     leader: int = 0
     leaders: tuple[str, ...] = ()
     """The members that claim to lead. Only read if a ready pod doesn't report its status."""
+    hashes: Mapping[str, int] = field(default_factory=dict)
+    """The members' hashes at one revision; empty unless they differ."""
     problem: str = ""
     """Why the member list couldn't be read, and what the user can do about it."""
     outage: str = ""

@@ -111,6 +111,14 @@ def test_authentication_is_on_before_a_new_cluster_serves_clients() -> None:
     assert world.cluster.password
 
 
+def test_restored_cluster_gets_no_clients_before_authentication_is_on() -> None:
+    world = settled(1)
+    world.cluster.password = ""
+    (name,) = serving(world.observe())  # a running cluster keeps them
+    world.pods[name].has_clients = False
+    assert not serving(world.observe())
+
+
 def test_split_cluster_is_left_alone_until_the_user_retires_the_stray_volume() -> None:
     world = settled()
     world.deletes_volumes = True

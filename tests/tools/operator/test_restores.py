@@ -132,3 +132,12 @@ def test_restore_with_an_invalid_cluster_fails_without_affecting_another() -> No
     assert advance(api)["phase"] == "Running"
     status = api.status("EtcdRestore", "a")
     assert (status["phase"], status["message"]) == ("Failed", "invalid is rejected")
+
+
+def test_restore_with_authentication_waits_for_the_password() -> None:
+    api = deleted_cluster()
+    cluster = {"image": "i", "auth": {"rootSecret": "root"}}
+    api.add("EtcdRestore", "r", spec={**RESTORE, "cluster": cluster})
+    assert "Secret root needs" in advance(api)["message"] and not api.names("EtcdCluster")
+    api.add("Secret", "root", {CLUSTER: "one"}, data={"password": "cA=="})
+    assert advance(api)["phase"] == "Running"
