@@ -35,6 +35,8 @@ LAST_IMAGE = "keydeck.dev/last-image"
 """The volume annotation that names the container image which last wrote to the volume."""
 LAST_SETTINGS = "keydeck.dev/last-settings"
 """The volume annotation with the `ClusterSpec.settings` of the member's last pod."""
+PEER_URL = "keydeck.dev/peer-url"
+"""The volume annotation with the member's peer URL, which is also part of its data."""
 READY_REVISION = "keydeck.dev/ready-revision"
 """The volume annotation with the `REVISION` of the member's last pod that was ready."""
 INITIAL_CLUSTER, INITIAL_STATE = "keydeck.dev/initial-cluster", "keydeck.dev/initial-cluster-state"
@@ -79,6 +81,7 @@ def volume(spec: ClusterSpec, name: str) -> Manifest:
     if spec.storage_class is not None:
         claim["storageClassName"] = spec.storage_class
     metadata = _meta(spec, name, is_owned=spec.deletes_volumes)
+    metadata["annotations"] = {PEER_URL: spec.peer_url(name)}
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",

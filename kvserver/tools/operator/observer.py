@@ -103,7 +103,8 @@ class ClusterObserver:
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
         is_formed = bool(last.get("formed")) or any(i.has_joined and i.has_volume for i in found)
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
-        is_outage = is_down and is_formed and spec.replicas > 0
+        foreign_url = _foreign_url(spec, found, volumes)
+        is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
@@ -125,6 +126,7 @@ class ClusterObserver:
             hashes=self._hashes(pods, found, members, report) if report else {},
             problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
+            foreign_url=foreign_url,
             is_paused=spec.is_paused,
             deletes_volumes=spec.deletes_volumes,
             last_disagreement=condition_message(last, "Split"),
@@ -230,6 +232,14 @@ def _password(content: bytes) -> str:
         return content.decode()
     except UnicodeDecodeError:
         return ""
+
+
+def _foreign_url(spec: ClusterSpec, found: Sequence[Instance], volumes: Mapping[str, Any]) -> str:
+    for name in (i.name for i in found if i.has_volume and not i.is_retired):
+        url = (volumes[name].metadata.annotations or {}).get(manifests.PEER_URL)
+        if url not in (None, spec.peer_url(name)):
+            return str(url)
+    return ""
 
 
 def _new_suffix() -> str:

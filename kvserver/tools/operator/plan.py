@@ -52,7 +52,13 @@ def plan(state: ClusterState) -> Step:
         is_down = not all(map(_is_running, _expected(state)))
         return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
     if state.replicas == 0:
-        return _stop(state)
+        return _stop(state, "spec.replicas is 0") or Step()
+    if state.foreign_url:  # a copy would take part in the original cluster
+        text = (
+            f"a volume belongs to the member {state.foreign_url}. To change the namespace or"
+            " tls.mode, restore a backup"
+        )
+        return _stop(state, text) or Wait(f"No member is started, because {text}", True)
     if not state.is_formed:
         return _form(state)
     for rule in RULES:
@@ -134,13 +140,13 @@ def _form(state: ClusterState) -> Step:
     return _restart(state, first) or Wait(f"Waiting for {first.name}, the first member")
 
 
-def _stop(state: ClusterState) -> Step:
-    """Return the next step in scaling a cluster to zero: pods are deleted, volumes are kept."""
+def _stop(state: ClusterState, reason: str) -> Step | None:
+    """Return the next step in stopping a cluster: pods are deleted, volumes are kept."""
     for instance in state.instances:
         if instance.pod and not instance.pod.is_terminating:
-            return StopPod(instance.name, "spec.replicas is 0")
+            return StopPod(instance.name, reason)
     is_running = any(found.pod and not found.is_retired for found in state.instances)
-    return Wait("Waiting for the pods to end") if is_running else Step()
+    return Wait("Waiting for the pods to end") if is_running else None
 
 
 def recovery_refusal(state: ClusterState) -> str:

@@ -188,7 +188,7 @@ def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) 
         image = spec.image if spec.image == spec.tools_image else SEVERAL_IMAGES
         metadata = {
             "labels": {**manifests.volume(spec, name)["metadata"]["labels"], JOINED: "true"},
-            "annotations": {LAST_IMAGE: image},
+            "annotations": {LAST_IMAGE: image, manifests.PEER_URL: spec.peer_url(name)},
             "ownerReferences": None,
         }
         objects.patch(PersistentVolumeClaim, name, {"metadata": metadata})

@@ -146,6 +146,8 @@ class ClusterState:
     outage: str = ""
     """The ID of the current outage if the cluster is known to have had no quorum for some time. It
     stays empty if the operator merely can't connect."""
+    foreign_url: str = ""
+    """The peer URL of a volume that was made in another namespace, or with another `tls.mode`."""
     is_paused: bool = False
     deletes_volumes: bool = False
     """Whether `storage.reclaim` is Delete."""

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from prometheus_client import REGISTRY
 
-from kvserver.tools.operator.manifests import CLUSTER, INITIAL_CLUSTER, INITIAL_STATE, VOTER
+from kvserver.tools.operator.manifests import (
+    CLUSTER,
+    INITIAL_CLUSTER,
+    INITIAL_STATE,
+    PEER_URL,
+    VOTER,
+)
 from tests.tools.operator.fake_api import FakeApi
 
 
@@ -60,3 +67,16 @@ def test_quota_above_the_volume_size_is_reported_in_the_status_and_the_metrics()
     assert "larger than storage.size" in api.condition("c", "Degraded")["message"]
     labels = {"namespace": "n", "cluster": "c", "condition": "Degraded"}
     assert REGISTRY.get_sample_value("keydeck_operator_condition", labels) == 1
+
+
+@pytest.mark.parametrize("origin", [{"namespace": "production"}, {"has_tls": False}])
+def test_member_whose_volume_was_made_for_another_address_does_not_run(origin: Any) -> None:
+    api = FakeApi()
+    spec = api.add_cluster("c")
+    annotations = api.add_member(spec, "c-a")["metadata"]["annotations"]
+    api.reconcile_cluster("c")
+    assert api.names("Pod") and annotations[PEER_URL] == spec.peer_url("c-a")
+    url = annotations[PEER_URL] = replace(spec, **origin).peer_url("c-a")
+    for _ in range(2):
+        api.reconcile_cluster("c")
+    assert not api.names("Pod") and url in api.status("EtcdCluster", "c")["reason"]
