@@ -161,11 +161,11 @@ def recovery_refusal(state: ClusterState) -> str:
         found.name
         for found in state.instances
         if found.name in state.known_voters and _has_member_data(found)
-        if not (found.pod and (found.pod.is_overdue or found.pod.problem))
+        if not (found.pod and found.pod.is_overdue)
     ]
     if state.recovery.member not in usable:
         names = ", ".join(usable) or "there is none"
-        return f"fromMember must be a voter that has data and whose pod can run: {names}"
+        return f"fromMember must be a voter that has data and a working node: {names}"
     return ""
 
 

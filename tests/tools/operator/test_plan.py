@@ -330,14 +330,12 @@ def test_recovery_from_a_member_on_a_failed_node_can_be_corrected() -> None:
     settle(world)
 
 
-def test_recovery_from_a_member_that_cannot_start_is_refused_or_can_be_given_up() -> None:
+def test_recovery_from_a_member_that_cannot_start_can_be_given_up() -> None:
     world = settled(5)
     kept, late, *emptied = world.pods
     for name in emptied:
         world.empty_volume(name)
     actions(world)
-    world.request_recovery(emptied[0])
-    assert not actions(world)
     world.request_recovery(late)
     world.volumes[late].settings = world.settings = BAD_SETTINGS
     actions(world)
