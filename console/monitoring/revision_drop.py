@@ -15,7 +15,7 @@ class RevisionDrop:
 
     def __init__(self) -> None:
         self._revision = 0
-        self._was_lower = False
+        self._lower_in_term = 0
         self._finding: Finding | None = None
         self._found_at = 0.0
 
@@ -23,13 +23,14 @@ class RevisionDrop:
         """Add a poll, and return the finding if the revision has gone back recently."""
         leader = health.leader.status if health.leader else None
         if health.revision >= self._revision:
-            self._revision, self._was_lower = health.revision, False
+            self._revision, self._lower_in_term = health.revision, 0
         elif health.has_quorum and leader and not leader.applied_lag:
             # One poll isn't enough: a new leader may not know yet which entries are committed.
-            if self._was_lower:
+            # It does after that poll's linearizable read, so the second must be in the same term.
+            if self._lower_in_term == health.term:
                 self._finding, self._found_at = _finding(self._revision, health.revision), now
                 self._revision = health.revision
-            self._was_lower = not self._was_lower
+            self._lower_in_term = health.term
         return self._finding if now - self._found_at < SHOWN_SECONDS else None
 
 

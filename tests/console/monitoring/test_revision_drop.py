@@ -41,11 +41,12 @@ def test_warning_outlasts_new_writes_and_then_expires() -> None:
     "polls",
     [
         [at(40), at(50), at(40)],
+        [at(40), health_of([silent(1)]), health_of([responding(1, revision=40, raft_term=5)])],
         [health_of([responding(1, revision=40, leader_id=0)])] * 2,
         [health_of([responding(1, revision=40, applied_index=90)])] * 2,
         [health_of([silent(1), responding(2, revision=40), responding(3, revision=40)])] * 2,
     ],
-    ids=["restarts", "no-quorum", "replaying", "only-followers"],
+    ids=["restarts", "two-elections", "no-quorum", "replaying", "only-followers"],
 )
 def test_members_that_are_only_behind_cause_no_warning(polls: list[Health]) -> None:
     drop = RevisionDrop()
