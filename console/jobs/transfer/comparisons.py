@@ -266,6 +266,9 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
             "This undoes only the later part of the change. The earlier part is more than a day "
             "old, or its history has been compacted."
         )
+    else:
+        if len(applied) > 1:
+            plan.facts.notes.append(f"The change's {len(applied)} jobs are undone together.")
 
 
 def _undone_plan(reader: Reader, token: str) -> Differences:

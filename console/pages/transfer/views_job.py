@@ -116,8 +116,6 @@ def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     jobs = list(parts.order_by("-pk"))
     arguments = {"applied": [part.result["plan"] for part in jobs]}
     facts = Facts(Job.Kind.RESTORE, title, "undo", arguments, found.result["folder"])
-    if len(jobs) > 1:
-        facts.notes.append(f"This change took {len(jobs)} jobs. They are undone together.")
     return _follow_up(request, [found, *jobs], facts)
 
 

@@ -104,6 +104,16 @@ def test_resumed_job_is_undone_completely_from_either_result(
     assert values(prefix) == before
 
 
+def test_undo_of_a_job_resumed_after_a_compaction_says_only_that_it_is_partial(
+    as_editor, store, page, monkeypatch
+) -> None:
+    apply_with(as_editor, page, monkeypatch, refuse)
+    first = as_editor.get(reverse("key_job", args=["one", Job.objects.get().pk]))
+    store.compact(store.revision())
+    undo = follow(as_editor, apply(as_editor, follow(as_editor, first, "Resume")), "Undo")
+    assert "only the later part" in undo.text and states(undo).count("note") == 1
+
+
 def test_undo_is_offered_for_what_has_not_been_compacted(as_editor, store, prefix, page) -> None:
     result = apply(as_editor, page)
     store.compact(store.revision() - 1)
