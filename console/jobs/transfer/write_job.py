@@ -33,6 +33,7 @@ READS_TRIED = 4
 RANGE_KEYS_MAX = 10_000
 """The number of keys that one transaction deletes by range. More can stall a cluster."""
 COMMAND_KEYS_MAX = 8
+FULL = "The cluster has reached its quota and accepts no new data."
 
 
 def _txn_of(rows: Sequence[Row]) -> Txn:
@@ -86,6 +87,8 @@ class _PlanJob(Worker):
         except (Expired, FileNotFoundError):
             raise Stopped("The preview has expired.") from None
         except ClusterError as error:
+            if error.is_database_full:
+                raise Stopped(FULL) from None
             raise Stopped(f"{error.code}: {error.message}.") from None
         self.finish(self.step)
         return ""

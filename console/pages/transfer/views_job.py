@@ -17,6 +17,7 @@ from console.domain.byte_text import parse
 from console.domain.roles import Role
 from console.domain.transfer.differences import effect
 from console.jobs.transfer.plan import Expired, Facts, directory, open_plan
+from console.jobs.transfer.write_job import FULL
 from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.maintenance.job_context import poll_status
@@ -65,6 +66,7 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
         "is_own": job.account_id == account,
         "has_preview": is_compare and job.account_id == account and job.state == Job.State.DONE,
         "is_unconfirmed": is_unconfirmed,
+        "was_full": job.detail == FULL,
         "effect": effect(step.get("written", {}), is_past=True),
         "left": 0 if is_compare else step["total"] - step["done"],
         "has_plan": has_plan,

@@ -32,6 +32,7 @@ from console.jobs.transfer.plan import (
 )
 from console.jobs.transfer.write_job import batches_of, command_of
 from console.models import Job
+from console.monitoring.sampler import sampler
 from console.pages.keys.context import keys_context
 from console.pages.transfer.forms import SelectionForm, ViewForm
 from console.web.access import ConsoleRequest, WriteRequest, allow
@@ -43,6 +44,7 @@ AT_ONCE_KEYS_MAX = 2_000
 PAGE_ROWS = 50
 DIFFED_BYTES_MAX = 64 * 1024
 EXAMPLES = 3
+POLL_SECONDS = 1.0
 KINDS = {"delete": "Delete", "change": "Change", "create": "Create", "move": "Move"}
 
 
@@ -211,11 +213,13 @@ def _render(request: ConsoleRequest, plan: Plan, status: int = 200, **errors: st
     rows = plan.listed(shown, (page.number - 1) * PAGE_ROWS, PAGE_ROWS)
     current = request.reader.keys_at([row.difference.change.key for row in rows], 0) if rows else []
     counts = plan.counts()
+    [poll] = sampler.all_within([request.cluster], POLL_SECONDS)
     context = {
         **keys_context(Job.Kind(plan.facts.kind).label),
         **_effect(request, plan, shown, [row.number for row in rows]),
         **errors,
         "plan": plan,
+        "is_full": poll and poll.health.has_finding("database-full") and set(counts) - {"delete"},
         "shown": shown,
         "page": page,
         "rows": [_row(row, now) for row, now in zip(rows, current, strict=True)],
