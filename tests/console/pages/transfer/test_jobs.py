@@ -152,7 +152,7 @@ def test_only_its_account_resumes_a_job(as_editor, as_admin, page, monkeypatch) 
     apply_with(as_editor, page, monkeypatch, refuse)
     job = Job.objects.get()
     assert as_admin.get(reverse("resume_key_job", args=["one", job.pk])).status_code == 403
-    assert f"Restore {job.pk}" in as_admin.get(reverse("maintenance", args=["one"])).text
+    assert f"Restore (job {job.pk})" in as_admin.get(reverse("maintenance", args=["one"])).text
     result = as_admin.get(reverse("job", args=["one", job.pk]), follow=True)
     assert effect(follow(as_admin, result, "Undo")) == "Change 2 keys"
 
