@@ -1,17 +1,18 @@
-"""Limits the calls that the tasks of an event loop have in progress.
+"""Limits the calls in progress of the tasks of an event loop, or the jobs of a `Background`.
 
-With thousands, the loop's own backlog would look like a slow member, and the probes and copies of
-the calls would add to it. Threads need no limit, because a program has few."""
+With thousands, the thread's own backlog would look like a slow member, and the probes and copies of
+the calls would add to it. Blocking calls need no limit, because each has its own thread."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from typing import TypeVar
 
 from kvserver.client.errors import CallFailed
-from kvserver.client.waiting import SECONDS_MAX, is_blocking, monotonic, wake_job
+from kvserver.client.waiting import Inbox, is_blocking, monotonic, wake_job
 from kvserver.errors import Code
 
 T = TypeVar("T")
@@ -19,78 +20,103 @@ T = TypeVar("T")
 TURN_SECONDS = 1.0
 """The age from which an unanswered call may be overtaken."""
 RESERVE_SECONDS = 2.0
-"""How long before its deadline a call stops waiting for a turn, at most half of its time. A write
-that is sent just before its deadline has an unknown outcome."""
+"""How long before its deadline a request stops waiting for a turn, at most half of its time. A
+write that is sent just before its deadline has an unknown outcome."""
 
-_has_turn = ContextVar("has_turn", default=False)
+_is_in_request = ContextVar("is_in_request", default=False)
 
 
 class CallLimits:
-    """A separate limit for each kind of call on each event loop."""
+    """A separate limit for each kind of call, on each event loop and in the background."""
 
     def __init__(self) -> None:
-        self._turns: dict[tuple[asyncio.AbstractEventLoop, Hashable], _Turns] = {}
+        self._turns: dict[Hashable, _Turns] = {}
 
-    async def run(
+    async def in_turn(
         self,
         kind: Hashable,
         count_max: int,
         call: Callable[[], Awaitable[T]],
         deadline: float,
-        may_overtake: Callable[[], bool] = lambda: False,
-    ) -> T:
-        """Make a call when fewer than `count_max` of its kind are in progress; the calls that it
-        makes itself don't wait. While `may_overtake()` is true, calls count for only
-        `TURN_SECONDS`. Raises `Unavailable` if the deadline gets near first."""
-        if is_blocking.get() or wake_job.get() or _has_turn.get():
+        may_overtake: Callable[[], bool] | None = None,
+    ) -> T | None:
+        """Make a call when fewer than `count_max` of its kind are in progress, or return None at
+        the deadline. While `may_overtake()` is true, calls count for only `TURN_SECONDS`."""
+        if is_blocking.get():
             return await call()
-        if not (turns := self._turns.get(key := (asyncio.get_running_loop(), kind))):
-            for ended in [other for other in self._turns.copy() if other[0].is_closed()]:
-                self._turns.pop(ended, None)
-            turns = self._turns[key] = _Turns(count_max)
+        key, turn = (None if wake_job.get() else asyncio.get_running_loop(), kind), object()
+        turns = self._turns.get(key) or self._turns.setdefault(key, _Turns(count_max))
         try:
-            turn = await turns.take(deadline, may_overtake)
-        except TimeoutError:
-            text = "too many earlier calls are unanswered"
-            raise CallFailed(Code.UNAVAILABLE, text, "", was_sent=False) from None
-        _has_turn.set(True)
-        try:
-            return await call()
+            is_admitted = turns.take(turn) or await turns.wait(turn, deadline, may_overtake)
+            return await call() if is_admitted else None
         finally:
-            _has_turn.set(False)
             turns.end(turn)
+            if not turns.began_at and self._turns.get(key) is turns:
+                del self._turns[key]
+
+    async def request(
+        self,
+        kind: Hashable,
+        count_max: int,
+        call: Callable[[], Awaitable[T]],
+        deadline: float,
+        may_overtake: Callable[[], bool] | None = None,
+    ) -> T:
+        """Like `in_turn`, but raise `Unavailable` shortly before the deadline. The requests that
+        `call` makes itself don't wait again."""
+        if is_blocking.get() or _is_in_request.get():
+            return await call()
+
+        async def send() -> tuple[T]:
+            _is_in_request.set(True)
+            try:
+                return (await call(),)
+            finally:
+                _is_in_request.set(False)
+
+        deadline -= min((deadline - monotonic()) / 2, RESERVE_SECONDS)
+        if result := await self.in_turn(kind, count_max, send, deadline, may_overtake):
+            return result[0]
+        text = "too many earlier calls are unanswered"
+        raise CallFailed(Code.UNAVAILABLE, text, "", was_sent=False)
 
 
 class _Turns:
-    """A semaphore whose oldest holders can be overtaken. Its event loop owns it."""
+    """A fair semaphore whose oldest holders can be overtaken. One thread owns it."""
 
     def __init__(self, count_max: int) -> None:
-        self._free = asyncio.Semaphore(count_max)
-        self._began_at: dict[object, float] = {}
-        self._has_timer = False
+        self.began_at: dict[object, float] = {}
+        self._count_max = count_max
+        self._waiting = OrderedDict[object, Inbox[None]]()
 
-    async def take(self, deadline: float, may_overtake: Callable[[], bool]) -> object:
-        if self._free.locked():
-            if not self._has_timer:
-                self._overtake(may_overtake)
-            left = min(deadline - monotonic(), SECONDS_MAX)
-            async with asyncio.timeout(left - min(left / 2, RESERVE_SECONDS)):
-                await self._free.acquire()
-        else:
-            await self._free.acquire()
-        self._began_at[turn := object()] = monotonic()
-        return turn
+    def take(self, turn: object) -> bool:
+        if is_free := len(self.began_at) < self._count_max:
+            self.began_at[turn] = monotonic()
+        return is_free
+
+    async def wait(
+        self, turn: object, deadline: float, may_overtake: Callable[[], bool] | None
+    ) -> bool:
+        """Return whether the turn has begun before the deadline. The last waiter ends old turns for
+        all, so that there is only one timer."""
+        wakeups = self._waiting[turn] = Inbox[None]()
+        while turn in self._waiting and (now := monotonic()) < deadline:
+            until = deadline
+            if may_overtake and next(reversed(self._waiting)) is turn:
+                until = min(deadline, now + TURN_SECONDS / 10)
+                while self._waiting and may_overtake() and (old := self._old_turn(now)):
+                    self.end(old)
+            await wakeups.take(until)
+        return turn not in self._waiting
 
     def end(self, turn: object) -> None:
-        if self._began_at.pop(turn, None) is not None:
-            self._free.release()
+        """End a turn, or the wait for it. Safe to repeat."""
+        self.began_at.pop(turn, None)
+        if self._waiting.pop(turn, None) and self._waiting:
+            next(reversed(self._waiting.values())).put(None)
+        if self._waiting and self.take(first := next(iter(self._waiting))):
+            self._waiting.pop(first).put(None)
 
-    def _overtake(self, may_overtake: Callable[[], bool]) -> None:
-        """End the old turns, now and for as long as all turns are taken."""
-        if may_overtake():
-            old = monotonic() - TURN_SECONDS
-            for turn in [turn for turn, at in self._began_at.items() if at <= old]:
-                self.end(turn)
-        self._has_timer = self._free.locked()
-        if self._has_timer:
-            asyncio.get_running_loop().call_later(TURN_SECONDS / 10, self._overtake, may_overtake)
+    def _old_turn(self, now: float) -> object:
+        turn, began_at = next(iter(self.began_at.items()))
+        return turn if now - began_at >= TURN_SECONDS else None

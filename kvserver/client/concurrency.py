@@ -15,7 +15,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from contextvars import ContextVar
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, ParamSpec, Self, TypeVar
 
 from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
@@ -37,6 +37,9 @@ GIVE_UP_SECONDS = 0.5
 BEGINNINGS_MAX = 32
 """How many tasks get a lease and join a queue at a time, so that none of them times out and none
 has a lease to renew while it waits for the others."""
+WAITERS_MAX = 16
+"""How many tasks of a client are in one lock's queue in the cluster. Each has a lease to renew and
+makes every check of the queue slower, so further ones wait in the client."""
 
 _entered = ContextVar[tuple["_Use", ...]]("entered", default=())
 """The `with` blocks of the current context. A pool's thread can serve another request while a
@@ -121,13 +124,12 @@ class _Holder:
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()
-        has_turn = False
         try:
             has_turn = await self._wait_for_turn(use, is_block and not self._acquired, deadline)
+            return has_turn and await self._hold(use, is_block, deadline)
         finally:
-            if not has_turn:
+            if not use.session:  # from then on, `_hold` ends it
                 await self._end(use, 0.0)
-        return has_turn and await self._hold(use, is_block, deadline)
 
     async def _wait_for_turn(self, use: _Use, may_wait: bool, deadline: float) -> bool:
         self._uses.append(use)
@@ -158,7 +160,7 @@ class _Holder:
         try:
             while True:
                 session = use.session = Session(self._client, self._ttl_seconds)
-                found = await limits.run(
+                found = await limits.request(
                     (Session, self._client._endpoint),
                     BEGINNINGS_MAX,
                     begin,
@@ -358,6 +360,13 @@ class _Queued(_Holder):
     def guard(self) -> Compare:
         """A comparison for `txn`, so that a write happens only while the lock is held."""
         return self._session.guard
+
+    async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
+        limits, hold = (
+            self._client.transport.limits,
+            partial(super()._hold, use, is_block, deadline),
+        )
+        return bool(await limits.in_turn(self._prefix, WAITERS_MAX, hold, deadline))
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
         await session.grant(answer_by)

@@ -1,5 +1,6 @@
 """Keeps a client's leases alive, and revokes them. One thread does this for all leases, so that it
-continues while an event loop is blocked or a task is cancelled. No request waits for another."""
+continues while an event loop is blocked or a task is cancelled. No renewal waits for a
+revocation."""
 
 from __future__ import annotations
 

@@ -89,7 +89,7 @@ SLOW_SECONDS = 60.0
 CALL_SECONDS_MIN = 0.05
 COPY_SECONDS_MIN = 0.2
 CALLS_MAX = 100
-"""How many calls of one method an event loop has in progress."""
+"""How many calls of one method an event loop, or the thread of the leases, has in progress."""
 CLOSE_SECONDS = 2.0
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 RECONNECT_SECONDS = 0.2
@@ -218,7 +218,7 @@ class Transport:
         """Limit each method separately, so that a call that needs no quorum never waits for one
         that does. Calls to a silent member are overtaken by those that can fail over."""
         kind = type(request), isinstance(request, rpc_pb2.RangeRequest) and request.serializable
-        return self.limits.run(kind, CALLS_MAX, call, deadline, self._has_working_endpoint)
+        return self.limits.request(kind, CALLS_MAX, call, deadline, self._has_working_endpoint)
 
     async def send_to(
         self,

@@ -28,10 +28,10 @@ from kvserver.client import (
     Unavailable,
     call_limits,
 )
-from kvserver.client.concurrency import BEGINNINGS_MAX
+from kvserver.client.concurrency import BEGINNINGS_MAX, WAITERS_MAX
 from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
-from kvserver.client.waiting import Inbox, in_thread, monotonic
+from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest
 from kvserver.testing import Member, running_member
 from tests.support.servers import wait_until
@@ -298,7 +298,7 @@ async def test_many_waiters_and_watches_share_a_few_threads(member: Member, name
         watches = [await etcd.watch(f"{name}/", prefix=True).__aenter__() for _ in range(30)]
         async with etcd.lock(name, ttl_seconds=600):
             tasks = [asyncio.create_task(hold()) for _ in range(30)]
-            for _ in range(31):
+            for _ in range(WAITERS_MAX + 1):
                 await anext(watches[-1])
             assert len(set(threading.enumerate()) - before) <= 10
         await asyncio.gather(*tasks)
@@ -387,11 +387,49 @@ async def test_lock_that_is_tried_once_waits_for_its_turn(
     monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.0)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         earlier = partial(
-            etcd.transport.limits.run, (Session, None), BEGINNINGS_MAX, slow, math.inf
+            etcd.transport.limits.request, (Session, None), BEGINNINGS_MAX, slow, math.inf
         )
         lock = etcd.lock(name)
         await asyncio.gather(*(earlier() for _ in range(BEGINNINGS_MAX)), lock.acquire(0))
         assert await lock.release()
+
+
+async def test_many_tasks_that_wait_for_one_lock_have_few_leases(
+    member: Member, other: Client, name: str
+) -> None:
+    async def hold() -> int:
+        async with etcd.lock(name, ttl_seconds=600):
+            return queue_length(other, name)
+
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        with other.lock(name, ttl_seconds=600):
+            lengths = asyncio.gather(*(hold() for _ in range(3 * WAITERS_MAX)))
+            await asyncio.to_thread(
+                wait_until,
+                lambda: queue_length(other, name) > WAITERS_MAX,
+                SECONDS_MAX,
+                "they wait",
+            )
+            assert not await etcd.lock(name).acquire(0)
+        assert max(await lengths) <= WAITERS_MAX + 1
+
+
+def test_background_jobs_take_turns_in_order() -> None:
+    limits, background, steps, ended = call_limits.CallLimits(), Background(), [], Inbox[None]()
+
+    async def call(number: int) -> None:
+        steps.append(number)
+        await ended.wait()
+        steps.append(number)
+
+    async def end() -> None:
+        ended.put(None)
+
+    for number in range(3):
+        background.start(partial(limits.request, "kind", 1, partial(call, number), math.inf))
+    background.start(end)
+    wait_until(lambda: not background.jobs, SECONDS_MAX, "the jobs end")
+    assert steps == [0, 0, 1, 1, 2, 2]
 
 
 async def test_lock_that_is_cancelled_during_an_outage_leaves_no_job() -> None:
