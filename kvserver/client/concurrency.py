@@ -37,6 +37,8 @@ GIVE_UP_SECONDS = 0.5
 BEGINNINGS_MAX = 32
 """How many tasks get a lease and join a queue at a time, so that none of them times out and none
 has a lease to renew while it waits for the others."""
+RECHECK_SECONDS = 30.0
+"""How often a waiter reads the queue, because an old etcd can lose an event (spec/watch.md D5)."""
 WAITERS_MAX = 16
 """How many tasks of a client are in one lock's queue in the cluster. Each has a lease to renew and
 makes every check of the queue slower, so further ones wait in the client."""
@@ -422,12 +424,10 @@ class _Queued(_Holder):
         if monotonic() >= deadline:
             return False
         with closing(session.watch_deletion(key, header.revision, session.wakeups.put)):
-            while not session.is_lost and monotonic() < deadline:
-                is_certain = await session.wakeups.take(min(deadline, session.expires_at))
-                if is_certain is not None:
-                    await sleep(0.0 if is_certain else RETRY_SECONDS)  # the watch has failed
-                    return not session.is_lost
-        return False
+            is_certain = await session.wakeups.take(min(deadline, deadline_in(RECHECK_SECONDS)))
+        if is_certain is False:  # the watch has failed
+            await sleep(RETRY_SECONDS)
+        return not session.is_lost and (is_certain is not None or monotonic() < deadline)
 
     async def _proclaim(self, value: Text) -> None:
         put = Put(self.key, value, self.id)

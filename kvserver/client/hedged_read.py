@@ -30,7 +30,7 @@ StartCall = Callable[[Endpoint], Any]
 RETRY_SECONDS = 2.0
 NEVER = float("inf")
 GRACE_SECONDS = 0.2
-"""How long after the deadline the calls may still end by themselves, with a more telling error."""
+"""The last wait after the deadline, for a response that has arrived or a more telling error."""
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class HedgedRead:
         up. A failed reachability check takes the place of its member's read."""
         while self._waiting or self._running or self._retries.keys() - self._optional:
             if self._has_begun and monotonic() >= self._deadline:
-                ended = self._running and await self._ended.take(self._deadline + GRACE_SECONDS)
+                ended = self._running and await self._ended.take(monotonic() + GRACE_SECONDS)
                 if not ended:
                     break
             else:

@@ -414,6 +414,19 @@ async def test_many_tasks_that_wait_for_one_lock_have_few_leases(
         assert max(await lengths) <= WAITERS_MAX + 1
 
 
+def test_waiter_gets_the_lock_although_its_watch_misses_the_deletion(
+    other: Client, name: str, monkeypatch
+) -> None:
+    """Old releases of etcd lose a deletion at the compacted revision (spec/watch.md D5)."""
+    monkeypatch.setattr(Session, "watch_deletion", lambda *_: SimpleNamespace(close=lambda: None))
+    monkeypatch.setattr("kvserver.client.concurrency.RECHECK_SECONDS", 0.01)
+    waiter = other.lock(name, ttl_seconds=600, timeout_seconds=SECONDS_MAX)
+    with other.lock(name, ttl_seconds=600):
+        is_acquired = in_thread(waiter.acquire)
+        wait_until(lambda: queue_length(other, name) == 2, SECONDS_MAX, "it waits")
+    assert is_acquired.result() and waiter.release()
+
+
 def test_background_jobs_take_turns_in_order() -> None:
     limits, background, steps, ended = call_limits.CallLimits(), Background(), [], Inbox[None]()
 
