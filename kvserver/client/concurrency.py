@@ -364,11 +364,13 @@ class _Queued(_Holder):
         return self._session.guard
 
     async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
-        limits, hold = (
-            self._client.transport.limits,
-            partial(super()._hold, use, is_block, deadline),
+        """Join the cluster's queue shortly before the deadline at the latest, because only the
+        cluster can say whether the lock is held."""
+        hold, join_by = partial(super()._hold, use, is_block, deadline), deadline - ATTEMPT_SECONDS
+        is_held = await self._client.transport.limits.in_turn(
+            self._prefix, WAITERS_MAX, hold, join_by
         )
-        return bool(await limits.in_turn(self._prefix, WAITERS_MAX, hold, deadline))
+        return await hold() if is_held is None else is_held
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
         await session.grant(answer_by)

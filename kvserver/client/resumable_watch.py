@@ -216,7 +216,7 @@ class _Subscription:
         self.denied_at = math.inf
         """Since when the watch has been refused although its keys can be read."""
         self.updates = updates
-        self.on_change = on_change
+        self._on_change = on_change
         self._delivered = self._skipped = 0
         """How many events of the revision at `position` were delivered, and how many of them the
         current stream has yet to repeat."""
@@ -231,9 +231,9 @@ class _Subscription:
 
     def deliver(self, update: WatchUpdate | Exception) -> None:
         is_state, waiting = isinstance(update, Progress | Resuming), self.updates.items
-        if self.on_change:
+        if self._on_change:
             if not is_state:
-                self.on_change(isinstance(update, Events))
+                self._on_change(isinstance(update, Events))
             return
         with suppress(IndexError):  # the reader has taken everything meanwhile
             if is_state and len(waiting) > 16 and isinstance(waiting[-1], Progress | Resuming):
@@ -262,7 +262,7 @@ class _Subscription:
         self.advance(newest - 1 if response.fragment else newest)
         if response.fragment:
             self._delivered += sum(event.kv.mod_revision == newest for event in events)
-        size = 0 if self.on_change else response.ByteSize() + EVENT_BYTES * len(events)
+        size = 0 if self._on_change else response.ByteSize() + EVENT_BYTES * len(events)
         return Events(events, response.header, self.position, size)
 
 
@@ -278,8 +278,7 @@ class _SharedStream:
         self._watches: dict[_Subscription, None] = {}
         self._by_id: dict[int, _Subscription] = {}
         self._uncreated: deque[_Subscription] = deque()
-        """Only the first has been requested, because a refusal doesn't name its watch. Those
-        of locks come next."""
+        """Only the first has been requested, because a refusal doesn't name its watch."""
         self._ids = count(FIRST_CHOSEN_ID)
         self._runner: object = None
         """Identifies the stream's thread. Another one, whose start was interrupted, ends."""
@@ -344,7 +343,7 @@ class _SharedStream:
     def _enqueue(self, watch: _Subscription) -> None:
         if not self.stream:
             return
-        self._uncreated.insert(1 if watch.on_change else len(self._uncreated), watch)
+        self._uncreated.append(watch)
         if len(self._uncreated) == 1:
             # Once a watch starts at the next revision, the member ignores progress requests until
             # the next write (spec/watch.md W11), which another new watch may follow.

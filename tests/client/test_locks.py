@@ -414,6 +414,13 @@ async def test_many_tasks_that_wait_for_one_lock_have_few_leases(
         assert max(await lengths) <= WAITERS_MAX + 1
 
 
+async def test_tasks_that_wait_in_the_client_report_an_outage_too(monkeypatch) -> None:
+    monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.1)
+    async with AsyncClient("127.0.0.1:1") as etcd:
+        tries = [etcd.lock("k").acquire(0) for _ in range(WAITERS_MAX + 1)]
+        assert {*map(type, await asyncio.gather(*tries, return_exceptions=True))} == {Unavailable}
+
+
 def test_waiter_gets_the_lock_although_its_watch_misses_the_deletion(
     other: Client, name: str, monkeypatch
 ) -> None:

@@ -7,14 +7,12 @@ import shutil
 import uuid
 from collections.abc import Iterator
 from contextlib import closing
-from types import SimpleNamespace
 
 import pytest
 
 from kvserver.client import Client, Compacted, Put, Rewound
-from kvserver.client.resumable_watch import Events, ResumableWatch, _SharedStream, _Subscription
+from kvserver.client.resumable_watch import Events, ResumableWatch, _SharedStream
 from kvserver.client.transport import Transport
-from kvserver.client.waiting import Inbox
 from kvserver.client.watch_stream import WatchStream
 from kvserver.proto import rpc_pb2
 from tests.support.clusters import running_cluster
@@ -74,16 +72,6 @@ def test_quiet_watch_advances_although_a_new_watch_follows_each_write(etcd: Clie
         shared._trusts_progress, shared._tick_at = True, math.inf
         with etcd.lock(f"{key}-lock", ttl_seconds=600) as lock:
             wait_until(lambda: events.revision == lock.revision, SECONDS_MAX, "the watch advances")
-
-
-def test_watch_of_a_lock_is_created_before_other_waiting_ones() -> None:
-    shared = _SharedStream(Client().transport)
-    shared.stream = SimpleNamespace(create=lambda _: None)
-    request = rpc_pb2.WatchCreateRequest()
-    watches = [_Subscription(request, 1, Inbox(), on_change) for on_change in (None, None, bool)]
-    for watch in watches:
-        shared._enqueue(watch)
-    assert [*map(watches.index, shared._uncreated)] == [0, 2, 1]
 
 
 @pytest.mark.parametrize(
