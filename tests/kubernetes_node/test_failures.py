@@ -105,6 +105,7 @@ def test_member_whose_pod_stays_terminating_is_replaced(kubernetes: Kubernetes) 
     try:
         kubernetes.node.kubectl("delete", "pod", name, "--wait=false")
         wait_replaced(kubernetes, name)
+        assert kubernetes.get("pvc", name)["metadata"]["labels"][RETIRED] == "true"
     finally:
         kubernetes.node.kubectl(*patch, "metadata: {finalizers: null}")
 

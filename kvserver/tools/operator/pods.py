@@ -36,8 +36,8 @@ RESTART_SECONDS_MAX = 120.0
 NO_DATA = "cannot fetch cluster info from peer urls"
 """The error of Keydeck and etcd if they start without data and can't join a cluster."""
 RELEASE_SECONDS_MAX = 30.0
-"""How long a pod may exist without a grace period. When a pod has ended, the kubelet sets its grace
-period to 0, which moves its deadline into the past shortly before the pod disappears."""
+"""How long a pod may exist after its deadline. The kubelet kills it only then, and moves the
+deadline of one that has ended into the past shortly before it disappears."""
 
 
 def instances(
@@ -79,8 +79,7 @@ def instances(
 
 def pod_state(pod: Any, now: float) -> Pod:
     annotations, deadline = pod.metadata.annotations or {}, pod.metadata.deletionTimestamp
-    margin = RELEASE_SECONDS_MAX if pod.metadata.deletionGracePeriodSeconds == 0 else 0
-    is_overdue = deadline is not None and now > deadline.timestamp() + margin
+    is_overdue = deadline is not None and now > deadline.timestamp() + RELEASE_SECONDS_MAX
     problem = "" if deadline else pod_problem(pod, now)
     peers, state = annotations.get(INITIAL_CLUSTER, ""), annotations.get(INITIAL_STATE)
     may_start_empty = state == "new" or "," in peers

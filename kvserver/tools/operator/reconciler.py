@@ -228,9 +228,11 @@ class Reconciler:
                 label(name, {LEAVING: "true"})
                 self._change_members(spec, observed, step)
                 if (instance := observed.state.instance(name)) and not instance.is_retired:
-                    # A corrupt member differs from the majority, and may be the one that is right.
-                    differs = any(m.name == name and m.is_corrupt for m in observed.state.voters)
-                    label(name, {RETIRED: "true" if differs else REMOVED, LEAVING: None})
+                    # An unhealthy voter may have data that the others have lost.
+                    is_kept = any(
+                        m.name == name and not m.is_healthy for m in observed.state.voters
+                    )
+                    label(name, {RETIRED: "true" if is_kept else REMOVED, LEAVING: None})
             case _:
                 self._change_members(spec, observed, step)
 

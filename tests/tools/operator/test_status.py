@@ -110,7 +110,7 @@ POD_PROBLEMS = {
     "Unschedulable: 0/1 nodes": pod(
         {"phase": "Pending", "conditions": [{**UNSCHEDULABLE, "message": "0/1 nodes"}]}
     ),
-    "Terminating: node n1": pod(READY, deletionTimestamp=timestamp(999)),
+    "Terminating: node n1": pod(READY, deletionTimestamp=timestamp(900)),
 }
 
 
@@ -244,8 +244,11 @@ def test_unsuitable_image_is_refused(output: str, problem: str) -> None:
 
 
 @pytest.mark.parametrize(("deleted_at", "is_overdue"), [(999, False), (900, True)])
-def test_pod_that_the_kubelet_has_just_released_is_not_overdue(
-    deleted_at: int, is_overdue: bool
+@pytest.mark.parametrize("grace_seconds", [0, 30])
+def test_pod_that_the_kubelet_is_just_ending_is_not_overdue(
+    grace_seconds: int, deleted_at: int, is_overdue: bool
 ) -> None:
-    ended = pod(UNREADY, deletionTimestamp=timestamp(deleted_at), deletionGracePeriodSeconds=0)
+    ended = pod(
+        UNREADY, deletionTimestamp=timestamp(deleted_at), deletionGracePeriodSeconds=grace_seconds
+    )
     assert pod_state(ended, 1000).is_overdue == is_overdue
