@@ -113,7 +113,7 @@ def test_password_and_data_survive_deleting_and_applying_with_an_old_recovery_re
     assert_intact(kubernetes, member, "--user=root:third")
 
     kubernetes.node.apply(secret("config-root", NAME, password="too long" * 10))
-    wait_reason(kubernetes, "ChangePassword failed")
+    wait_reason(kubernetes, "up to 72 bytes")
     edit(kubernetes, auth={"rootSecret": "config-root"}, options={"log-level": "warn"})
     kubernetes.wait("the option is applied", lambda: "level=warn" in str(kubernetes.all("pod")))
     edit(kubernetes)

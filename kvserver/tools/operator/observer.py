@@ -33,6 +33,7 @@ from kvserver.tools.operator.status import (
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 """The annotation in which Kubernetes records the node that a volume belongs to."""
 TLS_KEYS = ("ca.crt", "tls.crt", "tls.key")
+PASSWORD_BYTES_MAX = 72
 NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
 """The characters of random name suffixes; without vowels, so that they can't form words."""
 
@@ -227,9 +228,9 @@ class ClusterObserver:
 
 
 def _password(content: bytes) -> str:
-    """Return the password in a Secret; "" if it isn't text, which the API requires."""
+    """Return the password in a Secret; "" if it isn't text, or too long for bcrypt."""
     try:
-        return content.decode()
+        return content.decode() if len(content) <= PASSWORD_BYTES_MAX else ""
     except UnicodeDecodeError:
         return ""
 
@@ -257,7 +258,8 @@ def missing_password(spec: ClusterSpec, wanted: str) -> str:
         return ""
     label = f"{manifests.CLUSTER}={spec.name}"
     return (
-        f"Secret {spec.root_secret} needs UTF-8 text under the key password, and the label {label}"
+        f"Secret {spec.root_secret} needs UTF-8 text of up to {PASSWORD_BYTES_MAX} bytes under the"
+        f" key password, and the label {label}"
     )
 
 

@@ -112,7 +112,7 @@ def serving(state: ClusterState) -> set[str]:
         sizes = Counter(groups.values())
         voters = {*groups, *(i.name for i in expected)} - {m.name for m in state.learners}
         names = {name for name, id_ in groups.items() if id_ and sizes[id_] >= quorum(len(voters))}
-    elif state.wants_auth and not any(pod.has_clients for pod in pods.values()):
+    elif _secure(state) == EnableAuth() and not any(pod.has_clients for pod in pods.values()):
         names = set()  # as after the restore of data that has no authentication
     else:
         names = {member.name for member in state.voters if member.is_healthy}

@@ -387,6 +387,13 @@ def test_lost_member_is_replaced_although_the_password_for_new_authentication_is
     assert plan(replace(settled().observe(), wants_auth=True, missing="no")) == Wait("no", True)
 
 
+def test_restarted_cluster_serves_although_the_password_for_new_authentication_is_missing() -> None:
+    state = settled().observe()
+    restarted = tuple(replace(i, pod=replace(i.pod, has_clients=False)) for i in state.instances)
+    state = replace(state, instances=restarted, wants_auth=True)
+    assert (len(serving(state)), len(serving(replace(state, missing="no Secret")))) == (0, 3)
+
+
 def test_restarted_pod_gets_no_clients_before_it_was_asked_whether_it_leads() -> None:
     """Only ready pods are asked. This one may be about to start with the cluster's past."""
     world = settled()

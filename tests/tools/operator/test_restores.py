@@ -139,5 +139,7 @@ def test_restore_with_authentication_waits_for_the_password() -> None:
     cluster = {"image": "i", "auth": {"rootSecret": "root"}}
     api.add("EtcdRestore", "r", spec={**RESTORE, "cluster": cluster})
     assert "Secret root needs" in advance(api)["message"] and not api.names("EtcdCluster")
-    api.add("Secret", "root", {CLUSTER: "one"}, data={"password": "cA=="})
+    api.add("Secret", "root", {CLUSTER: "one"}, data={"password": "cHBw" * 25})
+    assert "up to 72 bytes" in advance(api)["message"]
+    api.stored["Secret", "root"]["data"] = {"password": "cA=="}
     assert advance(api)["phase"] == "Running"
